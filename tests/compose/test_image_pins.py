@@ -7,7 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from manor.config.errors import ConfigError
 from manor.delivery.progress import QuietDisplay
+from manor.delivery.source import shared_layers
 from manor.deployment.build_images import build as build_images
 from manor.deployment.build_images import build_roles
 from manor.deployment.compose_project import ComposeDeployment
@@ -16,6 +18,7 @@ from manor.verwalter.default_sandbox import DefaultSandbox
 from tests.cli.test_safeguard import Cluster
 from tests.vagga.conftest import project  # noqa: F401 (fixtures)
 from tests.vagga.moving_registry import moving_registry
+from tests.vagga.oci_images import busybox_layer, write_layout
 
 pytestmark = pytest.mark.system
 
@@ -31,7 +34,7 @@ class Team:
         self.cluster = Cluster(directory, volumes=())
         self.cluster.responses["/v1/default-sandbox"] = DefaultSandbox(roles_from_releases=True, public_key="age1")
 
-    def deploy(self, checkout, *, pull=False, no_build=False, is_removed=False):
+    def deploy(self, checkout, *, pull=False, no_build=False, is_removed=False, keep_tags=False):
         """Return /version of the release's image."""
         (root := self.directory / checkout).mkdir(exist_ok=True)
         os.chdir(root)
@@ -41,7 +44,7 @@ class Team:
         self.cluster.responses["/v1/delivery/base/shop/v1"] = base | {"release": self.release}
         options = argparse.Namespace(
             file=[], env_file=[], profile=[], project_name="shop", show=None, remove_orphans=True, builder="buildah",
-            pull=pull, no_build=no_build,
+            pull=pull, no_build=no_build, keep_tags=keep_tags,
         )  # fmt: skip
         compose = ComposeDeployment(options)
         role = compose.prepare(self.cluster, {"versions": ["v1"]}, None if is_removed else "v1", self.cluster)
@@ -52,7 +55,10 @@ class Team:
 
         release = compose.build_release(build, self.cluster)
         self.release = release.metadata
-        (layer,) = release.layers().values()
+        (layer,) = (
+            root / ".vagga/.roots" / name / "root"
+            for name in shared_layers(root / ".vagga" / f"shop-{[*self.services][-1]}")
+        )
         return (layer / "version").read_text()
 
 
@@ -100,3 +106,48 @@ def test_a_base_image_stays_although_another_command_has_refreshed_the_cache(tea
     refresh = ["--file", ".vagga/.compose/shop/vagga.yaml", "_build", "--layered", "--refresh"]
     build_images(project.root / "laptop", ["shop-db"], QuietDisplay(Mock()), refresh)
     assert team.deploy("laptop") == "17"
+
+
+def test_a_pull_policy_follows_the_tag_and_never_goes_back(team):
+    image = team.registry.image
+    team.services = {"db": {"image": image, "pull_policy": "daily", "build": {"dockerfile_inline": "FROM scratch"}}}
+    manifest = json.loads(team.registry.blob(team.registry.push("17")).read_text())
+    team.registry.failures[manifest["layers"][0]["digest"]] = True
+    assert team.deploy("laptop") == "17"
+    assert not team.registry.failures
+    team.registry.push("18")
+    assert team.deploy("laptop") == "17"
+    assert team.deploy("colleague") == "18"
+    assert team.cluster.said == [f"shop: pulling a newer {image}, as the file asks"]
+    assert team.deploy("laptop") == "18"
+
+    team.services["db"]["pull_policy"] = "always"
+    digest = team.registry.push("19")
+    assert team.deploy("laptop") == "19"
+    release = team.release
+    team.registry.requested.clear()
+    assert team.deploy("laptop") == "19"
+    assert (team.release, set(team.registry.requested)) == (release, {"", "latest"})
+    team.registry.blob(digest).unlink()
+    with pytest.raises(ConfigError, match=r"cannot look for a newer .*`--pull missing` keeps"):
+        team.deploy("laptop")
+    assert team.deploy("laptop", keep_tags=True) == "19"
+
+
+def test_a_service_is_built_from_others_whose_base_follows_its_tag(team):
+    copy = 'FROM scratch\nCOPY --from=other / /\nCMD ["/app"]'
+    team.services = {
+        "first": {"image": "127.0.0.1:1/first", "build": {"dockerfile_inline": f"FROM {team.registry.image}\nENV A=b"}},
+        "second": {"build": {"dockerfile_inline": "FROM 127.0.0.1:1/first:latest\nENV B=c"}},
+        "db": {"build": {"dockerfile_inline": copy, "additional_contexts": {"other": "service:second"}, "pull": True}},
+    }
+    for version in ("17", "18"):
+        team.registry.push(version)
+        assert team.deploy("laptop") == version
+
+
+def test_no_cache_runs_the_instructions_at_each_deployment(team):
+    write_layout(team.directory / "laptop/base", [busybox_layer()], Env=["PATH=/bin"], Cmd=["sh"])
+    text = "FROM oci:base\nRUN cat /proc/sys/kernel/random/uuid > /version"
+    team.services = {"db": {"build": {"dockerfile_inline": text, "no_cache": True}}}
+    assert team.deploy("laptop") != team.deploy("laptop")

@@ -16,6 +16,9 @@ class Handler(BaseHTTPRequestHandler):
         name = self.path.rpartition("/")[2]
         digest = self.server.latest if name == "latest" else name
         self.server.requested.append(name)
+        if "/blobs/" in self.path and self.server.failures.pop(name, None):
+            self.send_error(503)
+            return
         try:
             content = self.server.blob(digest).read_bytes() if name else b"{}"
         except FileNotFoundError:
@@ -42,6 +45,7 @@ class Registry(ThreadingHTTPServer):
         self.address = f"127.0.0.1:{self.server_port}"
         self.image = f"{self.address}/db:latest"
         self.requested = []
+        self.failures = {}  # the blobs whose next request fails
 
     def blob(self, digest):
         return self.layout / "blobs" / digest.replace(":", "/")

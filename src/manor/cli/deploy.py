@@ -108,6 +108,7 @@ def _safeguard(options: argparse.Namespace, reads: CachedReads, directory: Path,
 def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, display: Display, lock: ExitStack) -> int:
     if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
         options.pull = options.roles.pop(0) == "always"
+        options.keep_tags = not options.pull
     try:
         compose = ComposeDeployment(options)
     except NoComposeFile:

@@ -47,7 +47,15 @@ def _up(context: Context) -> int:
     names, pull = list(options.services), options.pull
     if pull and names and names[0] in PULL_POLICIES and names[0] not in project.spec.services:
         pull = names.pop(0) == "always"
-    run = partial(run_project, project, names, diagnostics, pull=pull, builder=requested_builder(options.builder))
+    run = partial(
+        run_project,
+        project,
+        names,
+        diagnostics,
+        pull=pull,
+        keep_tags=options.pull and not pull,
+        builder=requested_builder(options.builder),
+    )
     if not (options.detach or options.wait):
         return run()
     background = BackgroundRun(project.name)

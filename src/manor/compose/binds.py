@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source, volume_for
+from manor.compose.bind_sources import FILE_NAME, SECRET_NAME, BindSources, Kind, Source, volume_for
 from manor.compose.parser.resolve import shown_path
 from manor.compose.secret_files import secret_files
 from manor.compose.service import KeyPath, Service
@@ -20,6 +20,7 @@ from manor.compose.yaml_output import Tagged, given
 from manor.verwalter.allowances import Allowances
 
 CONTENT_DIRECTORY: Final = "/.manor/mounts"
+EMPTY_DIRECTORY: Final = "/.manor/empty"
 TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
 
 # SQLite would apply a journal from this machine to the database that the service has changed since.
@@ -55,7 +56,19 @@ class Binds:
             service.error(key, f"nodes have no Docker socket; {remedy}")
         elif image_has_files(service.spec.build, mount):
             service.warn(key, "this mount is left out, because the image has the source; `manor up` applies it")
-        elif mount.source not in TIME_ZONE_FILES:
+        elif mount.source in TIME_ZONE_FILES:
+            if "TZ" not in service.spec.environment:
+                service.warn(key, "this mount is left out, so the image's time zone applies; set `TZ` in `environment`")
+        elif self._is_missing_directory(mount):
+            service.warn(
+                key, f"{shown_path(path)} does not exist, so {mount.target} is empty; create it, or fix the path"
+            )
+            self.steps.append(Tagged("EnsureDir", EMPTY_DIRECTORY))
+            yield mount.target, Tagged("ImagePath", EMPTY_DIRECTORY)
+        else:
+            if mount.bind and mount.bind.propagation.endswith(("shared", "slave")):
+                problem = f"`{mount.bind.propagation}` is ignored"
+                service.warn(key, f"{problem}; mount file systems on the node, and then restart the service")
             source = self._sources[path]
             owner = self._sources.owner(source)
             self._explain(key, mount, source, owner)
@@ -68,6 +81,14 @@ class Binds:
             for file in self._secrets_inside(source) if owner.kind is not Kind.DATA else ():
                 name = volume_for(os.path.relpath(file, service.project.directory))
                 yield posixpath.join(mount.target, file.relative_to(path)), self._encrypt_file(key, name, file)
+
+    def _is_missing_directory(self, mount: Mount) -> bool:
+        """Docker creates it. In place of a file that only breaks the service, so such a name stays an error."""
+        source = self._sources[Path(mount.source)]
+        if os.path.lexists(source.path) or not (mount.bind and mount.bind.create_host_path):
+            return False
+        is_content = self._sources.owner(source).kind is Kind.CONTENT and not any(self._sources.volumes_inside(source))
+        return is_content and not FILE_NAME.fullmatch(source.path.name)
 
     def _explain(self, key: KeyPath, mount: Mount, source: Source, owner: Source) -> None:
         service, outer = self._service, self._sources.volume_around(source)

@@ -27,7 +27,7 @@ def access_options(service: Service, build: Build, root: Path) -> Data:
         if source.startswith(IMAGE_CONTEXT):
             images[name] = source.removeprefix(IMAGE_CONTEXT)
         elif source.startswith("service:"):
-            service.error(at, "a `service:` context is not supported; make it a stage of this Dockerfile")
+            continue  # see `images.py`
         elif not os.path.isabs(source):
             service.error(at, "a remote build context is not supported; clone it into the project")
         elif not os.path.isdir(source):
@@ -47,7 +47,7 @@ def build_credentials(project: Project) -> BuildCredentials:
     """Read what the builds are granted. What is missing is reported only by a build that has to run."""
     secrets, ssh = {}, {}
     for service_name, service in project.spec.services.items():
-        if (build := service.build) is None:
+        if (build := service.build or service.unused_build) is None:
             continue
         for use in build.secrets:
             if (value := _secret_value(project, use.source)) is not None:

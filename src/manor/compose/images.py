@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from manor.compose.build_access import access_options
+from manor.compose.image_steps import BUILT_CONTEXTS, parse_dockerfile
 from manor.compose.parser.model import Data, Project
 from manor.compose.parser.resolve import shown_path
+from manor.compose.pull_policy import refresh_period
 from manor.compose.service import Service
 from manor.compose.spec import Build
 from manor.compose.yaml_output import Tagged, given
@@ -20,8 +22,10 @@ from manor.config.errors import ManorError
 from manor.config.files import read_at_most
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
-from manor.vagga.inputs.image_references import without_ignored_tag
+from manor.vagga.inputs.image_references import short_name, without_ignored_tag
 
+SERVICE_PREFIX: Final = "service:"
+BASE_BUILDS_MAX: Final = 8  # for one image, counting each use
 VAGGA_PREFIX: Final = "vagga:"
 LOCAL_TRANSPORTS: Final = ("oci:", "oci-archive:", "docker-archive:")
 
@@ -30,8 +34,8 @@ def project_root(project: Project) -> Path:
     """Return the directory that vagga works in: the project's, or the parent that holds all its build contexts."""
     directories = [str(project.directory)]
     for service in project.spec.services.values():
-        if (build := service.build) and os.path.isabs(build.context):
-            directories += [build.context, os.path.dirname(_dockerfile(build))]
+        if (build := service.build or service.unused_build) and os.path.isabs(build.context):
+            directories += [build.context, os.path.dirname(dockerfile_of(build))]
             directories += filter(os.path.isabs, build.additional_contexts.values())
     return Path(os.path.commonpath(directories))
 
@@ -39,25 +43,83 @@ def project_root(project: Project) -> Path:
 def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, Data], dict[str, str]]:
     """Return one container for each distinct image or build, and the container's name for each service."""
     services = sorted(services, key=lambda service: service.name)
-    builders = {one.spec.image: one for one in services if one.spec.build and one.spec.image}
+    builders = _builders(services)
     containers: dict[str, Data] = {}
     names, by_step = {}, dict[str, str]()
     for service in services:
         image = service.spec.image
-        source = service if service.spec.build else builders.get(image, service)  # another service may build its image
+        source = service if service.spec.build else builders.get(short_name(image), service)
         build = source.spec.build
         if build is None and image.startswith(VAGGA_PREFIX):
             if not (root / "vagga.yaml").exists():
                 service.error(("image",), f"`{image}` needs {shown_path(root / 'vagga.yaml')}; run `vagga _new`")
             names[service.name] = image.removeprefix(VAGGA_PREFIX)
             continue
-        step = _pull(service, image, root) if build is None else _build(source, build, root)
+        step = _pull(service, image, root) if build is None else _Builds(builders, root).step(source)
         name = names[service.name] = by_step.setdefault(repr(step), f"{service.project.name}-{service.name}-base")
         containers[name] = {"setup": [step], "auto-clean": True}
     return containers, names
 
 
+def _builders(services: Iterable[Service]) -> dict[str, Service]:
+    """The services that have a build, by each name under which another one can use its result."""
+    builders = {}
+    for service in services:
+        if service.spec.build or service.spec.unused_build:
+            builders[f"{SERVICE_PREFIX}{service.name}"] = service
+        if service.spec.build:
+            tags = [service.spec.image or f"{service.project.name}-{service.name}", *(service.get("build.tags") or ())]
+            builders |= dict.fromkeys(map(short_name, tags), service)
+    return builders
+
+
+class _Builds:
+    """Makes the step for one image, with those of the services that it is built from inside it."""
+
+    def __init__(self, builders: Mapping[str, Service], root: Path) -> None:
+        self._builders = builders
+        self._root = root
+        self._count = 0
+
+    def step(self, service: Service, dependents: tuple[str, ...] = ()) -> Tagged:
+        build = service.spec.build or service.spec.unused_build
+        assert build is not None
+        options = _build_options(service, build, self._root)
+        chain = (*dependents, service.name)
+        built = {}
+        for name, base in self._bases(service, build, options).items():
+            self._count += 1
+            if base.name in chain:
+                service.error(("build",), f"build cycle: {' -> '.join((*chain, base.name))}; use another base image")
+            elif self._count > BASE_BUILDS_MAX:
+                problem = f"`{chain[0]}` is built from more than {BASE_BUILDS_MAX} other services"
+                service.error(("build",), f"{problem}; make them stages of one Dockerfile")
+            else:
+                built[name] = self.step(base, chain)
+        inherited = {} if dependents else _import_options(service)
+        return Tagged("Dockerfile", given(options | inherited | {BUILT_CONTEXTS: built}))
+
+    def _bases(self, service: Service, build: Build, options: Data) -> dict[str, Service]:
+        contexts = {short_name(name): source for name, source in build.additional_contexts.items()}
+        for name, source in build.additional_contexts.items():
+            if source.startswith(SERVICE_PREFIX) and source not in self._builders:
+                problem = f"`{source.removeprefix(SERVICE_PREFIX)}` is not an active service with `build`"
+                service.error(("build", "additional_contexts", name), f"{problem}; correct it, or pass `--profile`")
+        parsed = parse_dockerfile(options, self._root)
+        bases = {}
+        for image in parsed.images if parsed else ():
+            name = short_name(image.name)
+            base = self._builders.get(contexts.get(name, name))
+            if base is not None and (name in contexts or name != short_name(service.spec.image)):
+                bases[image.name] = base
+        return bases
+
+
 def _pull(service: Service, image: str, root: Path) -> Tagged:
+    refresh_period(service)  # reports an invalid policy
+    if service.spec.pull_policy == "never" and not image.startswith(LOCAL_TRANSPORTS):
+        problem = f"{image} is pulled all the same, unless your Docker engine or the cache has it"
+        service.warn(("pull_policy",), f"{problem}; to rule that out, write `image: docker-archive:FILE`")
     reference = without_ignored_tag(f"docker://{image}")
     if image.startswith(LOCAL_TRANSPORTS):
         transport, _, path = image.partition(":")
@@ -65,20 +127,23 @@ def _pull(service: Service, image: str, root: Path) -> Tagged:
     return Tagged("Image", given({"reference": reference, **_import_options(service)}))
 
 
-def _build(service: Service, build: Build, root: Path) -> Tagged:
+def _build_options(service: Service, build: Build, root: Path) -> Data:
     inline = build.dockerfile_inline
     if not os.path.isabs(build.context):
         service.error(("build",), "a remote build context is not supported; clone it into the project")
-    elif inline is None and not os.path.isfile(_dockerfile(build)):
-        service.error(("build",), f"{shown_path(_dockerfile(build))} does not exist; check `context` and `dockerfile`")
+    elif inline is None and not os.path.isfile(dockerfile_of(build)):
+        service.error(
+            ("build",), f"{shown_path(dockerfile_of(build))} does not exist; check `context` and `dockerfile`"
+        )
     options = {
-        "path": None if inline else os.path.relpath(root / _dockerfile(build), root),
+        "path": None if inline else os.path.relpath(root / dockerfile_of(build), root),
         "text": inline,
         "context": os.path.relpath(root / build.context, root),
         "target": build.target or None,
         "args": build.args,
+        "rebuild": service.target.run_id if build.no_cache else None,
     }
-    return Tagged("Dockerfile", given(options | access_options(service, build, root) | _import_options(service)))
+    return options | access_options(service, build, root)
 
 
 def _import_options(service: Service) -> Data:
@@ -93,7 +158,7 @@ def copies_dotenv(build: Build | Data) -> bool:
 
 def copies_file(build: Build, name: str) -> bool:
     """Whether a COPY or ADD would put this file of the build context into the final image."""
-    context, dockerfile = Path(build.context), _dockerfile(build)
+    context, dockerfile = Path(build.context), dockerfile_of(build)
     ignore = next(filter(os.path.isfile, (Path(f"{dockerfile}.dockerignore"), context / ".dockerignore")), None)
     try:
         text = build.dockerfile_inline or _read(Path(dockerfile))
@@ -110,5 +175,5 @@ def _read(file: Path) -> str:
     return read_at_most(file, MIB).decode("utf-8-sig", errors="replace")
 
 
-def _dockerfile(build: Build) -> str:
+def dockerfile_of(build: Build) -> str:
     return str(os.path.normpath(os.path.join(build.context, build.dockerfile)))

@@ -40,7 +40,9 @@ _SUPPORTED: Final = {
         "built by [Docker or buildah](../howto/dockerfile.md#choose-the-builder)"
     ),
     "build.secrets build.ssh": "for `RUN --mount`; in no image, cache key or log. Secrets may have 64 KiB together.",
-    "build.additional_contexts": "directories and `docker-image://`; not `service:` or URLs",
+    "build.additional_contexts": "directories, `docker-image://` and `service:`; not URLs",
+    "pull_policy pull_refresh_after build.pull": "see [Image tags](#image-tags)",
+    "build.no_cache": "every deployment runs all instructions again",
     "profiles": "the service is deployed only with `--profile`",
     "command entrypoint working_dir user group_add stop_signal stop_grace_period": "override the image",
     "environment env_file secrets configs": (
@@ -81,18 +83,28 @@ _CLUSTER_ONLY: Final = {
     "cap_drop cap_add": "see [Privileges](#privileges)",
 }
 _HARMLESS: Final = {
-    "attach develop stdin_open tty": "they concern a developer's terminal",
-    "logging": "manor collects and rotates all logs",
+    "attach develop": "they concern a developer's terminal",
+    "logging.options": "manor collects and rotates all logs",
+    "credential_spec build.isolation": "they are for Windows",
+    "deploy.resources.reservations.generic_resources": "Docker Compose ignores it too",
     "platform": "images are for the nodes' architecture; it only chooses in a cluster that has several",
-    "pull_policy pull_refresh_after": "images are pulled once, and again with `--pull`",
 }
 _WARNED: Final = {
     "labels annotations label_file deploy.labels build.labels": "nothing in manor reads labels",
     "build.cache_from build.cache_to": "vagga has its own build cache",
-    "build.pull build.no_cache": "run `manor deploy --pull` to refresh base images",
+    "build.no_cache_filter": "write `no_cache: true`, or change an `ARG` of that stage",
+    "build.extra_hosts": "pass the address in `build.args`",
+    "build.shm_size build.ulimits build.privileged build.entitlements": (
+        "if the build needs it, build the image with Docker and name it in `image`"
+    ),
+    "stdin_open tty": (
+        "a service has no terminal, so a shell needs `command: sleep infinity`, and Python `PYTHONUNBUFFERED=1`"
+    ),
+    "logging.driver": "logs stay on the nodes, in /var/log/lithos; forward them from there",
+    "device_cgroup_rules": "containers get no devices",
     "build.tags build.provenance build.sbom": "images are not pushed to a registry",
     "build.platforms": "images are built for the nodes' architecture",
-    "build.network": "builds use this machine's network",
+    "build.network": "Docker builds in its default network, and `--builder buildah` in this machine's",
     "deploy.rollback_config deploy.update_config.max_failure_ratio": "a failed update rolls back all services",
     "security_opt": "the sandbox's seccomp filter applies, and no AppArmor or SELinux profile",
     "cpuset cpu_count cpu_percent cpu_rt_period cpu_rt_runtime": "use `cpus`",

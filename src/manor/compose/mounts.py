@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.compose.binds import Binds
+from manor.compose.binds import EMPTY_DIRECTORY, Binds
 from manor.compose.network_mode import anchor_volume
 from manor.compose.parser.model import Data, Project
 from manor.compose.parser.resolve import shown_path
@@ -28,7 +28,6 @@ SECRET_BYTES_MAX: Final = 256 * 1024
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
 TMPFS_BYTES: Final = 2**30
 TMPFS_MODE: Final = 0o1777
-EMPTY_DIRECTORY: Final = "/.manor/empty"
 
 KEEP_IMAGE_VOLUMES: Final = "keep-image-volumes"  # in `x-manor`
 GENERATED_FILES: Final = tuple(

@@ -70,7 +70,7 @@ def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
     for service, update in zip(services, updates, strict=True):
         if update.failure_action not in (None, "rollback", "pause"):
             path = ("deploy", "update_config", "failure_action")
-            service.error(path, "a failed update cannot continue; write `rollback` or `pause`")
+            service.warn(path, "a failed update rolls back instead; write `rollback` or `pause`")
     min_age = max((max(update.delay or 0, update.monitor or 0) for update in updates), default=0) or None
     batches = [update.parallelism for update in updates]
     slowest = max((service.spec.healthcheck.start_period or 0 for service in services), default=0)

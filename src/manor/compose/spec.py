@@ -13,6 +13,7 @@ import msgspec
 Condition = Literal["service_started", "service_healthy", "service_completed_successfully"]
 
 NO_TEST: Final = ["NONE"]
+UNUSED_BUILD: Final = "x-manor unused build"  # the `build` of a service whose `image` is pulled
 
 
 class _Section(msgspec.Struct, frozen=True):
@@ -28,6 +29,8 @@ class Build(_Section, frozen=True, kw_only=True):
     additional_contexts: dict[str, str] = {}
     secrets: list[FileUse] = []
     ssh: Any = None  # `ID` or `ID=PATH` in a list, or a mapping
+    pull: bool = False
+    no_cache: bool = False
 
 
 class Healthcheck(_Section, frozen=True, kw_only=True):
@@ -70,6 +73,13 @@ class VolumeOptions(_Section, frozen=True, kw_only=True):
     subpath: str | None = None
 
 
+class BindOptions(_Section, frozen=True, kw_only=True):
+    """The short syntax always has this section."""
+
+    create_host_path: bool = True
+    propagation: str = ""
+
+
 class TmpfsOptions(_Section, frozen=True, kw_only=True):
     size: int | None = None
     mode: int | None = None
@@ -85,6 +95,7 @@ class Mount(_Section, frozen=True, kw_only=True):
     read_only: bool = False
     volume: VolumeOptions = VolumeOptions()
     tmpfs: TmpfsOptions = TmpfsOptions()
+    bind: BindOptions | None = None
 
 
 class FileUse(_Section, frozen=True, kw_only=True):
@@ -150,6 +161,9 @@ class ServiceSpec(_Section, frozen=True, kw_only=True):
 
     image: str = ""
     build: Build | None = None
+    unused_build: Build | None = msgspec.field(default=None, name=UNUSED_BUILD)
+    pull_policy: str = ""
+    pull_refresh_after: str = ""
     profiles: list[str] = []
 
     command: list[str] | None = None

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from manor.compose.keys import KEYS, Treatment, keys_treated
 from manor.compose.network_mode import check_network_mode
+from manor.compose.parser.model import Located
 from manor.compose.parser.readers import suggest
 from manor.compose.privileges import NO_NEW_PRIVILEGES
 from manor.compose.service import KeyPath, Service
@@ -23,6 +24,8 @@ _ALREADY_SO: Final = {
     "runtime": ("runc", "crun"),
     "isolation": ("default",),
     "deploy.endpoint_mode": ("vip",),
+    "logging.driver": ("json-file", "local"),
+    "build.network": ("default",),
 }
 _HARMLESS_SECURITY_OPTION: Final = re.compile("label[:=].*|apparmor[:=]unconfined")
 _SECTIONS: Final = {key.rsplit(".", depth)[0] for key in KEYS for depth in range(1, key.count(".") + 1)}
@@ -36,7 +39,8 @@ def check_keys(service: Service, section: KeyPath = ()) -> None:
     for name, value in values.items():
         path = (*section, name)
         key = ".".join(map(str, path))
-        if not value or name.startswith("x-") or _is_default(key, value):
+        is_set = value or (value == 0 and key == "mem_swappiness")
+        if not is_set or name.startswith("x-") or _is_default(key, value):
             continue
         if key in _SECTIONS:
             check_keys(service, path)
@@ -71,5 +75,11 @@ def check_usage(service: Service) -> None:
     for name, value in service.spec.variables.items():
         if re.search("(PASSWORD|PASSWD|SECRET|SECRET_KEY)$", name) and getattr(value, "literal", False) and value[3:]:
             service.warn(("environment", name), f"a password is in this file; write `${{{name}}}` and set it in .env")
+    for name, dependency in service.data.get("depends_on", {}).items():
+        is_written = any(key == "restart" and isinstance(key, Located) for key in dependency)  # `links` implies it
+        if is_written and dependency["restart"]:
+            problem = f"`{service.name}` keeps running when `{name}` is updated"
+            remedy = f"if it does not reconnect, run `manor restart {service.name}`"
+            service.warn(("depends_on", name, "restart"), f"{problem}; {remedy}")
     if re.search("certbot|acme-companion", service.spec.image):
         service.warn(("image",), "manor can obtain certificates itself; write `x-manor: { domains: [example.com] }`")

@@ -5,15 +5,19 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import shutil
 import stat
-from collections.abc import Mapping
+import time
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from manor.compose.image_steps import BUILT_CONTEXTS, dockerfiles_of
 from manor.compose.parser.model import Data
 from manor.config.errors import ManorError
 from manor.delivery.build_protocol import File
 from manor.delivery.layers import LAYER_FILE
+from manor.vagga.inputs.context_reads import UsableFiles
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.file_selection import FileFilter, parse_rules
@@ -21,6 +25,7 @@ from manor.vagga.inputs.image_digests import PULLED_FILE
 from manor.vagga.inputs.path_rules import below_work
 from manor.vagga.inputs.registry_logins import registry_of
 
+WRITTEN_LATELY_S: Final = 3600
 # All that a deployment reads of a built image, relative to its directory.
 IMAGE_FILES: Final = (
     "files", "uid_map", "gid_map", PULLED_FILE,
@@ -47,7 +52,8 @@ class BuildContext:
         self.registries: set[str] = set()
         for step in (step for container in containers.values() for step in container["setup"]):
             if step.tag == "Dockerfile":
-                self._add_dockerfile(step.value)
+                for options in dockerfiles_of(step.value):
+                    self._add_dockerfile(options)
             elif step.tag == "Image":
                 self._add_image(step.value["reference"])
             elif step.tag == "Copy":
@@ -55,6 +61,20 @@ class BuildContext:
                 self._add_tree(below_work(step.value["source"]) or ".", rules)
             elif step.tag == "Container" and step.value not in containers:
                 raise ManorError(f"`vagga:{step.value}` cannot be built on a node; deploy from a Linux computer")
+
+    def snapshot(self, contents: Iterable[str], directory: Path) -> dict[str, Path]:
+        """Return files with these contents. Those written lately, such as a log, are copied and hashed again."""
+        wanted = set(contents)
+        sources = {}
+        for number, (path, file) in enumerate(list(self.files.items())):
+            if file.kind not in "fx" or file.content not in wanted:
+                continue
+            source = self._root / path
+            if source.stat().st_mtime > time.time() - WRITTEN_LATELY_S:
+                source = Path(shutil.copy(source, directory / str(number)))
+                self.files[path] = describe_file(source) or file
+            sources[self.files[path].content] = source
+        return sources
 
     def _add_image(self, reference: str) -> None:
         transport, _, rest = reference.partition(":")
@@ -68,22 +88,26 @@ class BuildContext:
         file = options.get("path") or f"{context}/Dockerfile"
         self._add(file)
         text, copied = options.get("text") or self._read(file), set[Path]()
+        parsed = None
         with contextlib.suppress(ManorError):  # the build reports it
             parsed = ParsedDockerfile(text, file, options.get("target"), options.get("args", {}))
-            for image in parsed.images:
+            for image in (image for image in parsed.images if image.name not in options.get(BUILT_CONTEXTS, {})):
                 self._add_image(options.get("image-contexts", {}).get(image.name, image.name))
             top = Path(os.path.normpath(self._root / context))
             inside = (path for path in self._private if path.is_relative_to(top))
             copied = {path for path in inside if parsed.copies_file(str(path.relative_to(top)))}
-        self._add_context(context, f"{file}.dockerignore", left_out=self._private - copied)
+        self._add_context(context, f"{file}.dockerignore", left_out=self._private - copied, parsed=parsed)
         for other in options.get("contexts", {}).values():
             self._add_context(other, left_out=self._private)
 
-    def _add_context(self, top: str, *ignore_files: str, left_out: frozenset[Path]) -> None:
+    def _add_context(
+        self, top: str, *ignore_files: str, left_out: frozenset[Path], parsed: ParsedDockerfile | None = None
+    ) -> None:
         ignore = next((path for path in (*ignore_files, f"{top}/.dockerignore") if (self._root / path).is_file()), None)
         if ignore:
             self._add(ignore)
-        self._add_tree(top, DockerIgnore(self._read(ignore), ignore) if ignore else DockerIgnore(""), left_out)
+        selection = DockerIgnore(self._read(ignore), ignore) if ignore else DockerIgnore("")
+        self._add_tree(top, UsableFiles(selection, self._root / top, parsed) if parsed else selection, left_out)
 
     def _read(self, path: str) -> str:
         return (self._root / path).read_text("utf-8-sig", errors="replace")

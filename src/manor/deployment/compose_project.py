@@ -6,7 +6,9 @@ import argparse
 import contextlib
 import os
 import sys
+import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -15,13 +17,15 @@ import msgspec
 
 from manor.compose.build_access import build_credentials
 from manor.compose.compiler import NativeProject, compile_project, explain_finding
+from manor.compose.current_tags import CurrentTags
 from manor.compose.encryption import Encryptor
+from manor.compose.image_choice import choose_images
 from manor.compose.images import project_root
 from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
 from manor.compose.parser.config_json import format_config
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.compose.service import RouteCheck, Target
+from manor.compose.service import RouteCheck, Service, Target
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
 from manor.deployment import architectures
@@ -32,7 +36,7 @@ from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_current_nodes
 from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, record_hostnames
 from manor.deployment.image_pins import ImagePins
-from manor.deployment.image_sources import record_image_sources
+from manor.deployment.image_sources import known_images, record_image_sources
 from manor.deployment.image_volumes import find_image_volumes
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import is_in_roles_file, route_problems
@@ -69,6 +73,8 @@ class ComposeDeployment:
         self._remove_orphans = options.remove_orphans
         self._pull = vars(options).get("pull", False)
         self._no_build = vars(options).get("no_build", False)
+        self._keeps_tags = self._no_build or vars(options).get("keep_tags", False)
+        self._tags: CurrentTags | None = None  # set by `prepare`: `--show` asks no registry
         self._pins: ImagePins | None = None  # set by `prepare`
         self._announced: list[str] = []  # the notices that came before the build
         self._diagnostics = Diagnostics()
@@ -117,8 +123,13 @@ class ComposeDeployment:
             volumes=facts.volumes,
             kept_hostnames=facts.kept_hostnames,
             check_routes=check_routes,
+            run_id=str(time.time_ns()),
         )
+        known = replace(known_images(facts.current), refresh=self._pull)
+        if self._tags is not None:
+            known = replace(known, pull_problem=partial(self._tags.pull_problem, architecture=facts.architecture))
         try:
+            self.project = choose_images(self.project, known, self._diagnostics)
             native = compile_project(self.project, target, self._diagnostics)
         finally:
             self._print_warnings()
@@ -143,6 +154,7 @@ class ComposeDeployment:
         self._fetch_facts(agent, present, version)
         nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
         self._choose_architecture(nodes, present, display)
+        self._tags = CurrentTags(self.root)
         native = self.compile(None if is_in_roles_file(present) else partial(route_problems, agent, [self.name]))
         self.native = native
         require_current_nodes(nodes)
@@ -161,6 +173,8 @@ class ComposeDeployment:
             write_whole(self._generated / name, content, mode=0o600)
         earlier = {} if self._pull else self._facts.current or self._removed_release(agent, present)
         self._pins = ImagePins(native, earlier, self._generated / "pulled.json")
+        if not (self._pull or self._keeps_tags):
+            self._follow_tags(self._pins, self._tags, display)
         self._write_containers()
         self._announce_volumes(native, display)
         build_credentials(self.project).export()
@@ -179,7 +193,7 @@ class ComposeDeployment:
                 raise DeployFailed(f"{problem}; leave out --no-build, or add --pull to deploy it anyway")
             self._write_containers()
             release = release_of(self.root, self.name, build())
-        if names := self.pinned_names:
+        if self._pins is not None and (names := self._pins.kept_names):
             display.say(f"{self.name}: using the cluster's {', '.join(names)}; --pull fetches newer images")
         release.explain = partial(explain_finding, self.project)
         facts = self._facts
@@ -197,6 +211,16 @@ class ComposeDeployment:
         limit_patience(release)
         record_base_images(release, facts.current)
         return release
+
+    def _follow_tags(self, pins: ImagePins, tags: CurrentTags, display: Display) -> None:
+        diagnostics = Diagnostics()
+        services = [Service(name, self.project, diagnostics) for name in self.project.spec.services]
+        moved = pins.follow_tags(services, tags)
+        for warning in (warning for warning in diagnostics.warnings if warning not in self._diagnostics.warnings):
+            print(warning, file=sys.stderr)
+        diagnostics.raise_errors()
+        if moved:
+            display.say(f"{self.name}: pulling a newer {', '.join(moved)}, as the file asks")
 
     def _write_containers(self) -> None:
         assert self.native is not None and self._pins is not None

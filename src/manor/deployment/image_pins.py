@@ -8,23 +8,21 @@ then show whether that still holds.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from manor.compose.compiler import NativeProject
-from manor.compose.parser.model import Data
+from manor.compose.current_tags import CurrentTags
+from manor.compose.image_steps import image_sources
+from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged
-from manor.config.dialect import MIB
 from manor.config.errors import ManorError
-from manor.config.files import read_at_most
 from manor.deployment.release import Release
 from manor.kernel.files import write_whole
-from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.image_digests import PulledImage, read_pulled
-from manor.vagga.inputs.image_references import image_reference
 
 DIGESTS_KEY: Final = "image_digests"  # of a daemon or command in a release
 
@@ -39,13 +37,35 @@ class ImagePins:
         self._cache = cache
         bases = {process: native.containers[name]["setup"][0].value for process, name in native.images.items()}
         self._base_of = {process: base for process, base in bases.items() if base in native.containers}
-        self._references = {base: _references(self._step(base), native.root) for base in {*self._base_of.values()}}
+        self._references = {
+            base: {source.reference for source in image_sources(self._step(base), native.root)}
+            for base in {*self._base_of.values()}
+        }
         recorded = _recorded(earlier)
         self._wanted = {base: self._choose(base, recorded) for base in self._references}
         self._unpinned: dict[str, list[PulledImage]] = {}  # what the last build got without a pin
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._unpinned = msgspec.json.decode(cache.read_bytes(), type=dict[str, list[PulledImage]])
+        self._followed: set[str] = set()
         self._applied: dict[str, _ByTag] = {base: {} for base in self._references}
+
+    def follow_tags(self, services: Iterable[Service], tags: CurrentTags) -> list[str]:
+        """Want the current images for those services whose policy asks for them. Returns the tags that have moved."""
+        moved = []
+        for service in (service for service in services if service.name in self._base_of):
+            base = self._base_of[service.name]
+            wanted = self._wanted[base]
+            for image in list(tags.pins(service, self._step(base), wanted.values())):
+                self._followed.add(image.name)
+                if wanted.setdefault(image.key, image).id != image.id:
+                    wanted[image.key] = image
+                    moved.append(image.name)
+        return sorted(set(moved))
+
+    @property
+    def kept_names(self) -> list[str]:
+        """Those of `pinned_names` for which nobody has looked for a newer image."""
+        return [name for name in self.pinned_names if name not in self._followed]
 
     def apply(self) -> None:
         """Add the pins that are needed to the project's containers."""
@@ -97,16 +117,3 @@ def _recorded(release: Mapping[str, Any]) -> dict[str, list[PulledImage]]:
         return msgspec.convert(records, dict[str, list[PulledImage]])
     except msgspec.ValidationError as error:
         raise ManorError(f"the cluster's release has invalid `{DIGESTS_KEY}`: {error}; deploy with --pull") from None
-
-
-def _references(step: Tagged, root: Path) -> set[str]:
-    """The images that an `!Image` or `!Dockerfile` step names."""
-    options: Data = step.value
-    if step.tag == "Image":
-        return {options["reference"]}
-    try:
-        text = options.get("text") or read_at_most(root / options["path"], MIB).decode("utf-8-sig", errors="replace")
-        images = ParsedDockerfile(text, "Dockerfile", options.get("target"), options.get("args", {})).images
-    except (OSError, ManorError):  # the build reports it
-        return set()
-    return {image_reference(options.get("image-contexts", {}).get(image.name, image.name)) for image in images}

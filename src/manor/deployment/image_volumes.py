@@ -13,13 +13,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from manor.compose.image_steps import BUILT_CONTEXTS, parse_dockerfile
 from manor.compose.parser.model import Data
-from manor.config.dialect import MIB
 from manor.config.errors import ManorError
-from manor.config.files import read_at_most
 from manor.kernel.files import write_whole
 from manor.vagga.image_store.runtime_config import RuntimeConfig
-from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.image_references import image_problem, image_reference, without_ignored_tag
 
 INSPECT_WITHIN_S: Final = 10
@@ -65,14 +63,20 @@ def _recipe(containers: Mapping[str, Data], name: str, root: Path) -> _Recipe:
     options, architecture = step.value, step.value.get("architecture")
     if step.tag == "Image":
         return _Recipe(options["reference"], architecture)
-    try:
-        text = options.get("text") or read_at_most(root / options["path"], MIB).decode("utf-8-sig", errors="replace")
-        base, added = ParsedDockerfile(text, "Dockerfile", options.get("target"), options.get("args", {})).volumes()
-    except (OSError, ManorError):  # the build reports it
+    return _dockerfile_recipe(options, architecture, root)
+
+
+def _dockerfile_recipe(options: Data, architecture: str | None, root: Path) -> _Recipe:
+    if (parsed := parse_dockerfile(options, root)) is None:
         return _Recipe()
-    if base is None:
+    base, added = parsed.volumes()
+    if base is None or base.name in options.get("contexts", {}):
         return _Recipe(added=frozenset(added))
-    return _Recipe(image_reference(base.name), base.architecture or architecture, frozenset(added))
+    if built := options.get(BUILT_CONTEXTS, {}).get(base.name):
+        below = _dockerfile_recipe(built.value, base.architecture or architecture, root)
+        return below._replace(added=below.added | added)
+    name = options.get("image-contexts", {}).get(base.name, base.name)
+    return _Recipe(image_reference(name), base.architecture or architecture, frozenset(added))
 
 
 def _cache_key(recipe: _Recipe, root: Path) -> str:

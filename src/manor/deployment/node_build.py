@@ -7,6 +7,7 @@ import contextlib
 import hashlib
 import os
 import shutil
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -105,7 +106,8 @@ class NodeBuild:
         self._display.say(f"building on {self._node}")
         private = frozenset({compose.project.directory / ".env", *secret_files(compose.project)})
         context = BuildContext(compose.root, compose.native.containers, private)
-        synced = self._upload(context.files)
+        with tempfile.TemporaryDirectory(dir=compose.vagga_file.parent) as copies:
+            synced = self._upload(context, Path(copies))
         if compose.pinned_names and not synced.takes_pins:
             problem = f"manor on {self._node} is too old to keep the cluster's {compose.pinned_names[0]}"
             raise DeployFailed(f"{problem}; run `manor setup`, or take the newest images with --pull")
@@ -146,12 +148,15 @@ class NodeBuild:
             return Tagged(step.tag, {key: value for key, value in step.value.items() if key != "architecture"})
         return step
 
-    def _upload(self, files: dict[str, protocol.File]) -> protocol.Reply:
+    def _upload(self, context: BuildContext, copies: Path) -> protocol.Reply:
         """Send the files that the node lacks, and return its reply to their listing."""
         while waiting := self._ask(protocol.Poll()).waiting:
             show_row(self._display, "build", waiting)
-        reply = self._ask(protocol.Sync(files))
-        paths = {file.content: self._compose.root / path for path, file in files.items() if file.kind in "fx"}
+        listed = dict(context.files)
+        reply = self._ask(protocol.Sync(listed))
+        paths = context.snapshot(reply.wanted, copies)
+        if context.files != listed:
+            reply = self._ask(protocol.Sync(context.files))
         batches = BatchQueue((name, 0, paths[name].stat().st_size) for name in reply.wanted)
         say_detail(self._display, f"sending {len(reply.wanted)} changed files, {batches.total_bytes} bytes")
         while batch := batches.take():

@@ -1,6 +1,7 @@
 """`build.secrets`, `build.ssh` and `build.additional_contexts`, from the Compose file to the image."""
 
 import json
+import os
 import subprocess
 
 import pytest
@@ -11,7 +12,7 @@ from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Service
 from manor.compose.yaml_output import dump
-from manor.deployment.build_context import BuildContext
+from manor.deployment.build_context import BuildContext, describe_file
 from manor.vagga.inputs.build_credentials import VARIABLE
 from tests.vagga.dockerfiles.private_registry import private_registry
 from tests.vagga.dockerfiles.project import write_project
@@ -111,7 +112,7 @@ def test_a_node_is_sent_the_additional_contexts(project):
 
 @pytest.mark.parametrize(
     ("source", "cause"),
-    [("service:db", "`service:` context"), ("https://git.test/a.git", "remote"), ("./absent", "not a directory")],
+    [("service:db", "not an active service"), ("https://git.test/a.git", "remote"), ("./absent", "not a directory")],
 )
 def test_a_context_that_cannot_be_used_is_refused_with_its_line(project, source, cause):
     project.write("app/Dockerfile", "FROM scratch\n")
@@ -119,3 +120,31 @@ def test_a_context_that_cannot_be_used_is_refused_with_its_line(project, source,
     [error] = compile_project(project)[2].errors
     assert "compose.yaml:8:" in str(error)
     assert cause in str(error)
+
+
+def test_a_node_is_sent_a_growing_file_as_it_was_at_one_moment(project):
+    project.write("app/Dockerfile", "FROM scratch\nCOPY Dockerfile /\n")
+    project.write("compose.yaml", "services: { web: { build: app } }")
+    log = project.write("app/debug.log", "one")
+    context = BuildContext(project.root, compile_project(project)[1])
+    log.write_text("one two")
+    sources = context.snapshot([file.content for file in context.files.values()], project.home)
+    log.write_text("one two three")
+    listed = context.files["app/debug.log"]
+    assert sources[listed.content].read_text() == "one two"
+    assert describe_file(sources[listed.content]) == listed
+
+
+@pytest.mark.system
+def test_files_that_cannot_be_read_fail_only_a_build_that_copies_them(users_project):
+    project = users_project
+    project.write("app/Dockerfile", "FROM scratch\nCOPY code /\n")
+    project.write("app/code", "code")
+    (project.root / "app/pgdata").mkdir(0o700)
+    (project.root / "app/acme.json").touch(0o600)
+    (project.root / os.fsdecode(b"app/caf\xe9")).touch()
+    project.config("containers: { c: { setup: [!Dockerfile app/Dockerfile] } }")
+    project.out("_build", "--builder=buildah", "c")
+    assert (project.image("c") / "code").read_text() == "code"
+    project.write("app/Dockerfile", "FROM scratch\nCOPY code pgdata /\n")
+    assert b"pgdata" in project.run("_build", "--builder=buildah", "c").stderr.splitlines()[-1]

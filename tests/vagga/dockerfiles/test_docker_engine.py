@@ -1,4 +1,4 @@
-"""Builds and pulls with a real Docker engine, in a test node. CI runs one build, `make test-targets` all."""
+"""Builds and pulls with a real Docker engine, in a test node. CI runs two builds, `make test-targets` all."""
 
 import contextlib
 import json
@@ -73,6 +73,20 @@ def test_the_engine_is_the_default_and_builds_the_recorded_image(build, project)
     config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
     assert observations((root / "observed").read_text(), config) == json.loads(RECORDING.read_text())["observations"]
     assert build(step, "--builder=buildah") == ""
+
+
+def test_a_base_is_built_first_and_the_tag_behind_it_is_recorded(build, project, node):
+    with moving_registry(project.home) as registry, forwarded(node, "-R", f"{registry.address}:{registry.address}"):
+        wait_until("the forwarded port", lambda: registry.address in run(node, "ss -ltn"), within_s=60)
+        digest = registry.push("17")
+        first = {"context": "app", "text": f"FROM base\nCOPY --from={registry.image} /version /\nENV SET=first"}
+        text = json.dumps("FROM first:latest\nRUN echo $SET $(cat /version) > /result")
+        contexts = f'{{ "first:latest": !Dockerfile {json.dumps(first)} }}'
+        build(f"!Dockerfile {{ context: app, text: {text}, built-contexts: {contexts} }}", "--builder=docker")
+        assert (project.image("c") / "result").read_text() == "first 17\n"
+        assert [pin["digest"] for pin in json.loads((project.image("c").parent / "pulled.json").read_text())] == [
+            digest
+        ]
 
 
 @on_demand

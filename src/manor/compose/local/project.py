@@ -14,11 +14,14 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from manor.compose.build_access import build_credentials
 from manor.compose.compiler import SERVICES_MAX
 from manor.compose.container import extension_command, image_overrides
+from manor.compose.current_tags import CurrentTags
+from manor.compose.image_choice import KnownImages, choose_images
 from manor.compose.images import base_containers, project_root
 from manor.compose.keys import Treatment, keys_treated
 from manor.compose.local.background import BackgroundRun, LocalService
@@ -29,7 +32,7 @@ from manor.compose.network_mode import network_owner
 from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.parser.readers import suggest
 from manor.compose.process import default_hostname, hostname, restart_policy, sysctls
-from manor.compose.service import Service
+from manor.compose.service import Service, Target
 from manor.compose.support import check_keys
 from manor.compose.yaml_output import Tagged, dump
 from manor.config.dialect import VAGGA
@@ -66,14 +69,17 @@ def run_project(
     diagnostics: Diagnostics,
     *,
     pull: bool = False,
+    keep_tags: bool = False,
     builder: BuilderKind | None = None,
     background: BackgroundRun | None = None,
 ) -> int:
     """Run the named services with their dependencies, or all, and return the exit status. Changes directory."""
+    tags = CurrentTags(project_root(project))
+    project = choose_images(project, KnownImages(pull_problem=tags.pull_problem), diagnostics)
     services = _select(project, names, diagnostics)
     with _exclusive(project.name), tempfile.TemporaryDirectory(prefix="manor-up-") as temporary:
         scratch = Path(temporary)
-        images, containers = _load_images(project, services)
+        images, containers = _load_images(project, services, None if pull or keep_tags else tags)
         mounts = [LocalMounts(one, images.project, scratch, _generated_files(one, services)) for one in services]
         ports = [port for service in services for port in publish_ports(service)]
         diagnostics.raise_errors()
@@ -162,12 +168,19 @@ def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) ->
     return services
 
 
-def _load_images(project: Project, services: Sequence[Service]) -> tuple[Images, dict[str, str]]:
+def _load_images(
+    project: Project, services: Sequence[Service], tags: CurrentTags | None
+) -> tuple[Images, dict[str, str]]:
     """Load the services' containers on top of the project's vagga.yaml. Returns each service's container too."""
     root, diagnostics = project_root(project), services[0].diagnostics
-    everything = [Service(str(name), project, diagnostics) for name in project.spec.services]
+    target = Target(run_id=str(time.time_ns()))
+    everything = [Service(str(name), project, diagnostics, target) for name in project.spec.services]
     known_errors = len(diagnostics.errors)
     containers, names = base_containers(everything, root)
+    for service in (service for service in services if names[service.name] in containers):
+        step = containers[names[service.name]]["setup"][0]
+        if tags is not None and (pins := sorted(tags.pins(service, step))):
+            step.value["pins"] = msgspec.to_builtins(pins)
     if len(diagnostics.errors) > known_errors:
         diagnostics.raise_errors()
     os.chdir(root)

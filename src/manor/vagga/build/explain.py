@@ -95,6 +95,9 @@ def _differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str
             continue
         if key == "files" and isinstance(was, list) and isinstance(now, list):
             yield from _paths({entry[0]: entry[1:] for entry in was}, {entry[0]: entry[1:] for entry in now})
+        elif key == "built" and isinstance(was, dict) and isinstance(now, dict):
+            for name in sorted(was.keys() & now.keys()):
+                yield from (f"{name}: {text}" for text in _differences(was[name], now[name]))
         elif isinstance(was, list) and isinstance(now, list):
             number = next((n for n, pair in enumerate(zip(was, now, strict=False)) if pair[0] != pair[1]), None)
             if number is None:

@@ -89,6 +89,18 @@ def link_image(place: Path, architecture: str | None, config: bytes | None, to: 
         os.link(layer, to / layer.name)
 
 
+def link_as_layout(place: Path, to: Path) -> str:
+    """Hard-link an image in the `dir:` format into a new OCI layout, and return the digest of its manifest."""
+    (to / BLOBS).mkdir(parents=True)
+    for blob in place.iterdir():
+        os.link(blob, to / BLOBS / blob.name)
+    media_type = msgspec.json.decode((place / "manifest.json").read_bytes()).get("mediaType", MANIFEST)
+    manifest = add_blob(to, to / BLOBS / "manifest.json", media_type)
+    (to / "index.json").write_bytes(msgspec.json.encode({"schemaVersion": 2, "manifests": [manifest]}))
+    (to / "oci-layout").write_bytes(msgspec.json.encode({"imageLayoutVersion": "1.0.0"}))
+    return str(manifest["digest"])
+
+
 def _read_manifest(place: Path, wanted: str) -> dict[str, Any]:
     top = place / ("index.json" if _is_oci_layout(place) else "manifest.json")
     refuse_link(top)

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import fnmatch
+import os
 import posixpath
+import re
 import stat
 from collections.abc import Iterable
+from pathlib import Path
 
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.file_digests import SelectedFile
+from manor.vagga.inputs.file_selection import FileFilter
 
 
 class ContextReads:
@@ -24,6 +28,30 @@ class ContextReads:
 
     def __contains__(self, path: str) -> bool:
         return any(not pattern or _overlap(_names(path), pattern) for pattern in self._patterns)
+
+
+class UsableFiles:
+    """A filter for the context in `top` that also drops what the Dockerfile does not read and vagga could not.
+
+    That is typically a database's directory, which a local container has given to another user.
+    """
+
+    def __init__(self, selection: FileFilter, top: Path, parsed: ParsedDockerfile) -> None:
+        self._selection = selection
+        self._top = str(top)
+        self._reads = ContextReads(parsed, ())
+
+    def takes(self, path: str, *, is_directory: bool) -> bool:
+        return self._selection.takes(path, is_directory=is_directory) and self._is_usable(path, os.R_OK)
+
+    def enters(self, path: str) -> bool:
+        return self._selection.enters(path) and self._is_usable(path, os.R_OK | os.X_OK)
+
+    def _is_usable(self, path: str, access: int) -> bool:
+        if path in self._reads:
+            return True
+        is_utf8 = path.isascii() or not re.search("[\ud800-\udfff]", path)
+        return is_utf8 and os.access(f"{self._top}/{path}", access, follow_symlinks=False)
 
 
 def _names(path: str) -> list[str]:

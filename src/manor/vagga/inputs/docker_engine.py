@@ -61,6 +61,10 @@ def pull_image(name: str, architecture: str | None, to: Path, *, refresh: bool) 
         (to / DIGEST_FILE).write_text(digests[0])
 
 
+def has_image(name: str) -> bool:
+    return _docker("image", "inspect", "--format={{.Id}}", "--", name).returncode == 0
+
+
 def _repository(name: str) -> str:
     """An image's name without tag and digest, in the short form that Docker prints."""
     return re.sub(r"^((index\.)?docker\.io/)?(library/)?|:[^/]*$", "", name.partition("@")[0])

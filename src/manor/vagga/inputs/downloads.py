@@ -14,10 +14,11 @@ import shlex
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from manor.kernel.files import remove_tree
 from manor.vagga.builder_choice import BuilderKind, choose_builder, docker_is_reachable, requested_builder
@@ -34,11 +35,14 @@ from manor.vagga.settings import Settings, expanded
 from manor.vagga.warm_start.runner import proxy_variables
 
 ATTEMPTS: Final = 3
+PULL_AGAIN_AFTER_S: Final = (1, 3)
 WITHOUT_A_BYTE_S: Final = 60.0
 PROGRAM_TIMEOUT_S: Final = 3600.0
 SCHEMES: Final = ("http://", "https://")
 # Git exports these to hooks; they would point our git commands at the user's own repository.
 REPOSITORY_VARIABLES: Final = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR", "GIT_OBJECT_DIRECTORY")
+
+_Result = TypeVar("_Result")
 
 
 def url_problem(url: str) -> str | None:
@@ -198,11 +202,12 @@ class Fetcher:
             reference = f"{transport}:{self.files.root / self.files.behind_links(path).place}{colon}{tag}"
         options = [f"--override-arch={architecture}"] if architecture else []
 
-        def copy(to: Path) -> None:
-            if transport == "docker" and self.uses_docker and self._pull_with_docker(reference, architecture, to):
+        def copy(to: Path, with_docker: bool) -> None:
+            remove_tree(to)
+            if with_docker and self._pull_with_docker(reference, architecture, to):
                 return
             try:  # `dir:` keeps the config as it is; converting to `oci:` would drop Docker's health check
-                with _store_login(reference) as variables:
+                with store_login(reference) as variables:
                     run_host("skopeo", [*options, "copy", "--quiet", reference, f"dir:{to}"], variables)
             except PreparationError as error:
                 if found := re.search(r"Digest did not match, expected (sha256:\w{12})", str(error)):
@@ -210,7 +215,13 @@ class Fetcher:
                     raise PreparationError(f"{text}; export or push the image again") from None
                 raise
 
-        entry = self.kept(_image_entry(key, architecture), copy)
+        def fetch(to: Path) -> None:
+            if transport == "docker":
+                retrying_pull(partial(copy, to, with_docker=self.uses_docker))
+            else:
+                copy(to, with_docker=False)
+
+        entry = self.kept(_image_entry(key, architecture), fetch)
         self.used_images.add(entry.name)
         return entry
 
@@ -250,13 +261,22 @@ class Fetcher:
         return True
 
 
+def retrying_pull(pull: Callable[[], _Result]) -> _Result:
+    """Every failure is retried: neither skopeo nor Docker tells a passing one apart, except in its message."""
+    for delay_s in PULL_AGAIN_AFTER_S:
+        with contextlib.suppress(PreparationError):
+            return pull()
+        time.sleep(delay_s)
+    return pull()
+
+
 def _image_entry(key: str, architecture: str | None) -> str:
     text = f"{key} --override-arch={architecture}" if architecture else key
     return f"images/{hashlib.sha256(text.encode()).hexdigest()}"
 
 
 @contextlib.contextmanager
-def _store_login(reference: str) -> Iterator[dict[str, str]]:
+def store_login(reference: str) -> Iterator[dict[str, str]]:
     """Yield the variables that give skopeo a login from Docker's `credsStore`, which it does not read."""
     registry = registry_of(reference)
     if not reference.startswith("docker://") or (login := find_store_login(registry)) is None:

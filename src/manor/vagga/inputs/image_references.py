@@ -13,6 +13,11 @@ def image_reference(name: str) -> str:
     return name if name.startswith(IMAGE_TRANSPORTS) else f"docker://{name}"
 
 
+def short_name(name: str) -> str:
+    """An image's name without what Docker assumes, so that two spellings of it are equal."""
+    return re.sub(r"^((index\.)?docker\.io/)?(library/)?|:latest$", "", name)
+
+
 def without_ignored_tag(reference: str) -> str:
     """Drop the tag of a `docker://` reference that has a digest: skopeo refuses both, and Docker ignores the tag."""
     name, at, digest = reference.partition("@")

@@ -14,7 +14,6 @@ import json
 import os
 import re
 import shutil
-import stat
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -29,17 +28,16 @@ from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet
 from manor.vagga.image_store.buildah_history import record_build
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import restore_holes
-from manor.vagga.image_store.oci_layout import host_architecture, link_for_buildah, read_layout
+from manor.vagga.image_store.oci_layout import host_architecture, link_as_layout, link_for_buildah, read_layout
 from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.context_reads import ContextReads
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
-from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.image_digests import PulledImage, find_pin
-from manor.vagga.inputs.image_references import image_problem, image_reference
+from manor.vagga.inputs.image_references import image_problem, image_reference, short_name
 from manor.vagga.inputs.path_rules import ProjectPath, normal
 from manor.vagga.inputs.private_directory import private_directory, remove_abandoned
 from manor.vagga.inputs.staged_context import StagedContext
@@ -48,9 +46,10 @@ from manor.vagga.settings import Settings, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, PATH
 from manor.vagga.steps.buildah_cache import locked_cache
 from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, run_sandboxed
+from manor.vagga.steps.dockerfile_context import copy_context, require_same_inputs, select_context
 from manor.vagga.steps.files import InputChanged, copy_inputs
 from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, fetch_image, import_image, note_pull, split_import
-from manor.vagga.steps.step import Action, CacheInputs, Step, content_fields
+from manor.vagga.steps.step import CacheInputs, Parts, Step, content_fields
 
 if TYPE_CHECKING:
     from manor.vagga.steps.build_root import BuildRoot
@@ -67,6 +66,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
     Attributes:
         contexts, image_contexts: additional build contexts by name: directories, and images.
+        built_contexts: more of them, which are built first, with this step's architecture and pins.
+        rebuild: any text. Each new one runs all instructions again.
         secrets, ssh: for each id of the Dockerfile, a name in `BuildCredentials`.
     """
 
@@ -87,6 +88,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     secrets: dict[MountId, str] = {}  # noqa: RUF012
     ssh: dict[MountId, str] = {}  # noqa: RUF012
     pins: tuple[PulledImage, ...] = ()
+    built_contexts: dict[str, Dockerfile] = {}  # noqa: RUF012
+    rebuild: str | None = None
 
     @property
     def words(self) -> str:
@@ -97,6 +100,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         return os.path.normpath(self.path or f"{self.context or '.'}/Dockerfile")
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
+        parsed = self._parse(files)
+        built = {image.name: step.counts(files) for image, step in self._built(parsed).items()}
         return {
             "format": IMPORT_FORMAT,
             "dockerfile": self.text or files.content(files.behind_links(self.file)),
@@ -107,7 +112,9 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             **({"cross": True} if self.architecture not in (None, host_architecture()) else {}),
             **({} if self.lithos_config else {"lithos_config": False}),
             **({"pins": " ".join(pin.id for pin in self.pins)} if self.pins else {}),
-            "images": [image_cache_inputs(self._reference(image), files) for image in self._parse(files).images],
+            **({"built": built} if built else {}),
+            **({"rebuild": self.rebuild} if self.rebuild else {}),
+            "images": [image_cache_inputs(self._reference(image), files) for image in self._pulled(parsed)],
             "files": content_fields(files, self._select_context(files)),
             **{f"context {name}": content_fields(files, found) for name, found in self._select_others(files).items()},
         }
@@ -115,51 +122,74 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     def fetch(self, fetcher: Fetcher) -> Any:
         """Return the image that Docker has built, or else the base images for buildah."""
         files = ProjectFiles(fetcher.files.root)
+        obstacle = self._docker_obstacle(files)
+        if obstacle and fetcher.requires_docker:
+            raise obstacle
+        if not obstacle and fetcher.uses_docker:
+            return self._run_docker(fetcher, files)
+        return self._fetch_bases(fetcher, files)
+
+    def _docker_obstacle(self, files: ProjectFiles) -> ConfigurationError | None:
         parsed = self._parse(files)
-        local = [line for image, line in parsed.images.items() if not self._reference(image).startswith("docker://")]
-        if local and fetcher.requires_docker:
-            raise parsed.error(local[0], "Docker cannot read an image from the project; use `--builder buildah`")
-        if not local and fetcher.uses_docker:
-            return self._run_docker(fetcher, files, parsed)
-        return [[*image, str(fetch_image(fetcher, *self._source(image), self.pins))] for image in parsed.images]
+        for image in self._pulled(parsed):
+            if not self._reference(image).startswith("docker://"):
+                problem = "Docker cannot read an image from the project; use `--builder buildah`"
+                return parsed.error(parsed.images[image], problem)
+        return next(filter(None, (step._docker_obstacle(files) for step in self._built(parsed).values())), None)
+
+    def _fetch_bases(self, fetcher: Fetcher, files: ProjectFiles) -> list[Any]:
+        """Return each base image with its directory, or with the bases from which it is built."""
+        parsed = self._parse(files)
+        pulled = {image: str(fetch_image(fetcher, *self._source(image), self.pins)) for image in self._pulled(parsed)}
+        built = {image: step._fetch_bases(fetcher, files) for image, step in self._built(parsed).items()}
+        return [[*image, place] for image, place in (pulled | built).items()]
 
     def build(self, guest: BuildRoot) -> None:
         import_image(guest, self._built_image(guest), self.architecture, for_lithos=self.lithos_config)
 
-    def split(self, guest: BuildRoot) -> tuple[list[tuple[CacheInputs, Action]], Action]:
+    def split(self, guest: BuildRoot) -> Parts:
         return split_import(self._built_image(guest), self.architecture, for_lithos=self.lithos_config)
 
     def _built_image(self, guest: BuildRoot) -> Path:
         """Return the directory of the built image, which lasts until the step ends."""
         fetched = guest.fetch()
         if isinstance(fetched, list):
-            with self._with_secrets(guest.settings) as guest.settings:
-                return self._run_buildah(guest, fetched)
-        self._check_unchanged(guest, msgspec.json.decode(Path(fetched["inputs"]).read_bytes()))
+            return self._build_with_buildah(guest, fetched, guest.counted)
+        self._check_unchanged(guest, guest.counted, msgspec.json.decode(Path(fetched["inputs"]).read_bytes()))
         guest.tell("vagga: built with docker")
-        guest.pulled += self._docker_pins(self._parse(guest.files)).values()
+        guest.pulled += msgspec.convert(fetched["pulled"], list[PulledImage])
         return Path(fetched["image"])
 
-    def _run_docker(self, fetcher: Fetcher, files: ProjectFiles, parsed: ParsedDockerfile) -> dict[str, str]:
+    def _run_docker(self, fetcher: Fetcher, files: ProjectFiles) -> dict[str, Any]:
         """Build a copy of the context, so that Docker sees exactly what the cache key covers."""
         from manor.vagga.inputs.docker_engine import build_image, build_into_layout, exports_layouts
 
+        parsed = self._parse(files)
         if not is_quiet():
             print("vagga: building with docker", file=sys.stderr, flush=True)
         job, inputs = fetcher.own_directory(), self.counts(files)
         (job / "inputs.json").write_bytes(msgspec.json.encode(inputs))
         context = self._select_context(files)
-        _copy_context(files, context, parsed, job / "project")
+        copy_context(files, context, parsed, job / "project")
         (job / "Dockerfile").write_text(self.text or files.text(self.file))
         (job / "Dockerfile.dockerignore").write_text("# The copy is already filtered.\n")
         options = [f"--platform=linux/{self.architecture or host_architecture()}", f"--file={job}/Dockerfile"]
-        options += [f"--target={self.target}"] * bool(self.target) + ["--no-cache"] * fetcher.force
+        options += [f"--target={self.target}"] * bool(self.target) + ["--no-cache"] * bool(
+            fetcher.force or self.rebuild
+        )
         options += ["--pull"] * (fetcher.refresh_before > 0)
         options += [f"--build-arg={name}={value}" for name, value in self.args.items()]
         options += [f"--build-context={name}={job / path}" for name, path in self._copy_others(files, job).items()]
-        pinned = {name: f"{pin.name}@{pin.digest}" for name, pin in self._docker_pins(parsed).items()}
+        pins = self._docker_pins(fetcher, parsed)
+        pulled = msgspec.to_builtins([*pins.values()])
+        for number, (image, step) in enumerate(self._built(parsed).items()):
+            base = step._run_docker(fetcher, files)
+            digest = link_as_layout(Path(base["image"]), job / f"base{number}")
+            options.append(f"--build-context={short_name(image.name)}=oci-layout://{job}/base{number}@{digest}")
+            pulled += base["pulled"]
+        pinned = {name: f"{pin.name}@{pin.digest}" for name, pin in pins.items()}
         replaced = self.image_contexts | pinned
-        options += [f"--build-context={name}={IMAGE_CONTEXT}{image}" for name, image in replaced.items()]
+        options += [f"--build-context={short_name(name)}={IMAGE_CONTEXT}{image}" for name, image in replaced.items()]
         with self._with_secrets(fetcher.settings) as settings:
             paths = {name: expanded(file) for name, file in settings.build_secrets.items()}
             options += [f"--secret=id={name},src={path}" for name, path in paths.items()]
@@ -170,7 +200,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
                     build_into_layout(options, read_secrets(paths.values()), layout, self.architecture, job / "image")
             else:
                 build_image(options, read_secrets(paths.values()), job / "image")
-        return {"image": str(job / "image"), "inputs": str(job / "inputs.json")}
+        return {"image": str(job / "image"), "inputs": str(job / "inputs.json"), "pulled": pulled}
 
     @contextlib.contextmanager
     def _with_secrets(self, settings: Settings) -> Iterator[Settings]:
@@ -194,22 +224,34 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         granted = {target: BuildCredentials.from_environment().ssh_path(name) for target, name in self.ssh.items()}
         return ({"default": agent} if agent else {}) | granted
 
-    def _run_buildah(self, guest: BuildRoot, fetched: list[Any]) -> Path:
+    def _build_with_buildah(self, guest: BuildRoot, fetched: list[Any], counted: Mapping[str, Any]) -> Path:
         parsed = self._parse(guest.files)
+        places = {BaseImage(name, architecture): place for name, architecture, place in fetched}
+        if places.keys() != parsed.images.keys():
+            raise InputChanged(f"`{self.file}` keeps changing during the build; run it again when it is stable")
+        bases = {image: Path(places[image]) for image in self._pulled(parsed)}
+        for image, place in bases.items():
+            note_pull(guest, place, *self._source(image), self.pins)
+        settings = guest.settings
+        for image, step in self._built(parsed).items():
+            bases[image] = step._build_with_buildah(guest, places[image], counted["built"][image.name])
+            guest.settings = settings  # without that build's secrets
+        with self._with_secrets(settings) as guest.settings:
+            return self._run_buildah(guest, parsed, bases, counted)
+
+    def _run_buildah(
+        self, guest: BuildRoot, parsed: ParsedDockerfile, bases: Mapping[BaseImage, Path], counted: Mapping[str, Any]
+    ) -> Path:
         version = _buildah_version()
         guest.tell("vagga: building with buildah")
-        bases = {BaseImage(name, architecture): Path(place) for name, architecture, place in fetched}
-        if bases.keys() != parsed.images.keys():
-            raise InputChanged(f"`{self.file}` keeps changing during the build; run it again when it is stable")
         job = guest.own_directory(guest.cache("buildah"))
         context = self._select_context(guest.files)
-        _copy_context(guest.files, context, parsed, job / "project")
+        copy_context(guest.files, context, parsed, job / "project")
         others = self._copy_others(guest.files, job)
-        self._check_unchanged(guest, self.counts(ProjectFiles(guest.files.root)))
+        self._check_unchanged(guest, counted, self.counts(ProjectFiles(guest.files.root)))
 
         commands, names, linked = [], {}, guest.own_directory(job.parent)
         for number, (image, place) in enumerate(bases.items()):
-            note_pull(guest, place, *self._source(image), self.pins)
             link_for_buildah(place, image.architecture or self.architecture, linked / str(number))
             names[image] = f"localhost/{number}-{'-'.join(re.findall('[a-z0-9]+', image.name.lower()[:80]))}"
             commands.append(["skopeo", "copy", "--quiet", f"dir:/bases/{number}", f"containers-storage:{names[image]}"])
@@ -224,14 +266,16 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         }
         staged = StagedContext(job / "project" / context[0].place, job.resolve() / "staged")
         translation = Translation(parsed, configs, staged, version)
-        text = parsed.render(names, partial(_mount_digest, guest, linked), prologue, translation)
+        text = parsed.render(names, partial(_mount_digest, counted, linked), prologue, translation)
         (job / "Dockerfile").write_text(text)
         shared[SCRIPTS] = str(job / "staged")
         options.append(f"--build-context={STAGED}=/job/staged")
         # buildah would set TARGETARCH and its kin from each stage's own platform.
         declared = {name: value for name, value in parsed.given_args.items() if name in self.args or name in text}
         options += [f"--build-arg={name}={value}" for name, value in declared.items()]
-        options += [f"--arch={self.architecture}"] * bool(self.architecture) + ["--no-cache"] * guest.force
+        options += [f"--arch={self.architecture}"] * bool(self.architecture) + ["--no-cache"] * bool(
+            guest.force or self.rebuild
+        )
         commands += [
             # Only Docker's format has HEALTHCHECK and SHELL.
             ["buildah", "build", "--layers", "--format=docker", "--pull-never", "--network=host", *options,
@@ -252,17 +296,13 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             record_build(cache, f"{self.target} {self.architecture}", steps)
         return result
 
-    def _check_unchanged(self, guest: BuildRoot, inputs: Mapping[str, Any]) -> None:
-        """Raise InputChanged unless the build's `inputs` match its cache key, as far as it reads them."""
-        if inputs == guest.counted:
+    def _check_unchanged(self, guest: BuildRoot, counted: Mapping[str, Any], inputs: Mapping[str, Any]) -> None:
+        if inputs == counted:
             return
-        reads = ContextReads(self._parse(guest.files), self._select_context(guest.files))
-        before, after = _only_read(guest.counted, reads), _only_read(inputs, reads)
-        if changed := set(map(tuple, before["files"])) ^ set(map(tuple, after["files"])):
-            path = min(entry[0] for entry in changed)
-            raise InputChanged(f"`{path}` keeps changing during the build; add it to .dockerignore, or wait for it")
-        if before != after:
-            raise InputChanged("the step's inputs keep changing during the build; run it again when they are stable")
+        parsed = self._parse(guest.files)
+        require_same_inputs(counted, inputs, ContextReads(parsed, self._select_context(guest.files)))
+        for image, step in self._built(parsed).items():
+            step._check_unchanged(guest, counted["built"][image.name], inputs["built"][image.name])
 
     def _parse(self, files: ProjectFiles) -> ParsedDockerfile:
         args: dict[str, str] = {}
@@ -275,6 +315,17 @@ class Dockerfile(Step, frozen=True, kw_only=True):
                 raise ConfigurationError(f"{self.file}:{line}:1: {problem}")
         return parsed
 
+    def _pulled(self, parsed: ParsedDockerfile) -> list[BaseImage]:
+        return [image for image in parsed.images if image.name not in self.built_contexts]
+
+    def _built(self, parsed: ParsedDockerfile) -> dict[BaseImage, Dockerfile]:
+        """The steps of those `built_contexts` that the Dockerfile uses."""
+        return {
+            image: msgspec.structs.replace(step, architecture=image.architecture or self.architecture, pins=self.pins)
+            for image in parsed.images
+            if (step := self.built_contexts.get(image.name)) is not None
+        }
+
     def _reference(self, image: BaseImage) -> str:
         return image_reference(self.image_contexts.get(image.name, image.name))
 
@@ -282,17 +333,23 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         """A base image's reference and architecture."""
         return self._reference(image), image.architecture or self.architecture
 
-    def _docker_pins(self, parsed: ParsedDockerfile) -> dict[str, PulledImage]:
+    def _docker_pins(self, fetcher: Fetcher, parsed: ParsedDockerfile) -> dict[str, PulledImage]:
         """Docker replaces an image by its name, so one that is used for several platforms cannot be pinned."""
+        from manor.vagga.inputs.registry_tags import pin_for_docker
+
         names = [image.name for image in parsed.images]
-        pins = {image.name: find_pin(self.pins, *self._source(image)) for image in parsed.images}
-        return {name: pin for name, pin in pins.items() if pin is not None and names.count(name) == 1}
+        pins = {}
+        for image in (image for image in self._pulled(parsed) if names.count(image.name) == 1):
+            if pin := find_pin(self.pins, *self._source(image)) or pin_for_docker(fetcher, *self._source(image)):
+                pins[image.name] = pin
+        return pins
 
     def _select_context(self, files: ProjectFiles) -> list[SelectedFile]:
-        return _select(files, self.context or os.path.dirname(self.file), f"{self.file}.dockerignore")
+        directory = self.context or os.path.dirname(self.file)
+        return select_context(files, directory, f"{self.file}.dockerignore", parsed=self._parse(files))
 
     def _select_others(self, files: ProjectFiles) -> dict[str, list[SelectedFile]]:
-        return {name: _select(files, path) for name, path in self.contexts.items()}
+        return {name: select_context(files, path) for name, path in self.contexts.items()}
 
     def _copy_others(self, files: ProjectFiles, job: Path) -> dict[str, str]:
         """Copy the additional contexts, and return their paths below `job`."""
@@ -302,31 +359,6 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             copy_inputs(files, found, job / f"context{number}")
             paths[name] = os.path.normpath(f"context{number}/{found[0].place}")
         return paths
-
-
-def _select(files: ProjectFiles, directory: str, *ignore_files: str) -> list[SelectedFile]:
-    """List a build context. The first of `ignore_files` that exists replaces its .dockerignore."""
-    top = files.behind_links(directory)
-    if top.kind != stat.S_IFDIR:
-        raise ConfigurationError(f"the build context `{top.place}` is not a directory; correct `context`")
-    ignore = next(filter(files.exists, (*ignore_files, f"{top.place}/.dockerignore")), None)
-    found = files.select(top.place, DockerIgnore(files.text(ignore), ignore) if ignore else DockerIgnore(""))
-    return [one for one in found if one.kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK)]
-
-
-def _copy_context(files: ProjectFiles, context: list[SelectedFile], parsed: ParsedDockerfile, into: Path) -> None:
-    """Files that the Dockerfile does not read are copied too, for a base image's ONBUILD, but they may change."""
-    into.mkdir()
-    for file in context:
-        try:
-            copy_inputs(files, [file], into)
-        except (InputChanged, FileNotFoundError):
-            if file.kind != stat.S_IFREG or file.path in ContextReads(parsed, context):
-                raise
-
-
-def _only_read(inputs: Mapping[str, Any], reads: ContextReads) -> dict[str, Any]:
-    return {**inputs, "files": [entry for entry in inputs["files"] if entry[0] in reads]}
 
 
 def _completed(config: bytes, start_interval_s: float | None, volumes: set[str]) -> bytes:
@@ -340,12 +372,12 @@ def _completed(config: bytes, start_interval_s: float | None, volumes: set[str])
     return json.dumps(document).encode()
 
 
-def _mount_digest(guest: BuildRoot, bases: Path, source: str | None) -> str:
+def _mount_digest(counted: Mapping[str, Any], bases: Path, source: str | None) -> str:
     """Hash the context's files at `source`. For any other source, hash all inputs of the build."""
     path = normal(source or "").rstrip("/")
-    files = [entry for entry in guest.counted["files"] if source and f"/{entry[0]}/".startswith(f"{path}/")]
+    files = [entry for entry in counted["files"] if source and f"/{entry[0]}/".startswith(f"{path}/")]
     is_symlink = files and len(files[0]) > 1 and not re.fullmatch("[0-9a-f]{64}", files[0][-1])
-    inputs = files if files and not is_symlink else [guest.counted, sorted(blob.name for blob in bases.glob("*/*"))]
+    inputs = files if files and not is_symlink else [counted, sorted(blob.name for blob in bases.glob("*/*"))]
     return hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]
 
 

@@ -1,0 +1,92 @@
+"""Find the images that a project's tags stand for now, where its `pull_policy` or `build.pull` asks for that."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+import msgspec
+
+from manor.compose.image_steps import image_sources
+from manor.compose.pull_policy import tag_period
+from manor.compose.service import Service
+from manor.compose.yaml_output import Tagged
+from manor.config.errors import ManorError
+from manor.kernel.files import write_whole
+from manor.vagga.inputs.image_digests import PulledImage, find_pin
+
+
+class _Lookup(msgspec.Struct, frozen=True):
+    image: PulledImage
+    at: float
+
+
+class CurrentTags:
+    """Lookups in registries, which a checkout remembers in `.vagga`. Their code is imported only when one is due."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._file = root / ".vagga/.tags.json"
+        self._began = time.time()
+        self._lookups: dict[str, _Lookup] = {}
+        with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
+            self._lookups = msgspec.json.decode(self._file.read_bytes(), type=dict[str, _Lookup])
+
+    def pull_problem(self, image: str, architecture: str | None = None) -> str | None:
+        """Why the registry does not serve this image. Without a program to ask it, the pull will tell."""
+        from manor.vagga.inputs.registry_tags import can_ask_registries
+
+        reference = f"docker://{image}"
+        try:
+            if can_ask_registries() and f"{reference} {architecture}" not in self._lookups:
+                self._look_up(reference, architecture)
+        except ManorError as error:
+            return str(error)
+        return None
+
+    def pins(self, service: Service, step: Tagged, running: Collection[PulledImage] = ()) -> Iterator[PulledImage]:
+        """Yield the images for the step of a service's base container. Failures are errors of the service.
+
+        A remembered image that differs from the `running` one may be the older of them, so the registry decides.
+        """
+        if (period := tag_period(service)) is None:
+            return
+        key = ("build", "pull") if service.spec.build else ("pull_policy",)
+        for reference, architecture in image_sources(step, self._root):
+            if not reference.startswith("docker://") or "@" in reference:
+                continue
+            in_use = find_pin(running, reference, architecture)
+            last = self._lookups.get(f"{reference} {architecture}")
+            is_settled = last is not None and (in_use is None or in_use.id == last.image.id)
+            if last is not None and self._began - period * is_settled <= last.at <= time.time():
+                yield last.image
+            elif image := self._look_up_for(service, key, reference, architecture):
+                yield image
+
+    def _look_up_for(
+        self, service: Service, key: tuple[str, ...], reference: str, architecture: str | None
+    ) -> PulledImage | None:
+        from manor.vagga.inputs.registry_tags import can_ask_registries
+
+        name = reference.removeprefix("docker://")
+        if not can_ask_registries():
+            service.warn(key, f"this computer cannot look for a newer {name}; install skopeo, or pass --pull")
+            return None
+        try:
+            return self._look_up(reference, architecture)
+        except ManorError as error:
+            service.error(key, f"cannot look for a newer {name}: {error}; `--pull missing` keeps the one in use")
+            return None
+
+    def _look_up(self, reference: str, architecture: str | None) -> PulledImage:
+        from manor.vagga.inputs.downloads import retrying_pull
+        from manor.vagga.inputs.registry_tags import resolve_tag
+
+        image = retrying_pull(lambda: resolve_tag(reference, architecture))
+        self._lookups[f"{reference} {architecture}"] = _Lookup(image, time.time())
+        if not self._file.parent.is_symlink():  # a cloned project may bring its own .vagga
+            self._file.parent.mkdir(exist_ok=True)
+            write_whole(self._file, msgspec.json.encode(self._lookups), mode=0o600)
+        return image

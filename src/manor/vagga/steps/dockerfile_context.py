@@ -1,0 +1,58 @@
+"""List and copy the build contexts of `!Dockerfile`. A file that the Dockerfile does not read cannot fail that."""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from manor.vagga.errors import ConfigurationError
+from manor.vagga.inputs.context_reads import ContextReads, UsableFiles
+from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
+from manor.vagga.inputs.dockerignore import DockerIgnore
+from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
+from manor.vagga.inputs.file_selection import FileFilter
+from manor.vagga.steps.files import InputChanged, copy_inputs
+
+
+def select_context(
+    files: ProjectFiles, directory: str, *ignore_files: str, parsed: ParsedDockerfile | None = None
+) -> list[SelectedFile]:
+    """The first of `ignore_files` that exists replaces its .dockerignore. `parsed` has it as its main context."""
+    top = files.behind_links(directory)
+    if top.kind != stat.S_IFDIR:
+        raise ConfigurationError(f"the build context `{top.place}` is not a directory; correct `context`")
+    ignore = next(filter(files.exists, (*ignore_files, f"{top.place}/.dockerignore")), None)
+    selection: FileFilter = DockerIgnore(files.text(ignore), ignore) if ignore else DockerIgnore("")
+    if parsed is not None:
+        selection = UsableFiles(selection, files.root / top.place, parsed)
+    found = files.select(top.place, selection)
+    return [file for file in found if file.kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK)]
+
+
+def copy_context(files: ProjectFiles, context: list[SelectedFile], parsed: ParsedDockerfile, into: Path) -> None:
+    """Files that the Dockerfile does not read are copied too, for a base image's ONBUILD, but they may change."""
+    into.mkdir()
+    for file in context:
+        try:
+            copy_inputs(files, [file], into)
+        except (InputChanged, FileNotFoundError):
+            if file.kind != stat.S_IFREG or file.path in ContextReads(parsed, context):
+                raise
+
+
+def require_same_inputs(counted: Mapping[str, Any], inputs: Mapping[str, Any], reads: ContextReads) -> None:
+    """Raise InputChanged unless a build's `inputs` match its cache key, as far as it reads them."""
+    before = _only_read(counted, reads)
+    after = _only_read(inputs, reads)
+    if changed := set(map(tuple, before["files"])) ^ set(map(tuple, after["files"])):
+        path = min(entry[0] for entry in changed)
+        raise InputChanged(f"`{path}` keeps changing during the build; add it to .dockerignore, or wait for it")
+    if before != after:
+        raise InputChanged("the step's inputs keep changing during the build; run it again when they are stable")
+
+
+def _only_read(inputs: Mapping[str, Any], reads: ContextReads) -> dict[str, Any]:
+    """The builds of `built_contexts` are checked by themselves."""
+    return {**inputs, "built": None, "files": [entry for entry in inputs["files"] if entry[0] in reads]}

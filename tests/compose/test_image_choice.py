@@ -1,0 +1,102 @@
+"""Which image a service gets, and the keys whose effect differs from Docker's."""
+
+import json
+
+import pytest
+
+from manor.compose.image_choice import KnownImages, choose_images
+from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.model import Diagnostics
+from manor.compose.pull_policy import refresh_period
+from manor.compose.service import Service
+from manor.config.errors import ConfigError
+from tests.compose.test_compiler import Compiled, directory  # noqa: F401 (fixtures)
+
+IMAGE = "registry.test/product:1"
+UNPUBLISHED = {"pull_problem": lambda _: "manifest unknown"}
+
+
+def load(tmp_path, **service):
+    (tmp_path / "compose.yaml").write_text(json.dumps({"services": {"app": service}}))
+    return load_project(tmp_path, {}, Selection(name="shop"), Diagnostics())
+
+
+@pytest.mark.parametrize(
+    ("keys", "known", "is_pulled", "notice"),
+    [
+        ({}, {}, False, "write `pull_policy: missing`"),
+        ({}, {"built": {"app"}, "refresh": True}, False, "is built here"),
+        ({"image": "shop_app"}, {}, False, None),
+        ({"pull_policy": "build"}, {}, False, None),
+        ({"pull_policy": "never"}, {}, False, None),
+        ({"pull_policy": "if_not_present"}, {}, True, "write `pull_policy: build`"),
+        ({"pull_policy": "missing"}, {"built": {"app"}}, False, "pass --pull once"),
+        ({"pull_policy": "missing"}, {"built": {"app"}, "refresh": True}, True, "is pulled"),
+        ({"pull_policy": "always"}, {"built": {"app"}}, True, "is pulled"),
+        ({"pull_policy": "daily"}, UNPUBLISHED, False, "cannot be pulled: manifest unknown"),
+        ({"pull_policy": "daily"}, UNPUBLISHED | {"pulled": {IMAGE}}, True, "is pulled"),
+        ({"build": "absent"}, {}, True, "there is no Dockerfile"),
+        ({"build": "absent"}, {"built": {"app"}}, False, "is built here"),
+        ({"build": "absent", "image": "shop_app"}, {}, False, None),
+    ],
+)
+def test_a_service_with_image_and_build(tmp_path, keys, known, is_pulled, notice):
+    diagnostics = Diagnostics()
+    project = choose_images(load(tmp_path, **{"image": IMAGE, "build": "."} | keys), KnownImages(**known), diagnostics)
+    assert (project.spec.services["app"].build is None) == is_pulled
+    assert [notice in warning.text for warning in diagnostics.warnings] == ([True] if notice else [])
+
+
+@pytest.mark.parametrize(
+    ("policy", "seconds"),
+    [("missing", None), ("always", 0), ("weekly", 604_800), ("every_1d12h", 129_600), ("refresh", 300), ("x", None)],
+)
+def test_refresh_periods(tmp_path, policy, seconds):
+    service = Service("app", load(tmp_path, image=IMAGE, pull_policy=policy, pull_refresh_after="5m"), Diagnostics())
+    assert refresh_period(service) == seconds
+    assert bool(service.diagnostics.warnings) == (policy == "x")
+
+
+def test_a_cycle_of_builds_is_refused_and_an_image_may_extend_its_own_published_name(tmp_path):
+    services = {name: {"image": name, "build": {"dockerfile_inline": "FROM a:latest"}} for name in "ab"}
+    containers = Compiled(tmp_path, json.dumps({"services": services})).containers
+    assert [list(containers[f"shop-{name}-base"].setup[0].built_contexts) for name in "ab"] == [[], ["a:latest"]]
+    services["a"]["build"]["dockerfile_inline"] = "FROM b"
+    with pytest.raises(ConfigError, match="build cycle: a -> b -> a"):
+        Compiled(tmp_path, json.dumps({"services": services}))
+
+
+@pytest.mark.parametrize(
+    ("keys", "remedy"),
+    [
+        ("tty: true", "sleep infinity"),
+        ("logging: {driver: gelf}", "forward them"),
+        ("logging: {driver: json-file, options: {max-size: 1m}}", None),
+        ("mem_swappiness: 0", "only `mem_limit`"),
+        ("depends_on: {db: {condition: service_started, restart: true}}", "`manor restart app`"),
+        ("links: [db]", None),
+        ("pull_policy: never", "docker-archive:FILE"),
+        ("volumes: ['/etc/localtime:/etc/localtime:ro']", "set `TZ`"),
+        ("volumes: ['/etc/localtime:/etc/localtime:ro'], environment: {TZ: UTC}", None),
+        ("volumes: ['.:/mnt:ro,rshared']", "`rshared` is ignored"),
+        ("build: {shm_size: 1g}", "name it in `image`"),
+        ("build: {extra_hosts: [a=10.0.0.1]}", "`build.args`"),
+        ("credential_spec: {file: a.json}", None),
+        ("deploy: {update_config: {failure_action: continue}}", "rolls back instead"),
+    ],
+)
+def test_a_key_is_accepted_and_has_a_warning_if_docker_would_act_on_it(tmp_path, keys, remedy):
+    warnings = Compiled(tmp_path, f"services: {{db: {{image: db}}, app: {{image: app, {keys}}}}}").warnings
+    assert remedy in warnings if remedy else warnings == ""
+
+
+def test_a_missing_read_only_directory_is_empty_where_docker_would_create_it(tmp_path):
+    def compiled(mount):
+        return Compiled(tmp_path, f"services: {{app: {{image: app, volumes: [{mount}]}}}}")
+
+    short = compiled("'./optional/plugins:/plugins:ro'")
+    assert "optional/plugins does not exist, so /plugins is empty" in short.warnings
+    assert short.config("app").volumes["/plugins"].path == short.containers["shop-app"].setup[1].path
+    for mount in ("{type: bind, source: ./plugins, target: /p, read_only: true}", "'./nginx.conf:/nginx.conf:ro'"):
+        with pytest.raises(ConfigError, match="does not exist"):
+            compiled(mount)
