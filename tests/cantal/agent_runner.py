@@ -82,6 +82,8 @@ class Agent:
             f"node-{number}",
             "--config-dir",
             str(directory / "config"),
+            f"--receivers-file={directory}/receivers.json",
+            f"--verwalter-url={self.address}",  # never this machine's verwalter
             "--interval",
             str(round(INTERVAL_S * 1000)),
         ]

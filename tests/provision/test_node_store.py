@@ -4,6 +4,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from manor.cantal.alerting.config import Receiver, read_added_receivers
 from manor.delivery.build_protocol import ENABLED_FILE
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY, DEFAULT_SANDBOX_TEXT
 from manor.provision import credentials, local_copy, planning
@@ -12,8 +13,17 @@ from manor.provision.errors import TwoClusters
 from manor.provision.key_files import generate_identity, parse_identities, public_key_of
 from manor.provision.keyring import live_keys, with_file
 from manor.provision.node_state import CLUSTER_KEY, RECORD, TOKENS
-from manor.provision.node_store import SEALED, NodeStore
-from manor.provision.record import parse_tokens, with_node_builds, with_proxies, with_tokens, without_member
+from manor.provision.node_store import RECEIVERS, SEALED, NodeStore
+from manor.provision.record import (
+    AlertReceiver,
+    parse_tokens,
+    with_node_builds,
+    with_proxies,
+    with_receiver,
+    with_tokens,
+    without_member,
+    without_receiver,
+)
 from manor.provision.sealed_record import open_record, public_node_key, seal_record
 from manor.provision.sync import catch_up
 from manor.trust.keys import generate_key
@@ -175,3 +185,17 @@ def test_node_builds_follow_the_latest_record(stores):
 def test_only_address_ranges_are_trusted_proxies(text):
     with pytest.raises(ValueError, match=r"10\.0\.0\.0/24"):
         parse_proxies(text)
+
+
+def test_receivers_added_at_once_are_both_kept_and_a_stale_record_revives_none(stores):
+    first, second = stores["a"], stores["b"]
+    stale = with_receiver(first.read_record(), "old", AlertReceiver("webhook", "http://a.test/secret"))
+    first.install(stale)
+    second.install(with_receiver(second.read_record(), "new", AlertReceiver("apprise", "ntfy://b.test/x")))
+    catch_up(second, "b", {"a": first.path(SEALED).read_bytes()}.get)
+    assert read_added_receivers(second.path(RECEIVERS)).keys() == {"old", "new"}
+    second.install(without_receiver(second.read_record(), "old"))
+    second.install(stale)
+    assert read_added_receivers(second.path(RECEIVERS)) == {"new": Receiver(apprise="ntfy://b.test/x")}
+    assert "a.test" not in second.path(RECORD).read_text()
+    assert second.path(RECEIVERS).stat().st_mode & 0o777 == 0o600

@@ -195,6 +195,7 @@ export class World {
       nodes,
       since,
       remedy: "",
+      domains: [],
       command: null,
       errors: {},
       instances: {},

@@ -23,7 +23,8 @@ from manor.cantal.machine_id import parse_machine_id
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.kernel.threads import preload_msgspec_types, shorten_gil_interval
-from manor.trust.keys import CLUSTER_KEY_FILE
+from manor.ports import VERWALTER_PORT
+from manor.trust.keys import CLUSTER_KEY_FILE, RECEIVERS_FILE
 from manor.trust.tokens import TOKENS_FILE
 
 NAME: Final = re.compile(r"[A-Za-z0-9._-]+")
@@ -101,6 +102,13 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         help=f"key that authenticates nodes (default: {CLUSTER_KEY_FILE}, if it exists)",
     )
     add("--api-token-file", type=Path, metavar="FILE", help=f"API tokens (default: {TOKENS_FILE}, if it exists)")
+    add("--receivers-file", type=Path, default=RECEIVERS_FILE, metavar="FILE", help="of `manor alerts` (%(default)s)")
+    add(
+        "--verwalter-url",
+        default=f"http://127.0.0.1:{VERWALTER_PORT}",
+        metavar="URL",
+        help="describes the problems in alerts (%(default)s)",
+    )
     add("--hide-cmdline", action="store_true", help="show process names in place of command lines")
     add("--override-machine-id", type=_machine_id, metavar="HEX", help="use instead of /etc/machine-id")
     add("--proc-root", type=Path, default=Path("/proc"), metavar="DIR", help="procfs mount point (default: /proc)")

@@ -17,7 +17,7 @@ import msgspec
 
 from manor import VERSION
 from manor.cantal import addresses, agent_config, footprint
-from manor.cantal.alerting.config import AlertsConfig
+from manor.cantal.alerting.config import AlertsConfig, Receiver, read_added_receivers
 from manor.cantal.alerts_api import AlertsApi
 from manor.cantal.api import AgentApi
 from manor.cantal.collector import Collector, CollectorOptions, Sample
@@ -98,6 +98,7 @@ class AgentProcess:
         self._machine_id = options.override_machine_id or read_machine_id(options.storage_dir)
         self._membership: Membership | None = None
         self._alerting: Alerting | None = None
+        self._added_receivers: dict[str, Receiver] = {}
         self._down: list[str] = []  # peers; a copy that the scan thread can read
         self._running: list[Server] = []
         self._tasks: list[asyncio.Task[Any]] = []
@@ -215,16 +216,30 @@ class AgentProcess:
 
     def _configure_alerting(self) -> None:
         directory = self._directory
-        if directory.alerts is not None or directory.rules or self._alerting is not None:
-            self._start_alerting().configure(directory.alerts or AlertsConfig(), directory.rules)
+        try:
+            self._added_receivers = read_added_receivers(self._options.receivers_file)
+        except (OSError, ValueError) as error:
+            log.warning("alerting.bad_receivers file=%s reason=%s", self._options.receivers_file, error)
+        if directory.alerts is not None or directory.rules or self._added_receivers or self._alerting is not None:
+            receivers = tuple(receiver for _, receiver in self._receivers())
+            config = msgspec.structs.replace(directory.alerts or AlertsConfig(), receivers=receivers)
+            self._start_alerting().configure(config, directory.rules)
+
+    def _receivers(self) -> list[tuple[str | None, Receiver]]:
+        """Each with its id; those of alerts.yaml have none."""
+        in_file = (self._directory.alerts or AlertsConfig()).receivers
+        return [*((None, receiver) for receiver in in_file), *sorted(self._added_receivers.items())]
 
     def _start_alerting(self) -> Alerting:
         """Start on first use, so that an agent without rules, receivers or readers spends nothing on alerting."""
         if self._alerting is None:
+            from manor.cantal.alerting.problem_details import ProblemSource
             from manor.cantal.alerting.service import Alerting
 
+            options = self._options
+            problems = ProblemSource(options.verwalter_url, options.cluster_key_file, self._machine_id.hex())
             address = next(iter(self._own_addresses()), f"{self._host_name}:{self._options.port}")
-            self._alerting = Alerting(self._cluster, self._members, f"http://{address}", self._options.cluster_name)
+            self._alerting = Alerting(self._cluster, self._members, f"http://{address}", options.cluster_name, problems)
             self._collector.scanner.own.append(self._alerting.samples)
             self._collector.scanner.others.append(self._alerting.scan)
             self._spawn(self._alerting.run())
@@ -257,7 +272,7 @@ class AgentProcess:
             now_ms=lambda: int(time.time() * 1000),
         ).mount(service)
         StatusApi(self._collector.store, vars(self._options), lambda: self._directory).mount(service)
-        AlertsApi(self._start_alerting).mount(service)
+        AlertsApi(self._start_alerting, self._receivers).mount(service)
         service.pages(single_page_application(APPLICATION))
         return service
 

@@ -1,4 +1,4 @@
-"""HTTP endpoints of alerting: Prometheus's `rules`, `alerts` and `alertmanagers`, and `/v1/alerts/test`."""
+"""HTTP endpoints of alerting: Prometheus's `rules`, `alerts` and `alertmanagers`, and `/v1/alerts/`."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from manor.http.service import Service
 
 if TYPE_CHECKING:
     from manor.cantal.alerting.alerts import Alert
+    from manor.cantal.alerting.config import Receiver
     from manor.cantal.alerting.evaluator import CompiledRule
     from manor.cantal.alerting.service import Alerting
 
@@ -25,11 +26,15 @@ FIRST_EVALUATION_WITHIN_S: Final = 5.0
 class AlertsApi:
     """The request handlers. `alerting` returns the service, starting it if necessary."""
 
-    def __init__(self, alerting: Callable[[], Alerting]) -> None:
+    def __init__(
+        self, alerting: Callable[[], Alerting], receivers: Callable[[], list[tuple[str | None, Receiver]]] = list
+    ) -> None:
+        self._receivers = receivers
         self._alerting = alerting
 
     def mount(self, service: Service) -> None:
         add_routes(service, {"rules": self.rules, "alerts": self.alerts, "alertmanagers": self.alertmanagers})
+        service.get("/v1/alerts/receivers", self.receivers)
         service.post("/v1/alerts/test", self.test, access="oc")
 
     async def alerts(self, _arguments: Arguments, _path: Mapping[str, str]) -> bytes:
@@ -80,10 +85,22 @@ class AlertsApi:
         active = [{"url": one.url} for one in self._alerting().config.receivers if one.alertmanager]
         return success({"activeAlertmanagers": active, "droppedAlertmanagers": []})
 
-    async def test(self, _: Request) -> dict[str, Any]:
-        results = await self._alerting().send_test()
+    def receivers(self, _: Request) -> dict[str, Any]:
+        return {"receivers": [{"id": id, "receiver": receiver.name} for id, receiver in self._receivers()]}
+
+    async def test(self, request: Request) -> dict[str, Any]:
+        """`?id=` selects one receiver."""
+        receivers, wanted = self._receivers(), request.query.get("id")
+        only = None if wanted is None else dict(receivers).get(wanted)
+        if wanted is not None and only is None:
+            raise HttpProblem(404, f"no receiver has the id `{wanted}`; see `manor alerts list`")
+        results = await self._alerting().send_test(only)
         if not results:
-            raise HttpProblem(409, "no receivers are configured; add one to alerts.yaml and reload the agent")
+            raise HttpProblem(
+                409, "no receivers are configured; add one with `manor alerts add URL`, or to alerts.yaml"
+            )
+        for result, id in zip(results, [wanted] if only else [id for id, _ in receivers], strict=False):
+            result["id"] = id
         return {"ok": not any(result["error"] for result in results), "receivers": results}
 
     async def _evaluated(self) -> Alerting:

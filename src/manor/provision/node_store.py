@@ -45,12 +45,13 @@ from manor.provision.node_state import (
 )
 from manor.provision.record import Record, cluster_key_file, live_tokens, tokens_file, tokens_file_for_older_releases
 from manor.provision.sealed_record import public_node_key, seal_record
-from manor.trust.keys import SEALED_RECORD_FILE, ClusterKeys
+from manor.trust.keys import RECEIVERS_FILE, SEALED_RECORD_FILE, ClusterKeys
 from manor.trust.requests import MACHINE_ID_FILE, sign
 from manor.verwalter.ingress.proxies import PROXIES_FILE
 
 NODE_KEY: Final = "/etc/manor/node.key"
 SEALED: Final = str(SEALED_RECORD_FILE)
+RECEIVERS: Final = str(RECEIVERS_FILE)
 LOCK: Final = "/etc/manor/cluster.lock"
 NODE_KEY_BYTES: Final = 32
 RELOADED_WITHIN_S: Final = 60.0
@@ -141,6 +142,9 @@ class NodeStore:
             changed += self._write_backup_config(record.backups.config)
             if record.proxies.serial or self.path(PROXIES_FILE).exists():
                 changed += self._write(PROXIES_FILE, msgspec.json.encode(record.proxies), mode=0o644)
+            if record.receivers or self.path(RECEIVERS).exists():
+                receivers = {id: {receiver.kind: receiver.url} for id, receiver in record.live_receivers.items()}
+                changed += self._write(RECEIVERS, msgspec.json.encode(receivers))
             self._write_node_builds(enabled=record.node_builds.enabled)
             is_current = state.tokens is not None and set(state.tokens) == set(tokens)
             changed += self._write(TOKENS, None if is_current else tokens_file(record).encode(), owner="verwalter")

@@ -69,6 +69,11 @@ class Token(msgspec.Struct, frozen=True, kw_only=True):
     serial: int = 0
 
 
+class AlertReceiver(msgspec.Struct, frozen=True):
+    kind: str  # the key of a receiver in cantal's alerts.yaml
+    url: str  # empty once it is removed
+
+
 class Record(msgspec.Struct, frozen=True, kw_only=True):
     format: Literal[1] = 1
     id: Word  # the fingerprint of its first cluster key
@@ -81,6 +86,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     backups: BackupSettings = BackupSettings()
     proxies: TrustedProxies = TrustedProxies()  # not in `settings`: an older release that changes those drops it
     node_builds: NodeBuilds = NodeBuilds()  # likewise
+    receivers: dict[Word, AlertReceiver] = {}  # by an id that is never used again
+
+    @property
+    def live_receivers(self) -> dict[str, AlertReceiver]:
+        return {id: receiver for id, receiver in sorted(self.receivers.items()) if receiver.url}
 
     @property
     def live_members(self) -> dict[str, Member]:
@@ -100,6 +110,9 @@ def merge_records(first: Record, second: Record) -> Record:
     def later_token(*tokens: Token) -> Token:
         return max(tokens, key=lambda token: (token.revoked, token.serial, token.entry))
 
+    def later_receiver(*receivers: AlertReceiver) -> AlertReceiver:
+        return min(receivers, key=lambda receiver: (receiver.url, receiver.kind))
+
     return Record(
         id=first.id,
         name=max(first.name, second.name),
@@ -110,6 +123,7 @@ def merge_records(first: Record, second: Record) -> Record:
         cluster_keys=merge_keyrings(first.cluster_keys, second.cluster_keys),
         secret_keys=_merge_maps(first.secret_keys, second.secret_keys, merge_keyrings),
         tokens=_merge_maps(first.tokens, second.tokens, later_token),
+        receivers=_merge_maps(first.receivers, second.receivers, later_receiver),
         backups=max(first.backups, second.backups, key=lambda backups: (backups.serial, encode(backups))),
     )
 
@@ -149,6 +163,14 @@ def with_member(record: Record, name: str, member: Member) -> Record:
 def without_member(record: Record, name: str) -> Record:
     member = record.members.get(name, Member(login=name, address=""))
     return with_member(record, name, replace(member, removed=True))
+
+
+def with_receiver(record: Record, id: str, receiver: AlertReceiver) -> Record:
+    return replace(record, receivers=record.receivers | {id: receiver})
+
+
+def without_receiver(record: Record, id: str) -> Record:
+    return with_receiver(record, id, AlertReceiver("", ""))
 
 
 def with_tokens(record: Record, entries: Iterable[TokenEntry]) -> Record:

@@ -68,6 +68,7 @@ class Problem(Struct, frozen=True, kw_only=True):
     command: str | None = None  # the next step, in a terminal
     errors: dict[str, str] = {}  # node -> its own error text
     instances: dict[str, list[str]] = {}  # node -> affected instances
+    domains: list[str] = []  # of the daemon if it has any, or else of its role
 
 
 class Problems(Struct, kw_only=True):

@@ -61,7 +61,7 @@ def shown(body: str) -> str:
 
 @pytest.mark.parametrize(("url", "limit"), [(DISCORD, 2000), (TELEGRAM, 4096)], ids=["discord", "telegram"])
 def test_a_long_notification_is_split_and_names_every_alert(send, url, limit):
-    messages = [shown(body) for body in send(url, 40)]
+    messages = [shown(body) for body in send(url, 40, "cannot be scraped" + " again" * 8)]
     assert len(messages) > 1 and max(map(len, messages)) <= limit
     assert set(re.findall(r"node-(\d+)\.example\.com cannot", "".join(messages))) == set(map(str, range(40)))
 

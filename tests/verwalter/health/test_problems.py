@@ -25,6 +25,7 @@ class World:
 
     def __init__(self, count=3):
         self.now, self.history, self.problems = NOW, {}, []
+        self.routes = []
         self.certificate = {"domain": "shop.test", "role": "site", "not_before": OLD, "not_after": 2 * NOW}
         self.status = {"hostname": "n1", "leader": {"hostname": "n1"}}
         self.site = {"sandbox": "site", "version": "v2", "versions": ["v3", "v2"]}
@@ -40,6 +41,7 @@ class World:
         self.now += 1000 * after_s
         placed = {host: {"roles": {"site": {"daemons": {"web-a": {"daemon": "web"}}}}} for host in self.nodes}
         schedule = {"roles": {"site": self.site}, "nodes": placed, "state": self.state}
+        schedule["network"] = {"ingress": self.routes}
         nodes = describe_nodes(self.nodes, schedule)
         instances = list_instances(schedule, nodes)
         self.history = observe(self.history, instances, self.now, self.now)
@@ -218,3 +220,13 @@ def test_a_rollback_is_reported_until_a_later_update_however_versions_sort():
     ]
     world.state["site"]["version_ts"] = NOW
     assert world.look() == []
+
+
+@pytest.mark.parametrize(("served_by", "domains"), [("web", ["a.test"]), ("proxy", ["a.test", "b.test"])])
+def test_a_problem_names_the_domains_of_its_service_or_else_of_its_project(served_by, domains):
+    world = World(1)
+    services = {"a.test": f"site/{served_by}", "b.test": "site/admin", "c.test": "blog/web"}
+    world.routes = [{"domain": domain, "service": service, "target": 80} for domain, service in services.items()]
+    world.web["n1"]["state"] = "failing"
+    assert world.look() == ["not_ready"]
+    assert world.problems[0].domains == domains

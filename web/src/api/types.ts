@@ -419,6 +419,7 @@ export type Problem = {
   command: string | null
   errors: Record<string, string>
   instances: Record<string, Array<string>>
+  domains: Array<string>
 }
 
 export type Problems = {

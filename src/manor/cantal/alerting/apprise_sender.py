@@ -30,7 +30,9 @@ def main() -> int:
             service.overflow_mode = apprise.OverflowMode.TRUNCATE
         else:  # Apprise's own splitting has no bound, and counts markup that Telegram does not
             title = title[:TITLE_CHARACTERS_MAX]
-            parts = split_text(body, service.body_maxlen - len(title) - RESERVED_CHARACTERS)
+            as_sent = body.replace("\n", "\r\n")  # to Telegram, for one
+            parts = split_text(as_sent, service.body_maxlen - len(title) - RESERVED_CHARACTERS)
+            parts = [part.replace("\r\n", "\n") for part in parts]
     kind = apprise.NotifyType.FAILURE if is_firing else apprise.NotifyType.SUCCESS
     for number, part in enumerate(parts, 1):
         heading = title if len(parts) == 1 else f"{title} [{number}/{len(parts)}]"

@@ -8,6 +8,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is down or unreachable"
+          command: manor status
 
   - name: services
     rules:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Annotated
 
 import msgspec
@@ -72,3 +73,16 @@ class AlertsConfig(msgspec.Struct, frozen=True, kw_only=True):
     group_wait: Annotated[Duration, Range(0, 3600)] = 7.0
     repeat_interval: Annotated[Duration, Range(10)] = 4 * 3600.0
     disable_rules: tuple[Annotated[str, Check(_builtin_rule_problem)], ...] = ()
+
+
+def read_added_receivers(file: Path) -> dict[str, Receiver]:
+    """The receivers of `manor alerts add`, by id. Raises OSError, ValueError."""
+    try:
+        receivers = msgspec.json.decode(file.read_bytes(), type=dict[str, Receiver])
+    except FileNotFoundError:
+        return {}
+    except msgspec.MsgspecError as error:
+        raise ValueError(str(error)) from error
+    if not all("://" in receiver.url for receiver in receivers.values()):
+        raise ValueError("a receiver has no URL")
+    return receivers

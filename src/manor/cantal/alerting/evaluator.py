@@ -16,6 +16,7 @@ import numpy as np
 
 from manor.cantal.alerting.alerts import Alert, RuleState, advance
 from manor.cantal.alerting.failover import Replica
+from manor.cantal.alerting.problem_details import RULE, ProblemSource, add_details
 from manor.cantal.alerting.recorded import metric_name, stored_labels
 from manor.cantal.alerting.rules import Rule, RuleGroup
 from manor.cantal.alerting.templates import Template
@@ -53,7 +54,13 @@ class GroupEvaluator:
     """Evaluates one group into a replica. `external` holds the templates' `ExternalLabels` and `ExternalURL`."""
 
     def __init__(
-        self, file: str, group: RuleGroup, cluster: Cluster, replica: Replica, external: Mapping[str, Any]
+        self,
+        file: str,
+        group: RuleGroup,
+        cluster: Cluster,
+        replica: Replica,
+        external: Mapping[str, Any],
+        problems: ProblemSource | None = None,
     ) -> None:
         self.file = file
         self.group = group
@@ -61,6 +68,7 @@ class GroupEvaluator:
         self._cluster = cluster
         self._replica = replica
         self._external = external
+        self._problems = problems
         seen: Counter[str] = Counter()
         for rule in group.rules:  # a key survives edits to the expression and to other rules
             seen[rule.name] += 1
@@ -115,6 +123,9 @@ class GroupEvaluator:
             await asyncio.to_thread(self._expand, compiled, results, now, asyncio.get_running_loop()) if results else []
         )
         _check_unique([alert.labels for alert in found])
+        if found and rule.alert == RULE and self._problems is not None:
+            problems = await asyncio.to_thread(self._problems.fetch)
+            found = add_details(found, problems, self._replica.rules[compiled.key].alerts)
         previous = self._replica.rules[compiled.key]
         alerts = advance(
             rule, previous.alerts, found, now, partial(_lacks_data, {one.name: one.state for one in missing})

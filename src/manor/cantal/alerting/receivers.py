@@ -17,15 +17,19 @@ import msgspec
 from manor import VERSION
 from manor.cantal.alerting.alerts import Alert
 from manor.cantal.alerting.config import Receiver
+from manor.cantal.alerting.problem_details import RULE
 from manor.cantal.alerting.template_functions import explore_link
 from manor.cantal.integrations.integration import post
 from manor.cantal.prometheus_json import rfc3339
+from manor.cantal.promql.arrays import Labels
 from manor.cantal.promql.operators import format_labels
 
 HTTP_TIMEOUT_S: Final = 10.0
 APPRISE_TIMEOUT_S: Final = 60.0
 ALERTMANAGER_RESEND_S: Final = 60.0
 LISTED_MAX: Final = 50  # alerts in a text message
+TITLE_CHARACTERS_MAX: Final = 120
+SEVERITY_ORDER: Final = {"critical": 0, "warning": 2, "info": 3}  # any other is 1
 
 
 class DeliveryFailed(Exception):
@@ -70,19 +74,18 @@ class Notification:
 
     def as_text(self) -> tuple[str, str]:
         """Return a title and a body. The link comes first, because chat services truncate long messages."""
-        alerts = sorted(self.alerts, key=lambda alert: alert.state)
+        alerts = sorted(self.alerts, key=_urgency)
         counts = ", ".join(f"{state.upper()}:{n}" for state, n in Counter(alert.state for alert in alerts).items())
-        names = ", ".join(dict.fromkeys(dict(alert.labels)["alertname"] for alert in alerts))
+        names = ", ".join(dict.fromkeys(map(_headline, alerts)))
+        if len(names) > TITLE_CHARACTERS_MAX:
+            names = f"{names[:TITLE_CHARACTERS_MAX]}..."
         where = f" ({', '.join(self.external_labels.values())})" if self.external_labels else ""
         lines = [f"{self.external_url}/ (reported by {self.sender})", ""]
         for alert in alerts[:LISTED_MAX]:
-            labels, notes = dict(alert.labels), dict(alert.annotations)
-            name, summary = labels.pop("alertname"), notes.pop("summary", "")
-            lines.append(f"{alert.state.upper()} {name}: {summary} {format_labels(tuple(labels.items()))}")
-            lines += [f"  {name}: {text}" for name, text in notes.items()]
+            lines += _describe(alert)
         if len(alerts) > LISTED_MAX:
             lines.append(f"... and {len(alerts) - LISTED_MAX} more; `cantal alerts` lists them")
-        return " ".join(f"[{counts}] {names[:120]}{where}".split()), "\n".join(lines)
+        return " ".join(f"[{counts}] {names}{where}".split()), "\n".join(lines)
 
     def _encode(self, alert: Alert, expires_at: float | None) -> dict[str, Any]:
         return {
@@ -92,6 +95,36 @@ class Notification:
             "endsAt": rfc3339(alert.resolved_at or expires_at),
             "generatorURL": self.external_url + explore_link(alert.expr),
         }
+
+
+def _urgency(alert: Alert) -> tuple[str, int, bool, Labels]:
+    """Firing before resolved, then by severity. A dead node comes first, because it explains much of the rest."""
+    labels = dict(alert.labels)
+    return (
+        alert.state,
+        SEVERITY_ORDER.get(labels.get("severity", ""), 1),
+        labels["alertname"] != "NodeDown",
+        alert.labels,
+    )
+
+
+def _headline(alert: Alert) -> str:
+    name = dict(alert.labels)["alertname"]
+    return alert.annotations.get("summary", name) if name == RULE else name
+
+
+def _describe(alert: Alert) -> list[str]:
+    """The lines of one alert. Labels appear only where they add something to its summary."""
+    labels, notes = dict(alert.labels), dict(alert.annotations)
+    name = labels.pop("alertname")
+    severity = labels.pop("severity", "firing")
+    text = notes.pop("summary", "")
+    if name != RULE or not text:
+        unsaid = tuple(pair for pair in labels.items() if pair[1] not in text.split())
+        text = " ".join(filter(None, [f"{name}:", text, format_labels(unsaid) if unsaid else ""]))
+    if alert.state == "resolved":
+        return [f"RESOLVED {text}"]
+    return [f"{severity.upper()} {text}", *(f"  {key}: {note}" for key, note in notes.items())]
 
 
 async def send(receiver: Receiver, notification: Notification) -> None:

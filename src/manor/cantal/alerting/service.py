@@ -22,6 +22,7 @@ from manor.cantal.alerting.config import AlertsConfig, Receiver
 from manor.cantal.alerting.evaluator import GroupEvaluator
 from manor.cantal.alerting.failover import Poll, Replica, Snapshot
 from manor.cantal.alerting.outbox import Policy
+from manor.cantal.alerting.problem_details import ProblemSource
 from manor.cantal.alerting.receivers import ALERTMANAGER_RESEND_S, DeliveryFailed, Notification, send
 from manor.cantal.alerting.rules import RuleFile, builtin_groups
 from manor.cantal.fanout.cluster import Cluster, Member
@@ -31,6 +32,7 @@ from manor.cantal.promql.arrays import Labels
 from manor.cantal.sources.readers import Tick
 from manor.cantal.store.series import labels_of
 
+BUILT_IN: Final = "built-in"  # in place of a file name
 POLL_EVERY_S: Final = 2.0
 FAST_FOLLOWERS: Final = 10  # the next ten poll half as often, and so on, which bounds the leader's load
 POLL_EVERY_S_MAX: Final = 20.0
@@ -52,7 +54,12 @@ class Alerting:
     """Call `configure`, then `run`. Use from the event loop, except for `scan` and `samples`."""
 
     def __init__(
-        self, cluster: Cluster, members: Callable[[], Sequence[Member]], own_url: str, cluster_name: str | None
+        self,
+        cluster: Cluster,
+        members: Callable[[], Sequence[Member]],
+        own_url: str,
+        cluster_name: str | None,
+        problems: ProblemSource | None = None,
     ) -> None:
         self.replica = Replica(secrets.token_hex(8), time.monotonic)
         self.config = AlertsConfig()
@@ -60,6 +67,7 @@ class Alerting:
         self._cluster = cluster
         self._members = members
         self._own_url = own_url
+        self._problems = problems
         self._cluster_label = {"cluster": cluster_name} if cluster_name else {}
         self._wanted: tuple[AlertsConfig, Mapping[str, RuleFile]] = (self.config, {})
         self._reconfigured = asyncio.Event()
@@ -90,14 +98,19 @@ class Alerting:
     def _apply(self, config: AlertsConfig, files: Mapping[str, RuleFile]) -> None:
         self.config = config
         groups = [
-            ("built-in", replace(group, rules=enabled))
+            (BUILT_IN, replace(group, rules=enabled))
             for group in builtin_groups()
             if (enabled := tuple(rule for rule in group.rules if rule.name not in config.disable_rules))
         ] + [(name, group) for name, file in files.items() for group in file.groups]
         self._digest = hashlib.sha256(msgspec.json.encode([config, groups], order="sorted")).digest()
         blank = self._notification([])
         external = {"ExternalLabels": blank.external_labels, "ExternalURL": blank.external_url}
-        self.groups = [GroupEvaluator(name, group, self._cluster, self.replica, external) for name, group in groups]
+        self.groups = [
+            GroupEvaluator(
+                name, group, self._cluster, self.replica, external, self._problems if name == BUILT_IN else None
+            )
+            for name, group in groups
+        ]
         rules = [compiled for group in self.groups for compiled in group.rules]
         for inbox in list(self._inboxes):
             inbox.end()
@@ -189,11 +202,12 @@ class Alerting:
         log.info("alerting.delivered receiver=%s alerts=%d", receiver.name, len(alerts))
         return None
 
-    async def send_test(self) -> list[dict[str, str | None]]:
-        """Send a test alert from this agent to every receiver, and return each one's error."""
-        now, receivers = time.monotonic(), self.config.receivers
+    async def send_test(self, only: Receiver | None = None) -> list[dict[str, str | None]]:
+        """Send a test alert from this agent to one receiver or all, and return each one's error."""
+        now = time.monotonic()
+        receivers = self._wanted[0].receivers if only is None else (only,)
         labels = (("alertname", "TestAlert"), ("instance", self._cluster.identity.name), ("severity", "info"))
-        alert = Alert(labels, now, annotations={"summary": "sent by `cantal alerts test`"}, expr="up", fired_at=now)
+        alert = Alert(labels, now, annotations={"summary": "this is only a test"}, expr="up", fired_at=now)
         errors = await asyncio.gather(*(self._send(receiver, [alert]) for receiver in receivers))
         return [{"receiver": receiver.name, "error": error} for receiver, error in zip(receivers, errors, strict=True)]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -12,6 +12,7 @@ from manor.verwalter.health.certificate_checks import check_certificates
 from manor.verwalter.health.node_checks import check_cluster, check_nodes
 from manor.verwalter.health.role_checks import check_roles
 from manor.verwalter.health.snapshot import Snapshot
+from manor.verwalter.ingress.routes import Route, scheduled_routes
 from manor.verwalter.models import Kind, Problem
 
 _ORDER: Final = {kind.value: place for place, kind in enumerate(Kind)}
@@ -29,6 +30,15 @@ def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[
         ]
     started = {(one.kind, one.role, one.subject): one.since for one in previous}
     found = [replace(one, since=started.get((one.kind, one.role, one.subject), one.since)) for one in found]
+    if any(problem.role for problem in found):
+        routes = scheduled_routes(snapshot.schedule)
+        found = [replace(problem, domains=_domains(problem, routes)) for problem in found]
     return sorted(
         found, key=lambda one: (one.severity != "critical", _ORDER[one.kind], one.role or "", one.subject or "")
     )
+
+
+def _domains(problem: Problem, routes: Sequence[Route]) -> list[str]:
+    of_role = [route for route in routes if route.domain and route.role == problem.role]
+    of_subject = [route for route in of_role if problem.subject in (route.service.partition("/")[2], route.domain)]
+    return sorted({route.domain for route in of_subject or of_role if route.domain})

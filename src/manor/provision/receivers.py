@@ -1,0 +1,97 @@
+"""Add and remove receivers of alerts: change the cluster record, and wait until every agent uses it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+from urllib.parse import urlencode
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.http.client import Client, Refused
+from manor.ports import CANTAL_PORT
+from manor.provision.clusters import Cluster
+from manor.provision.credentials import require_current_release
+from manor.provision.joining import in_parallel
+from manor.provision.record import AlertReceiver, Record, with_receiver, without_receiver
+from manor.provision.ssh_nodes import SshNodes
+from manor.provision.survey import publish, survey_cluster
+
+RECEIVERS_MAX: Final = 20
+RELOADED_WITHIN_S: Final = 60.0
+SENT_WITHIN_S: Final = 70.0  # longer than an agent waits for a receiver
+POLL_S: Final = 0.2
+
+
+class ReceiverInfo(msgspec.Struct, frozen=True):
+    receiver: str  # a description without secrets
+    id: str | None = None  # None for one of alerts.yaml
+
+
+class Delivery(ReceiverInfo, frozen=True):
+    error: str | None = None
+
+
+def list_receivers(agent: Client) -> list[ReceiverInfo]:
+    """Those that a cantal agent uses. Raises ManorError."""
+    try:
+        return msgspec.convert(agent.get("/v1/alerts/receivers")["receivers"], list[ReceiverInfo])
+    except Refused as error:
+        if error.status != 404:
+            raise
+        raise ManorError(f"manor on {agent.through or 'this node'} is too old; run `manor setup` first") from error
+
+
+def send_test(agent: Client, id: str | None) -> list[Delivery]:
+    query = "" if id is None else f"?{urlencode({'id': id})}"
+    response = replace(agent, answer_within_s=SENT_WITHIN_S).send("POST", f"/v1/alerts/test{query}", {})
+    return msgspec.convert(response["receivers"], list[Delivery])
+
+
+class ClusterReceivers:
+    """Needs root on the nodes. The constructor and the methods raise ManorError."""
+
+    def __init__(self, cluster: Cluster, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._nodes = SshNodes(cluster)
+        self._survey = survey_cluster(self._nodes, cluster.file)
+        require_current_release(self._survey)
+        hosts = [host for host in self._survey.hosts() if host.name in self._survey.configured]
+        self.agents = {host.name: cluster.agent(host, CANTAL_PORT) for host in hosts}
+        in_parallel(list_receivers, list(self.agents.values()))  # an older node would drop them from its record
+
+    @property
+    def _record(self) -> Record:
+        return self._survey.require_record()
+
+    def find(self, receiver: AlertReceiver) -> str | None:
+        return next((id for id, known in self._record.live_receivers.items() if known == receiver), None)
+
+    def add(self, id: str, receiver: AlertReceiver) -> None:
+        record = with_receiver(self._record, id, receiver)
+        if len(record.live_receivers) > RECEIVERS_MAX:
+            raise ManorError(f"the cluster has {RECEIVERS_MAX} receivers already; remove one first")
+        self._apply(record, id)
+
+    def remove(self, id: str) -> None:
+        if id not in self._record.receivers:
+            known = ", ".join(self._record.live_receivers) or "none"
+            raise ManorError(f"no receiver has that id; known: {known}")
+        self._apply(without_receiver(self._record, id), id)
+
+    def _apply(self, record: Record, id: str) -> None:
+        for name, reason in publish(self._nodes, self._survey, record).items():
+            self._warn(f"{reason}; {name} fetches the change from the other nodes when it is back")
+            self.agents.pop(name, None)
+        deadline = time.monotonic() + RELOADED_WITHIN_S
+
+        def wait_for_reload(name: str) -> None:
+            while any(info.id == id for info in list_receivers(self.agents[name])) != (id in record.live_receivers):
+                if time.monotonic() > deadline:
+                    raise ManorError(f"cantal on {name} has not applied the change; see `journalctl -u cantal` there")
+                time.sleep(POLL_S)
+
+        in_parallel(wait_for_reload, list(self.agents))

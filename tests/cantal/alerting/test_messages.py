@@ -1,0 +1,72 @@
+"""What a person reads in a notification."""
+
+import pytest
+from msgspec.structs import replace
+
+from manor.cantal.alerting.alerts import Alert
+from manor.cantal.alerting.problem_details import Problem, add_details
+from manor.cantal.alerting.receivers import Notification
+from manor.kernel.files import write_whole
+from manor.trust.keys import generate_key
+from manor.trust.tokens import make_token
+from tests.cantal.agent_runner import Agent, running
+from tests.verwalter.cluster import ALONE, SITE, running_cluster, until
+
+LOOP = Problem(
+    kind="crash_loop", severity="critical", role="shop", message="shop: web is in a crash loop", remedy="Read it.",
+    command="manor logs -p shop web", domains=["shop.test"],
+)  # fmt: skip
+
+
+def alert(name, summary, **labels):
+    return Alert(tuple(sorted({"alertname": name, **labels}.items())), 0, annotations={"summary": summary}, fired_at=0)
+
+
+BARE = alert("ManorProblem", "crash_loop in role shop", kind="crash_loop", role="shop", severity="critical")
+
+
+def test_a_message_names_service_domain_cause_and_command_worst_first():
+    alerts = [
+        replace(alert("NodeDown", "n2 is down", instance="n2", severity="critical"), resolved_at=1),
+        alert("Full", "n1 is full", instance="n1", device="sda", severity="warning"),
+        *add_details([BARE], [replace(LOOP, role="blog", message="another project's"), LOOP], {}),
+    ]
+    title, body = Notification(alerts, "http://n1", {"cluster": "main"}, "n1").as_text()
+    assert title == "[FIRING:2, RESOLVED:1] shop: web is in a crash loop, Full, NodeDown (main)"
+    assert body.splitlines()[2:] == [
+        "CRITICAL shop: web is in a crash loop",
+        "  domains: shop.test",
+        "  remedy: Read it.",
+        "  command: manor logs -p shop web",
+        'WARNING Full: n1 is full {device="sda"}',
+        "RESOLVED NodeDown: n2 is down",
+    ]
+
+
+def test_an_alert_does_not_depend_on_its_details():
+    assert add_details([BARE], [], {}) == [BARE]
+    (detailed,) = add_details([BARE], [replace(LOOP, message=name) for name in "abcdefg"], {})
+    assert detailed.annotations["summary"] == "a; b; c; d; e; and 2 more"
+    assert add_details([BARE], [], {BARE.labels: detailed}) == [detailed]
+
+
+@pytest.mark.system
+def test_an_agent_gets_the_words_from_a_verwalter_that_needs_credentials(tmp_path, monkeypatch):
+    write_whole(tmp_path / "cluster.key", generate_key().encode(), mode=0o600)
+    write_whole(tmp_path / "tokens.yaml", make_token("ann", "admin")[1].encode(), mode=0o600)
+    (tmp_path / "metrics").mkdir()
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path / "metrics"))
+    with running_cluster(tmp_path, "alpha", settings=ALONE) as cluster:
+        monkeypatch.delenv("PROMETHEUS_MULTIPROC_DIR")
+        cluster.write("alpha", "scheduler/v1/roles.yaml", SITE.replace("3,", "3, placement: {max-per-node: 1},"))
+        flags = [
+            f"--verwalter-url={cluster.address['alpha']}:{cluster.port}",
+            f"--cluster-key-file={tmp_path}/cluster.key",
+        ]
+        agent = Agent(tmp_path, int(cluster.id("alpha"), 16), *flags)
+
+        def summaries():
+            return " ".join(found["annotations"]["summary"] for found in agent.prometheus("alerts")["alerts"])
+
+        with running(agent):
+            until(lambda: "site: 2 of web cannot be placed" in summaries(), deadline_s=120)
