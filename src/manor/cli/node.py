@@ -4,9 +4,21 @@ from __future__ import annotations
 
 from msgspec import Struct, to_builtins
 
-from manor.cli.node_removal import NodeRemoval, find_host, node_action, require_host, wait_until_drained
+from manor.cli.node_removal import (
+    DRAINED_WITHIN_S,
+    NodeRemoval,
+    find_host,
+    node_action,
+    require_host,
+    wait_until_drained,
+)
 from manor.cli.runner import Command, Context, Parser
+from manor.config.errors import ManorError
+from manor.deployment.drain import services_to_move
+from manor.deployment.services import ClusterView
+from manor.http.client import Client
 from manor.provision.forgetting import read_view
+from manor.provision.joining import wait_for
 from manor.provision.members import refresh_members
 from manor.verwalter.models import Status
 
@@ -66,12 +78,24 @@ def _drain(context: Context) -> None:
     agent, name = context.agent, _node_name(context, context.options.node)
     node_action(agent, "drain_node", name)
     if volumes := read_view(agent).volumes_on(name):
+        if not context.options.no_wait:
+            _wait_for_movable_services(agent, name)
         print(f"{name} is draining, but the users of {', '.join(volumes)} stay; `manor volumes move` moves them")
     elif context.options.no_wait:
         print(f"{name} is draining")
     else:
         wait_until_drained(agent, name)
         print(f"{name} is drained; `manor node activate {name}` lets it take instances again")
+
+
+def _wait_for_movable_services(agent: Client, name: str) -> None:
+    view = ClusterView.fetch(agent)
+    others = (node for other, node in view.nodes.items() if other != name)
+    if any(node.state != "dead" and node.mode.mode == "active" for node in others):
+        problem = f"{name}: not drained (`manor status` shows what cannot move)"
+        wait_for(DRAINED_WITHIN_S, problem, lambda: not any(services_to_move(ClusterView.fetch(agent), name)))
+    elif services := ", ".join(services_to_move(view, name)):
+        raise ManorError(f"no other node is active to take {services}; activate one, or `manor node activate {name}`")
 
 
 def _activate(context: Context) -> None:

@@ -28,7 +28,7 @@ def _arguments(parser: Parser) -> None:
     add("hosts", metavar="[USER@]HOST", nargs="*", help="machines to add, or any node of an existing cluster")
     add("--etc", metavar="DIR", type=Path, help="copy DIR/{lithos,verwalter,cantal} to /etc of all nodes (remembered)")
     add("--delete", action="store_true", help="also delete files that are not in DIR, except manor's own")
-    add("--listen", metavar="INTERFACE", help="interface for cluster traffic (default: the one that ssh reaches)")
+    add("--listen", metavar="INTERFACE", help="interface for cluster traffic (default: toward the members, or ssh's)")
     add(
         "--package", metavar="FILE", type=Path, action="append", default=[],
         help="install this package; repeat for each kind of machine (default: build them from this manor)",

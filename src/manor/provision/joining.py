@@ -55,15 +55,24 @@ def has_leader(cluster: Cluster) -> bool:
 
 
 def _wait_joined(cluster: Cluster, everybody: set[str], host: Host) -> None:
-    def missing() -> set[str]:
-        peers = cluster.agent(host, CANTAL_PORT).get("/v1/peers")["peers"]
-        return everybody - {host.name} - {peer["hostname"] for peer in peers if peer["available"]}
+    missing = set[str]()
 
-    wait_for(
-        JOINED_WITHIN_S,
-        f"{host.login}: cannot reach all nodes (is TCP and UDP port {CANTAL_PORT} open?)",
-        lambda: not missing(),
-    )
+    def sees_everybody() -> bool:
+        missing.clear()
+        peers = cluster.agent(host, CANTAL_PORT).get("/v1/peers")["peers"]
+        missing.update(everybody - {host.name} - {peer["hostname"] for peer in peers if peer["available"]})
+        return not missing
+
+    try:
+        wait_for(JOINED_WITHIN_S, f"{host.login}: cantal does not respond", sees_everybody)
+    except SetupFailed:
+        if not missing:
+            raise
+        silent = [f"{other.name} at {other.address}" for other in cluster.file.hosts if other.name in missing]
+        raise SetupFailed(
+            f"{host.login}: {host.address} gets no response from {', '.join(silent[:5])} on port {CANTAL_PORT}; "
+            "allow TCP and UDP there, choose other addresses with --listen, or add --encrypt if they are behind NAT"
+        ) from None
 
 
 def _leader(cluster: Cluster, host: Host) -> bool:

@@ -39,6 +39,11 @@ else
     address="$(echo "${SSH_CONNECTION:-}" | cut -d' ' -f3)"
 fi
 echo "address=$address"
+source_to() { ip -o -4 route get "$1" 2>/dev/null | sed -n 's/.* src \([0-9.]*\).*/\1/p'; }
+[ -z "${2:-}" ] || echo "route_source=$(source_to "$2")"
+device="$(ip -o address show to "${address:-::}" 2>/dev/null | awk '{ print $2; exit }')"
+beside="$(ip -o -4 address show dev "$device" scope global 2>/dev/null | awk '{ sub("/.*", "", $4); print $4; exit }')"
+echo "ipv4_address=${beside:-$(source_to 203.0.113.1)}"  # any outside address finds the default route; nothing is sent
 for file in /proc/net/tcp /proc/net/tcp6; do
     awk 'NR > 1 && $4 == "0A" { n = split($2, part, ":"); print "listening=" part[n] }' $file 2>/dev/null || true
 done
@@ -63,12 +68,14 @@ class Facts:
     key: str  # digest of the cluster key file, or empty
     address: str
     listening: frozenset[int]
+    ipv4_address: str = ""  # of the interface that has `address`, or else of the default route
+    route_source: str = ""  # from which it reaches `peer` of `gather_facts`
 
 
-def gather_facts(remote: Remote, interface: str | None, display: Display) -> Facts:
+def gather_facts(remote: Remote, interface: str | None, display: Display, peer: str = "") -> Facts:
     display.node(remote.login, "looking")
     began = time.time()
-    return parse_facts(remote.login, remote.run(FACTS_SCRIPT, interface or ""), (began + time.time()) / 2)
+    return parse_facts(remote.login, remote.run(FACTS_SCRIPT, interface or "", peer), (began + time.time()) / 2)
 
 
 def parse_facts(login: str, text: str, now: float) -> Facts:
@@ -88,6 +95,8 @@ def parse_facts(login: str, text: str, now: float) -> Facts:
         half_installed=found["half_installed"] == "1",
         key=found.get("key", ""),
         address=found["address"],
+        ipv4_address=found.get("ipv4_address", ""),
+        route_source=found.get("route_source", ""),
         listening=frozenset(int(value, 16) for name, _, value in lines if name == "listening"),
     )
 

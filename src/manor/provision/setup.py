@@ -16,7 +16,7 @@ import msgspec
 from manor.delivery.progress import Display
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.packaging.targets import MACHINES, Target
-from manor.provision import local_copy, node_config, planning, ufw, wireguard
+from manor.provision import addresses, local_copy, node_config, planning, ufw, wireguard
 from manor.provision.clusters import DEFAULT, Cluster, Host
 from manor.provision.credentials import is_rotating
 from manor.provision.errors import SetupFailed, refuse_if
@@ -133,6 +133,8 @@ class _Setup:
         file.default_sandbox = settings.default_sandbox if options.default_sandbox is None else options.default_sandbox
         network = options.encrypt_network or settings.wireguard_network
         file.wireguard_network = network or (wireguard.DEFAULT_NETWORK if options.encrypt else None)
+        if file.wireguard_network is None:
+            self._check_addresses()
         planning.require_all_members_for(self.survey, self._settings(), moves_a_member=self._moves_a_member())
         if file.etc is not None and not any(node.package for node in self.facts):  # no node can validate the files yet
             node_config.validate_locally(Path(file.etc) / "verwalter")
@@ -150,14 +152,25 @@ class _Setup:
         )
 
     def _gather_facts(self, login: str) -> Facts:
-        """A member keeps its address, although this computer may reach it by another one."""
-        facts = gather_facts(self.cluster.remote(login), self.options.listen, self.display)
-        record = self.survey.record
-        if record is None or record.settings.wireguard_network is not None or self.options.listen:
+        options, record, state = self.options, self.survey.record, self.states[login]
+        members = {name: member.address for name, member in record.live_members.items()} if record else {}
+        peer = addresses.route_target(members, state.name)
+        facts = gather_facts(self.cluster.remote(login), options.listen, self.display, peer)
+        has_mesh = record.settings.wireguard_network if record else options.encrypt or options.encrypt_network
+        if has_mesh or options.listen:
             return facts
-        member = record.live_members.get(facts.name)
-        is_usable = member is not None and member.address in set(self.states[login].addresses) - {"127.0.0.1", "::1"}
-        return replace(facts, address=member.address) if member is not None and is_usable else facts
+        return replace(facts, address=addresses.choose_address(facts, members, state.addresses))
+
+    def _check_addresses(self) -> None:
+        """A cluster that already has several nodes on IPv6 may not need services, so it can still be set up."""
+        problems = list(addresses.ipv6_problems(self.facts))
+        members = [node for node in self.facts if node.name in self.survey.configured]
+        if not any(addresses.ipv6_problems(members)):
+            refuse_if(problems)
+        for problem in problems:
+            self.display.say(f"warning: {problem}")
+        if joining := [f"{node.name} {node.address}" for node in self.facts if node not in members]:
+            self.display.say(f"cluster addresses: {', '.join(joining)}")
 
     def _is_outdated(self, node: Facts) -> bool:
         return bool(node.package) and node.package != self.packages[node.login].version

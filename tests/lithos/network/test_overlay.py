@@ -59,7 +59,7 @@ def settle(lan, node, name, state="ready"):
 
 
 @contextlib.contextmanager
-def upstream_server(host):
+def upstream_server(host, address=None):
     """A DNS server that gives OUTSIDE for every name."""
 
     def serve():
@@ -68,14 +68,15 @@ def upstream_server(host):
             record = bytes.fromhex("c00c 0001 0001 00000005 0004") + socket.inet_aton(OUTSIDE)
             listener.sendto(query[:2] + bytes.fromhex("8180 0001 0001 0000 0000") + query[12:] + record, client)
 
-    with host.socket(socket.SOCK_DGRAM, timeout=None) as listener:
-        listener.bind((host.address, 53))
+    address = address or host.address
+    with host.call(socket.socket, socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as listener:
+        listener.bind((address, 53))
         thread = threading.Thread(target=serve)
         thread.start()
         try:
             yield
         finally:
-            listener.sendto(b"", (host.address, 53))
+            listener.sendto(b"", (address, 53))
             thread.join()
 
 
@@ -88,6 +89,9 @@ def test_all_ports_are_reachable_within_a_network_and_nowhere_else(lan):
     lan.place(b, "shop", app_2="both", db="back")
     for node in (a, b):  # what Docker and ufw do
         node.run("iptables", "-P", "FORWARD", "DROP")
+    b.run("iptables", "-A", "INPUT", "-m", "state", "--state", "ESTABLISHED", "-j", "ACCEPT")
+    for chain in ("INPUT", "FORWARD"):  # as on Oracle Cloud's images
+        b.run("iptables", "-A", chain, "-j", "REJECT", "--reject-with", "icmp-host-prohibited")
     a.run("sh", "-ec", "iptables -P INPUT DROP; iptables -A INPUT -m state --state ESTABLISHED -j ACCEPT")
     start(lan, a, b)
     proxy, app_1, blog = (settle(lan, a, name) for name in ("shop/proxy.0", "shop/app_1.0", "blog/web.0"))
@@ -175,6 +179,20 @@ def test_dns_knows_services_and_outlives_the_supervisor(lan):
         return is_newer
 
     wait_until(is_upgraded)
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
+def test_a_name_server_that_only_the_node_reaches_serves_those_who_may_use_it(lan, address, tmp_path):
+    plain = {**CONFIGS["server"], "networks": ["front"]}
+    a = lan.node("a", {"plain": plain, "internal": plain | {"internal": True}, "own": plain | {"dns": ["127.0.0.1"]}})
+    lan.enter_context(upstream_server(a, address))
+    (tmp_path / "resolv.conf").write_text(f"nameserver {address}\nnameserver ::2\n")
+    a.machine.sandbox("shop", **{"network": "routed", "resolv-conf": str(tmp_path / "resolv.conf")})
+    expected = {"plain": [OUTSIDE], "internal": 2, "own": 2}  # 2 is SERVFAIL
+    lan.schedule["roles"] = {"shop": {"services": {name: service("front") for name in expected}}}
+    lan.place(a, "shop", **{name: name for name in expected})
+    start(lan, a)
+    assert {name: settle(lan, a, f"shop/{name}.0").lookup("example.test") for name in expected} == expected
 
 
 def test_starting_instances_are_a_last_resort_and_updates_lose_nothing(lan):

@@ -227,7 +227,7 @@ def _join_network(instance: Instance, record: Record, host: Host) -> tuple[int |
         record = msgspec.structs.replace(
             record, networks=config.networks, internal=config.internal, shared_network=config.shared_network
         )
-        return router.connect(record, hostname_of(instance))
+        return router.connect(record, hostname_of(instance), node_dns=not config.dns)
     router.add_names(record)
     return None, record
 

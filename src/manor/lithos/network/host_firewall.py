@@ -1,7 +1,7 @@
 """Let containers' traffic through iptables, whose default policy Docker and ufw set to DROP. Blocking.
 
 A packet must be accepted by every table, so the table `ip manor` cannot do this; but it still decides what passes.
-The rules are appended: they take the place of the policy, and an administrator's own rules come first.
+The rules take the place of the policy, or of a rule that rejects all the rest. Other rules come first.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ TIMEOUT_S: Final = 30.0
 PROGRAMS: Final = ("iptables", "iptables-legacy")
 IPV6_PROGRAMS: Final = ("ip6tables", "ip6tables-legacy")  # only published ports use IPv6
 _ACCEPT: Final = "-m comment --comment manor -j ACCEPT"
+_REFUSE_ALL: Final = re.compile(r'\S+( -m comment --comment (".*"|\S+))? -j (DROP|REJECT( --reject-with \S+)?)')
 
 
 def wanted_rules(saved: str, tunnel_port: int | None) -> Iterator[str]:
@@ -35,7 +36,18 @@ def _port_match(protocol: str, port: int) -> str:
 def _accept(saved: str, chain: str, matches: Iterable[str]) -> list[str]:
     if ufw := re.search(rf"(?m)^-A {chain} -j (ufw6?-after-{chain.lower()})$", saved):  # it rejects after this one
         return [f"{ufw[1]} {match} {_ACCEPT}" for match in matches]
-    return [f"{chain} {match} {_ACCEPT}" for match in matches] if f":{chain} DROP" in saved else []
+    is_closed = f":{chain} DROP" in saved or _final_rule_number(saved, chain) is not None
+    return [f"{chain} {match} {_ACCEPT}" for match in matches] if is_closed else []
+
+
+def _rules_of(saved: str, chain: str) -> list[str]:
+    return re.findall(rf"(?m)^-A ({re.escape(chain)} .*)$", saved)
+
+
+def _final_rule_number(saved: str, chain: str) -> int | None:
+    """The position of the first rule that refuses every packet, counted from 1."""
+    rules = enumerate(_rules_of(saved, chain), start=1)
+    return next((number for number, rule in rules if _REFUSE_ALL.fullmatch(rule)), None)
 
 
 def open_firewall(tunnel_port: int | None, published: Iterable[tuple[str, int]] = ()) -> None:
@@ -44,12 +56,12 @@ def open_firewall(tunnel_port: int | None, published: Iterable[tuple[str, int]] 
     for program in (*PROGRAMS, *IPV6_PROGRAMS):
         saved = _filter_table(program)
         for_containers = wanted_rules(saved, tunnel_port) if program in PROGRAMS else ()
-        _change(program, _own_rules(saved), [*for_containers, *_accept(saved, "INPUT", ports)])
+        _change(program, saved, [*for_containers, *_accept(saved, "INPUT", ports)])
 
 
 def close_firewall() -> None:
     for program in (*PROGRAMS, *IPV6_PROGRAMS):
-        _change(program, _own_rules(_filter_table(program)), [])
+        _change(program, _filter_table(program), [])
 
 
 def _own_rules(saved: str) -> list[str]:
@@ -65,10 +77,21 @@ def _filter_table(program: str) -> str:
     return saved.decode(errors="replace").partition("*filter\n")[2].partition("COMMIT\n")[0]
 
 
-def _change(program: str, present: list[str], wanted: list[str]) -> None:
-    commands = [f"-A {rule}" for rule in wanted if rule not in present]
-    commands += [f"-D {rule}" for rule in present if rule not in wanted]
-    for command in commands:
+def _commands(saved: str, wanted: list[str]) -> Iterator[str]:
+    """A rule behind the final one has no effect, so it is moved."""
+    present = _own_rules(saved)
+    for rule in wanted:
+        chain, _, match = rule.partition(" ")
+        final = _final_rule_number(saved, chain)
+        if rule not in _rules_of(saved, chain)[:final]:
+            if rule in present:
+                yield f"-D {rule}"
+            yield f"-A {rule}" if final is None else f"-I {chain} {final} {match}"
+    yield from (f"-D {rule}" for rule in present if rule not in wanted)
+
+
+def _change(program: str, saved: str, wanted: list[str]) -> None:
+    for command in _commands(saved, wanted):
         try:
             subprocess.run([program, "--wait", *command.split()], capture_output=True, check=True, timeout=TIMEOUT_S)
         except (OSError, subprocess.SubprocessError) as error:

@@ -45,18 +45,27 @@ def write_zone(files: Path, zone: dns.Zone) -> bool:
     return True
 
 
-def split_resolv_conf(text: str) -> tuple[str, list[str]]:
-    """Return a resolv.conf that names only 127.0.0.11, and the IPv4 servers that it named before."""
-    lines, upstreams = [f"nameserver {dns.ADDRESS}"], []
+def split_resolv_conf(text: str, *, through_node: bool = False) -> tuple[str, list[str]]:
+    """Return a resolv.conf that names only 127.0.0.11, and the IPv4 servers that it named before.
+
+    `through_node`: it is the node's own file, whose servers on loopback or IPv6 only the node can reach.
+    """
+    lines, servers = [f"nameserver {dns.ADDRESS}"], []
     for words in map(str.split, text.splitlines()):
         if words[:1] == ["nameserver"]:
             with contextlib.suppress(ValueError, IndexError):
-                upstreams.append(str(ipaddress.IPv4Address(words[1])))
+                servers.append(ipaddress.ip_address(words[1]))
         elif words[:1] in (["search"], ["domain"], ["options"]):
             lines.append(" ".join(words))
     if not any(" ndots:" in line for line in lines):
         lines.append("options ndots:0")  # try a service's name before the search domains
-    return "".join(f"{line}\n" for line in lines), [server for server in upstreams if server != dns.ADDRESS]
+    upstreams = []
+    for server in sorted(servers, key=lambda server: server.version):
+        if through_node and (server.is_loopback or server.version == 6):
+            upstreams.append(f"{resolver.ON_NODE}{server}")
+        elif server.version == 4 and str(server) != dns.ADDRESS:
+            upstreams.append(str(server))
+    return "".join(f"{line}\n" for line in lines), upstreams
 
 
 class NameService:
@@ -65,11 +74,11 @@ class NameService:
     def __init__(self, directory: Path, parent_cgroup: str) -> None:
         self._directory, self._cgroup = directory, f"/{parent_cgroup}/lithos-dns"
 
-    def add(self, files: Path, namespace: int, *, shared: bool = False) -> None:
+    def add(self, files: Path, namespace: int, *, shared: bool = False, through_node: bool = False) -> None:
         """Serve a container that is about to start, and point its resolv.conf at the server."""
         upstreams: list[str] = []
         with contextlib.suppress(FileNotFoundError):  # an image without that file
-            text, upstreams = split_resolv_conf((files / "resolv.conf").read_text("latin-1"))
+            text, upstreams = split_resolv_conf((files / "resolv.conf").read_text("latin-1"), through_node=through_node)
             (files / "resolv.conf").write_text(text, "latin-1")
         write_whole(files / name_server.UPSTREAMS_FILE, " ".join(upstreams).encode(), mode=0o600)
         namespaces.in_network_namespace(namespace, resolver.redirect_queries)

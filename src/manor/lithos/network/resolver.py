@@ -1,6 +1,7 @@
 """The DNS server of one network namespace, at 127.0.0.11.
 
-It forwards other names from inside that namespace, so the container's firewall rules apply to them.
+It forwards other names from inside that namespace, so the container's firewall rules apply to them. Only a server
+that is marked with ON_NODE is asked from the node's namespace.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any, Final
 from manor.kernel import namespaces
 from manor.lithos.network import dns, nftables
 
+ON_NODE: Final = "node="
 LISTEN_PORT: Final = 65_453  # port 53 is redirected here, and stays free for a DNS server in the container
 UPSTREAM_TIMEOUT_S: Final = 2.0  # so that a second server is tried within the client's usual 5 s
 IDLE_TIMEOUT_S: Final = 10.0
@@ -126,17 +128,20 @@ class Resolver:
         """Return the response of the first server that can help."""
         response = dns.server_failure(query)
         for server in self._upstreams:
-            with contextlib.suppress(OSError), self._socket_inside(kind) as upstream:
+            with contextlib.suppress(OSError), self._socket_for(server, kind) as upstream:
                 async with asyncio.timeout(UPSTREAM_TIMEOUT_S):
-                    await self._loop.sock_connect(upstream, (server, dns.PORT))
+                    await self._loop.sock_connect(upstream, (server.removeprefix(ON_NODE), dns.PORT))
                     await self._write(upstream, packet)
                     response = await self._read(upstream)
                 if not dns.is_refusal(response):
                     break
         return response
 
-    def _socket_inside(self, kind: socket.SocketKind) -> socket.socket:
-        made = namespaces.in_network_namespace(self._namespace, lambda: socket.socket(socket.AF_INET, kind))
+    def _socket_for(self, server: str, kind: socket.SocketKind) -> socket.socket:
+        if server.startswith(ON_NODE):
+            made = socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, kind)
+        else:
+            made = namespaces.in_network_namespace(self._namespace, lambda: socket.socket(socket.AF_INET, kind))
         made.setblocking(False)
         return made
 

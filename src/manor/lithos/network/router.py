@@ -97,21 +97,22 @@ class Router:
         """The same for the ports of the ingress."""
         return _file_stamp(Path(self._config.ingress_ports_file))
 
-    def connect(self, record: Record, hostname: str | None = None) -> tuple[int, Record]:
+    def connect(self, record: Record, hostname: str | None = None, *, node_dns: bool = False) -> tuple[int, Record]:
         """Create the network namespace of a routed container, with its firewall rules and names already in place.
 
+        `node_dns`: its resolv.conf has the node's name servers, and none of its own choice.
         Returns the namespace's descriptor and the updated record. Also raises StartRefused.
         """
         deadline = time.monotonic() + JOIN_WITHIN_S
         while True:
             try:
-                return self._connect(record, hostname)
+                return self._connect(record, hostname, node_dns=node_dns)
             except MemberIsStarting as member:
                 if time.monotonic() > deadline:
                     raise StartRefused(f"it shares the network of {member}, which is still starting") from None
             time.sleep(JOIN_POLL_S)
 
-    def _connect(self, record: Record, hostname: str | None) -> tuple[int, Record]:
+    def _connect(self, record: Record, hostname: str | None, *, node_dns: bool) -> tuple[int, Record]:
         key = Access.of(record).key
         with self._locked():
             applied = self._read_applied()
@@ -132,7 +133,10 @@ class Router:
                 if record.networks:
                     write_zone(self._places.files_of(record.id), zone)
                     self._name_service.add(
-                        self._places.files_of(record.id), namespace, shared=record.shared_network is not None
+                        self._places.files_of(record.id),
+                        namespace,
+                        shared=record.shared_network is not None,
+                        through_node=node_dns and not record.internal,
                     )
                 on_error.pop_all()
         return namespace, record

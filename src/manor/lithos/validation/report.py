@@ -111,8 +111,8 @@ def _sandbox_findings(limits: SandboxConfig) -> Iterator[Finding]:
         if shutil.which("nft") is None:
             yield sandbox(("network",), f"`{limits.network}` needs the program nft; install the package `nftables`")
         if only_loopback(limits.resolv_conf) and not RESOLVED_CONF.exists():
-            text = f"{limits.resolv_conf} names only servers on loopback, out of reach of containers; name another file"
-            yield sandbox(("resolv_conf",), text, warning=True)
+            text = f"{limits.resolv_conf} names only servers on loopback, which need a container with `networks`"
+            yield sandbox(("resolv_conf",), f"{text}; for others, name another file", warning=True)
 
 
 def only_loopback(resolv_conf: str) -> bool:
