@@ -32,9 +32,9 @@ def load(tmp_path, **service):
         ({"pull_policy": "if_not_present"}, {}, True, "write `pull_policy: build`"),
         ({"pull_policy": "missing"}, {"built": {"app"}}, False, "pass --pull once"),
         ({"pull_policy": "missing"}, {"built": {"app"}, "refresh": True}, True, "is pulled"),
-        ({"pull_policy": "always"}, {"built": {"app"}}, True, "is pulled"),
+        ({"pull_policy": "always"}, {"built": {"app"}}, False, "pass --pull once"),
         ({"pull_policy": "daily"}, UNPUBLISHED, False, "cannot be pulled: manifest unknown"),
-        ({"pull_policy": "daily"}, UNPUBLISHED | {"pulled": {IMAGE}}, True, "is pulled"),
+        ({"pull_policy": "daily"}, UNPUBLISHED | {"pulled": {"app"}}, True, "is pulled"),
         ({"build": "absent"}, {}, True, "there is no Dockerfile"),
         ({"build": "absent"}, {"built": {"app"}}, False, "is built here"),
         ({"build": "absent", "image": "shop_app"}, {}, False, None),
@@ -91,12 +91,28 @@ def test_a_key_is_accepted_and_has_a_warning_if_docker_would_act_on_it(tmp_path,
 
 
 def test_a_missing_read_only_directory_is_empty_where_docker_would_create_it(tmp_path):
-    def compiled(mount):
-        return Compiled(tmp_path, f"services: {{app: {{image: app, volumes: [{mount}]}}}}")
+    def compiled(mount, **target):
+        return Compiled(tmp_path, f"services: {{app: {{image: app, volumes: [{mount}]}}}}", **target)
 
     short = compiled("'./optional/plugins:/plugins:ro'")
     assert "optional/plugins does not exist, so /plugins is empty" in short.warnings
     assert short.config("app").volumes["/plugins"].path == short.containers["shop-app"].setup[1].path
-    for mount in ("{type: bind, source: ./plugins, target: /p, read_only: true}", "'./nginx.conf:/nginx.conf:ro'"):
+    for mount in ("{type: bind, source: ./plugins, target: /p, read_only: true}", "'./Caddyfile:/Caddyfile:ro'"):
         with pytest.raises(ConfigError, match="does not exist"):
             compiled(mount)
+    assert short.native.release["daemons"]["app"]["empty_mounts"] == ["/plugins"]
+    assert "is empty" in compiled("'./conf.d:/plugins:ro'", empty_mounts={"app": ["/plugins"]}).warnings
+    with pytest.raises(ConfigError, match="dist does not exist"):
+        compiled("'./dist:/www:ro'", empty_mounts={"app": []})
+
+
+def test_services_with_one_image_get_one_choice(tmp_path):
+    services = dict.fromkeys(("new", "old"), {"image": IMAGE, "build": ".", "pull_policy": "missing"})  # noqa: RUF024
+    project = Compiled(tmp_path, json.dumps({"services": services})).project
+    assert choose_images(project, KnownImages(built={"old"}), Diagnostics()) is project
+
+
+def test_a_base_that_only_an_inactive_service_builds_is_named(tmp_path):
+    base = {"image": "base", "build": ".", "profiles": ["build"]}
+    app = {"build": {"dockerfile_inline": "FROM base\nCOPY --from=own / /", "tags": ["own"]}}
+    assert "base is pulled" in Compiled(tmp_path, json.dumps({"services": {"base": base, "app": app}})).warnings

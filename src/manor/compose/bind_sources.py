@@ -35,7 +35,7 @@ _SYSTEM_TREES: Final = (
 )  # fmt: skip
 _COMMON_PLACES: Final = ("..", "/var/cache", "/var/lib", "/var/log", "/var/www")  # besides /srv, /opt and the like
 _SYSTEM_PATH: Final = re.compile(r"(~|/root|/home(/[^/]+)?)|.*/\.(ssh|gnupg|aws|kube|docker)(/.*)?")
-FILE_NAME: Final = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|json|xml|env|key|pem|crt|sock|sh|sql|txt|log|db)")
+_FILE_NAME: Final = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|json|xml|env|key|pem|crt|sock|sh|sql|txt|log|db)")
 # Of PostgreSQL, MySQL, MongoDB, Redis and RabbitMQ. Merged into a live database, such files would corrupt it.
 _DATABASE_FILE: Final = re.compile(r"PG_VERSION|ibdata1|WiredTiger|dump\.rdb|appendonly(dir|\.aof)|mnesia")
 
@@ -203,7 +203,7 @@ class BindSources:
             return True
         if any(path.is_relative_to(tree) or Path(tree).is_relative_to(path) for tree in _SYSTEM_TREES):
             return True
-        is_file = os.path.isfile(path) or (FILE_NAME.fullmatch(path.name) and not os.path.isdir(path))
+        is_file = os.path.isfile(path) or (_FILE_NAME.fullmatch(path.name) and not os.path.isdir(path))
         return bool(is_file or _SYSTEM_PATH.fullmatch(key))
 
     def _holds_data(self, path: Path) -> bool:

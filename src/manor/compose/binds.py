@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.compose.bind_sources import FILE_NAME, SECRET_NAME, BindSources, Kind, Source, volume_for
+from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source, volume_for
 from manor.compose.parser.resolve import shown_path
 from manor.compose.secret_files import secret_files
 from manor.compose.service import KeyPath, Service
@@ -27,6 +27,7 @@ TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
 _NO_SQLITE_JOURNALS: Final = tuple(
     f"!*.{name}-{suffix}" for name in ("db", "sqlite", "sqlite3") for suffix in ("wal", "shm", "journal")
 )
+_LIKELY_FILE: Final = re.compile(r".*\.(?!d$)\w+|.*(file|passwd)")
 _EVERYTHING: Final = ("/", "/**/", "!/**/.git", "!/**/.hg/", "!/**/.svn/", "!/**/.vagga/")  # with empty directories
 _INSTEAD_OF_DOCKER: Final = {
     "traefik|proxy|caddy": "write `x-manor: { domains: [example.com] }` on the services behind it",
@@ -47,6 +48,7 @@ class Binds:
         self._sources = BindSources(service.project, service.target, root)
         self._copied: dict[Path, str] = {}
         self.steps: list[Tagged] = []
+        self.empty: list[str] = []  # the mount points of missing directories
 
     def translate(self, key: KeyPath, mount: Mount) -> Iterator[tuple[str, Tagged | None]]:
         """Yield the mount points and volumes that stand for a mount: its own first, then those inside it."""
@@ -63,6 +65,7 @@ class Binds:
             service.warn(
                 key, f"{shown_path(path)} does not exist, so {mount.target} is empty; create it, or fix the path"
             )
+            self.empty.append(mount.target)
             self.steps.append(Tagged("EnsureDir", EMPTY_DIRECTORY))
             yield mount.target, Tagged("ImagePath", EMPTY_DIRECTORY)
         else:
@@ -83,12 +86,15 @@ class Binds:
                 yield posixpath.join(mount.target, file.relative_to(path)), self._encrypt_file(key, name, file)
 
     def _is_missing_directory(self, mount: Mount) -> bool:
-        """Docker creates it. In place of a file that only breaks the service, so such a name stays an error."""
+        """Docker creates it. It stays an error in place of a file, or of content that the service may have now."""
+        service = self._service
+        if mount.target not in service.target.empty_mounts.get(service.name, [mount.target]):
+            return False
         source = self._sources[Path(mount.source)]
         if os.path.lexists(source.path) or not (mount.bind and mount.bind.create_host_path):
             return False
         is_content = self._sources.owner(source).kind is Kind.CONTENT and not any(self._sources.volumes_inside(source))
-        return is_content and not FILE_NAME.fullmatch(source.path.name)
+        return is_content and not _LIKELY_FILE.fullmatch(source.path.name)
 
     def _explain(self, key: KeyPath, mount: Mount, source: Source, owner: Source) -> None:
         service, outer = self._service, self._sources.volume_around(source)

@@ -31,6 +31,7 @@ from manor.lithos.validation.results import Finding
 from manor.verwalter.scheduler.roles.declaration import Role
 
 RELEASE_FILE: Final = "release.yaml"
+EMPTY_MOUNTS_KEY: Final = "empty_mounts"  # of a daemon in a release: the mount points whose source was missing
 SERVICES_MAX: Final = 200
 NAME_LENGTH_MAX: Final = 48  # of a project; it begins the name of each image
 SERVICE_NAME_LENGTH_MAX: Final = 62  # with the suffix of a slot, the longest name of a lithos process
@@ -203,6 +204,7 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
         service.warn(("volumes",), f"all instances of `{service.name}` run on the one node that has its volume")
     overrides |= mounts.image_options
     add_process(kind, service.name, declaration, overrides, "/config/image.yaml", "/config/service.yaml")
+    native.release[kind][service.name] |= given({EMPTY_MOUNTS_KEY: mounts.empty})
 
 
 def _source_key(path: tuple[str | int, ...]) -> tuple[str, ...]:

@@ -51,7 +51,8 @@ class CurrentTags:
 
         A remembered image that differs from the `running` one may be the older of them, so the registry decides.
         """
-        if (period := tag_period(service)) is None:
+        is_built_by_another = step.tag == "Dockerfile" and service.spec.build is None
+        if is_built_by_another or (period := tag_period(service)) is None:
             return
         key = ("build", "pull") if service.spec.build else ("pull_policy",)
         for reference, architecture in image_sources(step, self._root):

@@ -68,9 +68,20 @@ def _builders(services: Iterable[Service]) -> dict[str, Service]:
         if service.spec.build or service.spec.unused_build:
             builders[f"{SERVICE_PREFIX}{service.name}"] = service
         if service.spec.build:
-            tags = [service.spec.image or f"{service.project.name}-{service.name}", *(service.get("build.tags") or ())]
-            builders |= dict.fromkeys(map(short_name, tags), service)
+            builders |= dict.fromkeys(_tags(service), service)
     return builders
+
+
+def _tags(service: Service) -> list[str]:
+    image = service.spec.image or f"{service.project.name}-{service.name}"
+    return [short_name(tag) for tag in (image, *(service.get("build.tags") or ()))]
+
+
+def _warn_of_inactive_builder(service: Service, key: str, image: str) -> None:
+    for name, other in service.project.inactive.items():
+        if other.get("build") and short_name(other.get("image", "")) == short_name(image):
+            cause = f"{image} is pulled, because `{name}`, which builds it, is in an inactive profile"
+            service.warn((key,), f"{cause}; give that service `scale: 0` instead")
 
 
 class _Builds:
@@ -110,13 +121,16 @@ class _Builds:
         for image in parsed.images if parsed else ():
             name = short_name(image.name)
             base = self._builders.get(contexts.get(name, name))
-            if base is not None and (name in contexts or name != short_name(service.spec.image)):
+            if base is not None and (name in contexts or name not in _tags(service)):
                 bases[image.name] = base
+            elif name not in contexts:
+                _warn_of_inactive_builder(service, "build", image.name)
         return bases
 
 
 def _pull(service: Service, image: str, root: Path) -> Tagged:
     refresh_period(service)  # reports an invalid policy
+    _warn_of_inactive_builder(service, "image", image)
     if service.spec.pull_policy == "never" and not image.startswith(LOCAL_TRANSPORTS):
         problem = f"{image} is pulled all the same, unless your Docker engine or the cache has it"
         service.warn(("pull_policy",), f"{problem}; to rule that out, write `image: docker-archive:FILE`")

@@ -83,6 +83,7 @@ class Mounts:
                 if not any(map(Path(target).is_relative_to, inner)):
                     self._add(target, volume)
         self.steps += binds.steps
+        self.empty = binds.empty
         for index, text in enumerate(service.spec.tmpfs):
             self._add(text.partition(":")[0], _tmpfs(*tmpfs_options(service, index), _tmpfs_owner(service, index)))
         for key, target, use, declared in file_uses(service):

@@ -30,6 +30,7 @@ class Target:
     volumes: Collection[str] | None = None  # those that exist; None if unknown
     kept_hostnames: Mapping[str, str] = field(default_factory=dict)  # by service, from before host names were set
     check_routes: RouteCheck | None = None  # None: only conflicts within the project are found
+    empty_mounts: Mapping[str, Collection[str]] = field(default_factory=dict)  # of each service that runs
     run_id: str = "once"  # new for each command that builds, for `build.no_cache`
 
 

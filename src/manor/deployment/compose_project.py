@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.compose.build_access import build_credentials
-from manor.compose.compiler import NativeProject, compile_project, explain_finding
+from manor.compose.compiler import EMPTY_MOUNTS_KEY, NativeProject, compile_project, explain_finding
 from manor.compose.current_tags import CurrentTags
 from manor.compose.encryption import Encryptor
 from manor.compose.image_choice import choose_images
@@ -75,6 +75,7 @@ class ComposeDeployment:
         self._no_build = vars(options).get("no_build", False)
         self._keeps_tags = self._no_build or vars(options).get("keep_tags", False)
         self._tags: CurrentTags | None = None  # set by `prepare`: `--show` asks no registry
+        self._removed: dict[str, Any] = {}  # the last release, if none runs
         self._pins: ImagePins | None = None  # set by `prepare`
         self._announced: list[str] = []  # the notices that came before the build
         self._diagnostics = Diagnostics()
@@ -123,9 +124,13 @@ class ComposeDeployment:
             volumes=facts.volumes,
             kept_hostnames=facts.kept_hostnames,
             check_routes=check_routes,
+            empty_mounts={
+                name: (daemon or {}).get(EMPTY_MOUNTS_KEY, ())
+                for name, daemon in (facts.current.get("daemons") or {}).items()
+            },
             run_id=str(time.time_ns()),
         )
-        known = replace(known_images(facts.current), refresh=self._pull)
+        known = replace(known_images(facts.current or self._removed), refresh=self._pull)
         if self._tags is not None:
             known = replace(known, pull_problem=partial(self._tags.pull_problem, architecture=facts.architecture))
         try:
@@ -155,6 +160,7 @@ class ComposeDeployment:
         nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
         self._choose_architecture(nodes, present, display)
         self._tags = CurrentTags(self.root)
+        self._removed = {} if self._facts.current else self._removed_release(agent, present)
         native = self.compile(None if is_in_roles_file(present) else partial(route_problems, agent, [self.name]))
         self.native = native
         require_current_nodes(nodes)
@@ -171,7 +177,7 @@ class ComposeDeployment:
             "release.yaml": dump(native.release).encode(),
         }.items():
             write_whole(self._generated / name, content, mode=0o600)
-        earlier = {} if self._pull else self._facts.current or self._removed_release(agent, present)
+        earlier = {} if self._pull else self._facts.current or self._removed
         self._pins = ImagePins(native, earlier, self._generated / "pulled.json")
         if not (self._pull or self._keeps_tags):
             self._follow_tags(self._pins, self._tags, display)

@@ -27,7 +27,7 @@ def known_images(release: Mapping[str, Any]) -> KnownImages:
     for name, process in ((release.get("daemons") or {}) | (release.get("commands") or {})).items():
         source = msgspec.convert((process or {}).get(SOURCE_KEY, {}), ImageSource)
         if source.image and source.build is None:
-            pulled.add(source.image)
+            pulled.add(name)
         else:
             built.add(name)
     return KnownImages(built=built, pulled=pulled)

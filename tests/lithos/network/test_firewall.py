@@ -6,6 +6,7 @@ import pytest
 
 from manor.cli.doctor import firewall
 from manor.cli.doctor.finding import Verdict
+from manor.lithos.network.host_firewall import open_firewall
 from tests.lithos.network.lan import Lan
 
 pytestmark = pytest.mark.system
@@ -55,3 +56,13 @@ def test_doctor_finds_a_closed_tunnel_port(guest):
         b.run("iptables", "-A", "INPUT", "-p", "udp", "-j", "DROP")
         (finding,) = a.call(list, firewall.firewall(a.machine.config))
         assert f"reach b; allow UDP port {lan.schedule['network']['tunnel_port']}" in finding.text
+
+
+def test_a_final_rule_lets_containers_through_and_still_closes_published_ports(guest):
+    with Lan(guest) as lan:
+        host = lan.host("a")
+        host.run("iptables", "-A", "INPUT", "-j", "DROP")
+        host.run("sh", "-c", "iptables -A INPUT -i lr-+ -m comment --comment manor -j ACCEPT")
+        for _ in range(2):
+            host.call(open_firewall, None, [("tcp", 5432)])
+            assert re.findall("lr-|DROP|5432", host.run("iptables", "-S", "INPUT")) == ["lr-", "DROP", "5432"]

@@ -42,6 +42,7 @@ from manor.container.plan import capability_mask
 from manor.kernel.files import remove_tree
 from manor.kernel.sysctls import sysctl_path
 from manor.vagga.build.build_order import BuildOptions, build
+from manor.vagga.build.cache_keys import RecipeStep
 from manor.vagga.build.garbage_collection import ALL_IDS, remove_paths, widest_maps
 from manor.vagga.build.image_lookup import Images
 from manor.vagga.build.user_namespace import run_in_user_namespace
@@ -75,7 +76,8 @@ def run_project(
 ) -> int:
     """Run the named services with their dependencies, or all, and return the exit status. Changes directory."""
     tags = CurrentTags(project_root(project))
-    project = choose_images(project, KnownImages(pull_problem=tags.pull_problem), diagnostics)
+    known = KnownImages(built=_last_built(project), refresh=pull, pull_problem=tags.pull_problem)
+    project = choose_images(project, known, diagnostics)
     services = _select(project, names, diagnostics)
     with _exclusive(project.name), tempfile.TemporaryDirectory(prefix="manor-up-") as temporary:
         scratch = Path(temporary)
@@ -166,6 +168,18 @@ def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) ->
         for key in filter(service.get, NOT_ENFORCED):
             service.warn(tuple(key.split(".")), f"`{key}` applies on a cluster, but not in `manor up`")
     return services
+
+
+def _last_built(project: Project) -> list[str]:
+    """The services whose last image in this checkout came from a Dockerfile."""
+    built = []
+    store = project_root(project) / ".vagga"
+    for name in (name for name, spec in project.spec.services.items() if spec.build and spec.image):
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            recipe = (store / f"{project.name}-{name}-base/../recipe.json").read_bytes()
+            if any(step.step == "Dockerfile" for step in msgspec.json.decode(recipe, type=list[RecipeStep])):
+                built.append(name)
+    return built
 
 
 def _load_images(

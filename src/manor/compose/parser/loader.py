@@ -83,6 +83,7 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
     profiles = {*(selection.profiles or map(str.strip, scope.variables.get("COMPOSE_PROFILES", "").split(",")))}
     services = project.data.setdefault("services", UserMap())
     disabled = {name for name, service in services.items() if not _is_enabled(service, profiles, selection)}
+    project.inactive.update({name: services[name] for name in sorted(disabled)})
     project.data["services"] = UserMap((name, service) for name, service in services.items() if name not in disabled)
     for service_name, service in project.data["services"].items():
         resolve_environment(service, loader.included_scopes.get(service_name, scope))

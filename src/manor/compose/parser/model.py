@@ -76,6 +76,7 @@ class Project:
     data: Data  # `services`, `volumes`, `networks`, `secrets`, `configs` and `x-…`
     variables: dict[str, str]  # the environment and `.env`
     env_files: list[Path] = field(default_factory=list)  # all that were read
+    inactive: Data = field(default_factory=dict)  # the services of other profiles, unresolved
 
     @cached_property
     def spec(self) -> ProjectSpec:

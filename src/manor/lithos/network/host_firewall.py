@@ -1,7 +1,8 @@
 """Let containers' traffic through iptables, whose default policy Docker and ufw set to DROP. Blocking.
 
 A packet must be accepted by every table, so the table `ip manor` cannot do this; but it still decides what passes.
-The rules take the place of the policy, or of a rule that rejects all the rest. Other rules come first.
+The rules take the place of the policy, so an administrator's own come first. Only those for containers also precede a
+final rule that refuses all the rest: with that, an administrator may mean to close a published port.
 """
 
 from __future__ import annotations
@@ -56,12 +57,12 @@ def open_firewall(tunnel_port: int | None, published: Iterable[tuple[str, int]] 
     for program in (*PROGRAMS, *IPV6_PROGRAMS):
         saved = _filter_table(program)
         for_containers = wanted_rules(saved, tunnel_port) if program in PROGRAMS else ()
-        _change(program, saved, [*for_containers, *_accept(saved, "INPUT", ports)])
+        _change(program, saved, [*for_containers], _accept(saved, "INPUT", ports))
 
 
 def close_firewall() -> None:
     for program in (*PROGRAMS, *IPV6_PROGRAMS):
-        _change(program, _filter_table(program), [])
+        _change(program, _filter_table(program), [], [])
 
 
 def _own_rules(saved: str) -> list[str]:
@@ -77,8 +78,8 @@ def _filter_table(program: str) -> str:
     return saved.decode(errors="replace").partition("*filter\n")[2].partition("COMMIT\n")[0]
 
 
-def _commands(saved: str, wanted: list[str]) -> Iterator[str]:
-    """A rule behind the final one has no effect, so it is moved."""
+def _commands(saved: str, wanted: list[str], appended: list[str]) -> Iterator[str]:
+    """A `wanted` rule that is behind the final one is moved before it."""
     present = _own_rules(saved)
     for rule in wanted:
         chain, _, match = rule.partition(" ")
@@ -87,11 +88,12 @@ def _commands(saved: str, wanted: list[str]) -> Iterator[str]:
             if rule in present:
                 yield f"-D {rule}"
             yield f"-A {rule}" if final is None else f"-I {chain} {final} {match}"
-    yield from (f"-D {rule}" for rule in present if rule not in wanted)
+    yield from (f"-A {rule}" for rule in appended if rule not in present)
+    yield from (f"-D {rule}" for rule in present if rule not in wanted and rule not in appended)
 
 
-def _change(program: str, saved: str, wanted: list[str]) -> None:
-    for command in _commands(saved, wanted):
+def _change(program: str, saved: str, wanted: list[str], appended: list[str]) -> None:
+    for command in _commands(saved, wanted, appended):
         try:
             subprocess.run([program, "--wait", *command.split()], capture_output=True, check=True, timeout=TIMEOUT_S)
         except (OSError, subprocess.SubprocessError) as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import shutil
+import time
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,7 @@ from manor.vagga.inputs.image_digests import PulledImage, find_pin
 from manor.vagga.inputs.image_references import without_ignored_tag
 
 RESPOND_WITHIN_S: Final = 30
+FAILURE_KEPT_S: Final = 3600  # so that a registry that never responds does not delay each build
 
 
 class _Platform(msgspec.Struct, frozen=True):
@@ -78,12 +80,15 @@ def pin_for_docker(fetcher: Fetcher, reference: str, architecture: str | None) -
         return None
 
     def resolve(to: Path) -> None:
-        pin = None
+        images = []
         with contextlib.suppress(PreparationError):
-            pin = resolve_tag(reference, architecture)
-        to.write_bytes(msgspec.json.encode([pin] if pin else []))
+            images.append(resolve_tag(reference, architecture))
+        to.write_bytes(msgspec.json.encode((time.time(), images)))
 
     entry = fetcher.kept(f"downloads/{hashlib.sha256(f'{reference} {architecture}'.encode()).hexdigest()}", resolve)
     with contextlib.suppress(msgspec.MsgspecError):
-        return find_pin(msgspec.json.decode(entry.read_bytes(), type=list[PulledImage]), reference, architecture)
-    return None
+        asked_at, images = msgspec.json.decode(entry.read_bytes(), type=tuple[float, list[PulledImage]])
+        if images or time.time() < asked_at + FAILURE_KEPT_S:
+            return find_pin(images, reference, architecture)
+    entry.unlink(missing_ok=True)
+    return pin_for_docker(fetcher, reference, architecture)
