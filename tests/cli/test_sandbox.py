@@ -8,9 +8,10 @@ import pytest
 
 from manor.cli import sandbox
 from manor.config.dialect import LITHOS
-from manor.config.errors import ConfigError
+from manor.config.errors import ConfigError, ManorError
 from manor.config.loader import load
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT, SandboxConfig
+from manor.provision.revocation import Revocation, is_equivalent, narrow
 from manor.provision.sandboxes import widen
 from manor.verwalter.allowances import Allowances
 from manor.verwalter.default_sandbox import describe_default_sandbox
@@ -85,3 +86,58 @@ def test_grants_of_the_nodes_network_are_written_once():
     sandbox = config(widened)
     assert (sandbox.allow_host_ports, sandbox.allow_host_network, sandbox.direct_ports) == ((25, 5432), True, True)
     assert sandbox.network == "routed" and widen(widened, "shop.yaml", needed) == widened
+
+
+GRANTS = {
+    "ports": ((20, 25),),
+    "capabilities": ("SYS_PTRACE",),
+    "networks": ("data",),
+    "readonly_paths": ("/opt/a",),
+    "writable_paths": ("/opt/b",),
+    "memory": 2**33,
+    "pids": 5000,
+    "host_ports": (5432,),
+    "host_network": True,
+    "direct_ports": True,
+    "set_id": True,
+}
+PLAIN = "memory-limit: 1Gi # the reason\nallow-published-ports: [80]\n"
+WIDEST = widen(PLAIN, "shop.yaml", Allowances(**GRANTS))
+
+
+@pytest.mark.parametrize("name", Allowances.__struct_fields__)
+def test_each_grant_can_be_revoked_alone(name):
+    grant = Allowances(**{name: GRANTS[name]})
+    revoked = Revocation(**{name: True}) if name in ("memory", "pids") else Revocation(named=grant)
+    narrowed = narrow(WIDEST, "shop.yaml", revoked, config(PLAIN))
+    assert Allowances.of(config(WIDEST)).beyond(Allowances.of(config(narrowed))) == grant
+    assert "# the reason" in narrowed and narrow(narrowed, "shop.yaml", revoked, config(PLAIN)) == narrowed
+    assert not is_equivalent(config(widen(PLAIN, "shop.yaml", grant)), config(PLAIN))
+
+
+@pytest.mark.parametrize("default", [PLAIN, DEFAULT_SANDBOX_TEXT])
+@pytest.mark.parametrize("edit", ["", "output-count: 1\n"])
+def test_revoking_all_returns_to_the_default_but_keeps_other_edits(default, edit):
+    widened = widen(default + edit, "shop.yaml", Allowances(**GRANTS))
+    narrowed = config(narrow(widened, "shop.yaml", Revocation(all_extras=True), config(default)))
+    assert is_equivalent(narrowed, config(default + edit))
+    assert is_equivalent(narrowed, config(default)) == (not edit)
+
+
+def test_revoking_splits_a_range_and_never_raises_a_limit():
+    revoked = Revocation(named=Allowances(ports=((22, 23), (70, 90))), memory=True)
+    left = Allowances.of(config(narrow(WIDEST, "shop.yaml", revoked, config("memory-limit: 64Gi"))))
+    assert (left.ports, left.memory) == (((20, 21), (24, 25)), 2**33)
+
+
+@pytest.mark.parametrize(
+    ("revoked", "problem"),
+    [
+        (Revocation(named=Allowances(readonly_paths=("/opt/a/inner",))), "through `--read-path /opt/a`"),
+        (Revocation(named=Allowances(readonly_paths=("/opt/b",))), "through `--write-path /opt/b`"),
+        (Revocation(all_extras=True), "no default sandbox"),
+    ],
+)
+def test_a_revocation_that_would_have_no_effect_is_refused(revoked, problem):
+    with pytest.raises(ManorError, match=problem):
+        narrow(WIDEST, "shop.yaml", revoked, None)

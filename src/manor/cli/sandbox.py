@@ -1,10 +1,11 @@
-"""`manor sandbox`: show what a project may use on the nodes, and allow it more."""
+"""`manor sandbox`: show what a project may use on the nodes, allow it more, and take that back."""
 
 from __future__ import annotations
 
 import argparse
 import os
 import re
+from typing import Final
 
 import msgspec
 
@@ -16,9 +17,14 @@ from manor.deployment.formats import require_current_nodes
 from manor.deployment.release import ENABLE, fetch_default_sandbox
 from manor.lithos.process_config import is_plain_name
 from manor.provision.members import refresh_members
-from manor.provision.sandboxes import allow
+from manor.provision.revocation import Revocation
+from manor.provision.sandboxes import allow, revoke
 from manor.verwalter.allowances import Allowances
 from manor.verwalter.models import NodeInfo
+
+# The container formats that came with these sandbox options.
+_HOST_NETWORK_FORMAT: Final = 3
+_SET_ID_FORMAT: Final = 4
 
 
 def _name(text: str) -> str:
@@ -63,7 +69,7 @@ def _project_argument(parser: Parser) -> None:
     parser.add_argument("name", metavar="PROJECT", type=_name, help="the project's name")
 
 
-def _allow_arguments(parser: Parser) -> None:
+def _grant_arguments(parser: Parser) -> None:
     _project_argument(parser)
     for flag, metavar, convert, text in (
         ("--port", "PORT[-PORT]", _ports, "publish these ports"),
@@ -74,8 +80,6 @@ def _allow_arguments(parser: Parser) -> None:
         ("--write-path", "PATH", _path, "mount this path of the nodes; a parent must have mode 0700"),
     ):
         parser.add_argument(flag, metavar=metavar, type=convert, action="append", default=[], help=text)
-    parser.add_argument("--memory", metavar="SIZE", type=_size, help="use this much memory per instance, such as 8Gi")
-    parser.add_argument("--pids", metavar="N", type=int, help="run this many processes per instance")
     for flag, text in (
         ("--host-network", "use a node's own network, which reaches all projects and the node's loopback"),
         ("--direct-ports", "let published ports pass ufw and keep the client's address"),
@@ -84,28 +88,76 @@ def _allow_arguments(parser: Parser) -> None:
         parser.add_argument(flag, action="store_true", help=text)
 
 
-def _allow(context: Context) -> None:
-    options = context.options
-    needed = Allowances(
+def _allow_arguments(parser: Parser) -> None:
+    _grant_arguments(parser)
+    parser.add_argument("--memory", metavar="SIZE", type=_size, help="use this much memory per instance, such as 8Gi")
+    parser.add_argument("--pids", metavar="N", type=int, help="run this many processes per instance")
+
+
+def _revoke_arguments(parser: Parser) -> None:
+    _grant_arguments(parser)
+    parser.add_argument("--memory", action="store_true", help="use more memory than the default sandbox allows")
+    parser.add_argument("--pids", action="store_true", help="run more processes than the default sandbox allows")
+    parser.add_argument("--all", action="store_true", help="all of these that the default sandbox does not allow")
+
+
+def _named_grants(options: argparse.Namespace) -> Allowances:
+    return Allowances(
         ports=tuple(options.port),
         capabilities=tuple(options.capability),
         networks=tuple(options.network),
         readonly_paths=tuple(options.read_path),
         writable_paths=tuple(options.write_path),
-        memory=options.memory,
-        pids=options.pids,
         host_ports=tuple(options.host_port),
         host_network=options.host_network,
         direct_ports=options.direct_ports,
         set_id=options.set_id,
     )
+
+
+def _require_readers(context: Context, named: Allowances) -> None:
+    """An older node would reject a whole sandbox for an option that it does not know."""
+    if named.host_ports or named.host_network or named.direct_ports or named.set_id:
+        nodes = context.agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+        require_current_nodes(nodes, _SET_ID_FORMAT if named.set_id else _HOST_NETWORK_FORMAT)
+
+
+def _allow(context: Context) -> None:
+    options = context.options
+    needed = msgspec.structs.replace(_named_grants(options), memory=options.memory, pids=options.pids)
     if needed == Allowances():
         context.usage_error("name what to allow, for example `--port 25`")
-    # An older node would reject the whole sandbox.
-    if needed.host_ports or needed.host_network or needed.direct_ports or needed.set_id:
-        require_current_nodes(context.agent.get("/v1/nodes?brief=1", dict[str, NodeInfo]))
+    _require_readers(context, needed)
     refresh_members(context.cluster)
     allow(context.cluster, options.name, needed, print)
+
+
+def _revoke(context: Context) -> None:
+    options = context.options
+    revoked = Revocation(named=_named_grants(options), memory=options.memory, pids=options.pids, all_extras=options.all)
+    if revoked == Revocation():
+        context.usage_error("name what to revoke, for example `--port 25` or `--all`")
+    refresh_members(context.cluster)
+    revoke(context.cluster, options.name, revoked, print)
+
+
+def _list(context: Context) -> None:
+    described = fetch_default_sandbox(context.agent)
+    config = described.parse_config()
+    default = Allowances() if config is None else Allowances.of(config)
+    projects = {name: described.allowances.get(name) for name in sorted(described.own_sandboxes)}
+    rows = [] if config is None else [("(default)", _as_flags(default), "-")]
+    for name, allowed in projects.items():
+        if allowed is None:
+            rows.append((name, "unknown; see `manor status`", "-"))
+        else:
+            rows.append((name, _as_flags(allowed.beyond(default)), _as_flags(default.beyond(allowed))))
+    document = {"default": None if config is None else default, "projects": projects}
+    context.print_listing(msgspec.to_builtins(document), ("PROJECT", "ALLOWED", "REVOKED"), rows)
+
+
+def _as_flags(allowed: Allowances) -> str:
+    return " ".join(word for pair in allowed.options() for word in pair if word) or "-"
 
 
 def _show(context: Context) -> None:
@@ -118,9 +170,11 @@ def _show(context: Context) -> None:
 
 main = Command(
     "sandbox",
-    "Show what a project may use on the nodes, or allow it more.",
+    "Show what a project may use on the nodes, allow it more, or take that back.",
     subcommands=[
+        Command("list", "list the default sandbox, and how each project's own differs", _list, json="print JSON"),
         Command("show", "list what a project's sandbox allows", _show, _project_argument, json="print JSON"),
         Command("allow", "widen a project's sandbox on all nodes; needs root on them", _allow, _allow_arguments),
+        Command("revoke", "take permissions away on all nodes; needs root on them", _revoke, _revoke_arguments),
     ],
 )

@@ -19,12 +19,12 @@ _CHANGES: Final = (
 )
 
 
-def require_current_nodes(nodes: Mapping[str, NodeInfo]) -> None:
+def require_current_nodes(nodes: Mapping[str, NodeInfo], needed: int = CONTAINER_FORMAT) -> None:
     """Raise DeployFailed if a live node would reject the container configs that the compiler writes."""
     outdated = sorted(
         name
         for name, node in nodes.items()
-        if node.state != "dead" and node.report is not None and node.report.container_format < CONTAINER_FORMAT
+        if node.state != "dead" and node.report is not None and node.report.container_format < needed
     )
     if outdated:
         names = ", ".join(outdated[:NAMES_MAX]) + (" and others" if outdated[NAMES_MAX:] else "")

@@ -1,21 +1,18 @@
-"""Widen one project's sandbox on every node, for `manor sandbox allow`. This needs root there; no token can do it."""
+"""Change one project's sandbox on every node, for `manor sandbox`. This needs root there; no token can do it."""
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-import yaml
-
-from manor.config.dialect import LITHOS
-from manor.config.loader import load
 from manor.lithos.process_config import SandboxConfig
+from manor.lithos.validation.capabilities import explain_no_effect
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import in_parallel
+from manor.provision.revocation import Revocation, is_equivalent, narrow
+from manor.provision.sandbox_text import parse_sandbox, with_options
 from manor.verwalter.allowances import Allowances, format_memory, format_ports
 
 # $1: the project. Then the host paths, each after `r` or `w`. lithos refuses a writable path that local users could
@@ -45,32 +42,85 @@ sync ".$1.new"
 mv ".$1.new" "$1.yaml"
 systemctl reload lithos
 """
+_DEFAULT: Final = "/etc/lithos/default-sandbox.yaml"
+_READ_DEFAULT: Final = f"[ ! -e {_DEFAULT} ] || cat {_DEFAULT}"
+_REMOVE: Final = """
+rm -f "/etc/lithos/sandboxes/$1.yaml"
+sync /etc/lithos/sandboxes
+systemctl reload lithos
+"""
 
 
 def allow(cluster: Cluster, role: str, needed: Allowances, say: Callable[[str], None]) -> None:
     """Change nothing unless every node can be read and has the host paths. Raises ManorError."""
-    file = f"lithos/sandboxes/{role}.yaml"
-    if cluster.file.etc is not None and (source := Path(cluster.file.etc, file)).exists():
-        raise SetupFailed(f"{source} defines this sandbox; edit it and run `manor setup`")
+    file = _editable_file(cluster, role)
     paths = [word for path in needed.readonly_paths for word in ("r", path)]
     paths += [word for path in needed.writable_paths for word in ("w", path)]
 
+    warnings: set[str] = set()
+
     def plan(host: Host) -> tuple[Host, str | None]:
-        text = cluster.remote(host).run(_READ, role, *paths)
-        widened = widen(text, f"{host.login}:/etc/{file}", needed)
+        text, place = cluster.remote(host).run(_READ, role, *paths), f"{host.login}:{file}"
+        warnings.update(_useless_grants(parse_sandbox(text, place), needed))
+        widened = widen(text, place, needed)
         return host, None if widened == text else widened
 
-    def write(login: str) -> None:
-        cluster.remote(login).run(_WRITE, role, str(len(changes[login])), data=changes[login])
+    changes = {host.login: text for host, text in in_parallel(plan, cluster.file.hosts) if text is not None}
+    in_parallel(lambda login: _write(cluster, login, role, changes[login]), changes)
+    say(f"changed {file} on {', '.join(changes)}" if changes else f"the sandbox of {role} already allows this")
+    for warning in sorted(warnings):
+        say(f"warning: {warning}")
+    if changes and needed.set_id:
+        say(f"set-id programs work from the next deployment of {role}")
 
-    changes = {host.login: text.encode() for host, text in in_parallel(plan, cluster.file.hosts) if text is not None}
-    in_parallel(write, changes)
-    say(f"changed /etc/{file} on {', '.join(changes)}" if changes else f"the sandbox of {role} already allows this")
+
+def revoke(cluster: Cluster, role: str, revoked: Revocation, say: Callable[[str], None]) -> None:
+    """Change nothing unless every node can be read. A file that then equals the default goes. Raises ManorError."""
+    file = _editable_file(cluster, role)
+
+    def plan(host: Host) -> dict[str, str | None]:
+        remote, place = cluster.remote(host), f"{host.login}:{file}"
+        text, default_text = remote.run(_READ, role), remote.run(_READ_DEFAULT)
+        default = parse_sandbox(default_text, f"{host.login}:{_DEFAULT}") if default_text else None
+        narrowed = narrow(text, place, revoked, default)
+        is_default = default is not None and is_equivalent(parse_sandbox(narrowed, place), default)
+        return {} if narrowed == text else {host.login: None if is_default else narrowed}
+
+    changes = {login: text for change in in_parallel(plan, cluster.file.hosts) for login, text in change.items()}
+    if not changes:
+        say(f"the sandbox of {role} has nothing of this to revoke; see `manor sandbox show {role}`")
+        return
+    in_parallel(lambda login: _write(cluster, login, role, changes[login]), changes)
+    done = f"changed {file}" if any(changes.values()) else f"{role} has the default sandbox again"
+    say(f"{done} on {', '.join(changes)}")
+    say("running containers keep their mounts, limits and privileges until they are replaced; deploy or restart them")
+
+
+def _editable_file(cluster: Cluster, role: str) -> str:
+    file = f"lithos/sandboxes/{role}.yaml"
+    if cluster.file.etc is not None and (source := Path(cluster.file.etc, file)).exists():
+        raise SetupFailed(f"{source} defines this sandbox; edit it and run `manor setup`")
+    return f"/etc/{file}"
+
+
+def _write(cluster: Cluster, login: str, role: str, text: str | None) -> None:
+    """None removes the file."""
+    if text is None:
+        cluster.remote(login).run(_REMOVE, role)
+    else:
+        content = text.encode()
+        cluster.remote(login).run(_WRITE, role, str(len(content)), data=content)
+
+
+def _useless_grants(sandbox: SandboxConfig, needed: Allowances) -> list[str]:
+    if sandbox.own_ids:
+        return list(filter(None, map(explain_no_effect, needed.capabilities)))
+    return ["--set-id has no effect without `own-ids: true` in the sandbox; add it there"] if needed.set_id else []
 
 
 def widen(text: str, file: str, needed: Allowances) -> str:
     """Return a sandbox file that also allows `needed`, keeping its other lines. Raises ManorError."""
-    sandbox = load(text.encode(), file, SandboxConfig, LITHOS).value
+    sandbox = parse_sandbox(text, file)
     present = Allowances.of(sandbox)
     missing = present.missing(needed)
     changes: dict[str, Any] = {
@@ -86,33 +136,8 @@ def widen(text: str, file: str, needed: Allowances) -> str:
         "direct-ports": missing.direct_ports,
         "allow-set-id": missing.set_id,
     }
-    for option, value in changes.items():
-        if value:
-            text = re.sub(r"\A\ufeff?(# Applies to every role.*\n)?", "", text)
-            text = _with_option(text, option, value)
-    load(text.encode(), file, SandboxConfig, LITHOS)
-    return text
+    return with_options(text, file, {option: value for option, value in changes.items() if value})
 
 
 def _with_paths(present: dict[str, str], paths: tuple[str, ...]) -> dict[str, str] | None:
     return present | {path: path for path in paths} if paths else None
-
-
-def _with_option(text: str, option: str, value: Any) -> str:
-    root: Any = yaml.compose(text, yaml.SafeLoader)
-    line = f"{json.dumps(option) if root and root.flow_style else option}: {json.dumps(value, ensure_ascii=False)}"
-    for key, old in root.value if root else ():
-        if key.value.replace("_", "-") == option:
-            return f"{text[: key.start_mark.index]}{line}{text[_end_of(old) :]}"
-    if root is None or not root.value:
-        return f"{line}\n"
-    at = root.value[0][0].start_mark
-    separator = ", " if root.flow_style else f"\n{' ' * at.column}"
-    return f"{text[: at.index]}{line}{separator}{text[at.index :]}"
-
-
-def _end_of(node: Any) -> int:
-    """A block collection ends only at the next key, which would take the comments before that key with it."""
-    if isinstance(node, yaml.ScalarNode) or node.flow_style:
-        return int(node.end_mark.index)
-    return _end_of(node.value[-1][1] if isinstance(node, yaml.MappingNode) else node.value[-1])

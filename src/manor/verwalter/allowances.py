@@ -47,7 +47,7 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
     def missing(self, needed: Allowances) -> Allowances:
         """Return the part of `needed` that this sandbox does not allow."""
         return Allowances(
-            ports=tuple(span for span in needed.ports if not self._has_ports(*span)),
+            ports=tuple(span for span in needed.ports if subtract_ports([span], self.ports)),
             capabilities=tuple(name for name in needed.capabilities if name not in self.capabilities),
             networks=tuple(name for name in needed.networks if name not in self.networks),
             readonly_paths=_outside(needed.readonly_paths, (*self.readonly_paths, *self.writable_paths)),
@@ -59,6 +59,10 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
             direct_ports=needed.direct_ports and not self.direct_ports,
             set_id=needed.set_id and not self.set_id,
         )
+
+    def beyond(self, other: Allowances) -> Allowances:
+        """Return what this sandbox allows and the other does not."""
+        return msgspec.structs.replace(other.missing(self), ports=subtract_ports(self.ports, other.ports))
 
     def covers(self, needed: Allowances) -> bool:
         return self.missing(needed) == Allowances()
@@ -83,11 +87,12 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
         words = (word for pair in self.options() for word in pair if word)
         return shlex.join(["manor", "sandbox", "allow", role, *words])
 
-    def _has_ports(self, low: int, high: int) -> bool:
-        for first, last in sorted(self.ports):
-            if first <= low <= last:
-                low = last + 1
-        return low > high
+
+def subtract_ports(spans: Iterable[tuple[int, int]], removed: Iterable[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
+    for first, last in removed:
+        parts = [part for low, high in spans for part in ((low, min(high, first - 1)), (max(low, last + 1), high))]
+        spans = [(low, high) for low, high in parts if low <= high]
+    return tuple(spans)
 
 
 def format_ports(span: tuple[int, int]) -> str:
