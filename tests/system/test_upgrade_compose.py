@@ -129,3 +129,8 @@ def test_a_compose_project_of_the_third_release(tmp_path):
         wiki.wait_for_words("one\ntwo\n")
         assert wiki.fetch_everywhere("http://db:81/hosts") == {"rabbit\nrabbit\n"}
         assert "nothing has changed" in wiki.manor("deploy")
+
+        wiki.manor("sandbox", "allow", "wiki", "--set-id")
+        assert "NoNewPrivs:\t1" in wiki.manor("exec", "db", "cat", "/proc/self/status")
+        wiki.manor("deploy")
+        assert "NoNewPrivs:\t0" in wiki.manor("exec", "db", "cat", "/proc/self/status")

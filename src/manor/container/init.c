@@ -534,6 +534,21 @@ static void write_setting(const char *path, const char *text)
     close(fd);
 }
 
+/* The launcher's /dev says what is wanted: terminals get the group of /dev/pts unless that is root's, and message
+ * queues are shown if they have a mount point. */
+static void mount_devices(void)
+{
+    struct stat status;
+    char options[64] = "newinstance,ptmxmode=0666,mode=0620";
+    if (stat("/dev/pts", &status) == 0 && status.st_gid != 0) {
+        snprintf(options + strlen(options), sizeof options - strlen(options), ",gid=%u", (unsigned int)status.st_gid);
+    }
+    must(mount("devpts", "/dev/pts", "devpts", MS_NOSUID | MS_NOEXEC, options), "/dev/pts");
+    if (mount("mqueue", "/dev/mqueue", "mqueue", PSEUDO, NULL) < 0 && errno != ENOENT && errno != ENODEV) {
+        fail("/dev/mqueue");
+    }
+}
+
 static void arrange_mounts(void)
 {
     if (system_mounts) {
@@ -548,8 +563,7 @@ static void arrange_mounts(void)
     }
     if (system_mounts) {
         must(mount("proc", "/proc", "proc", PSEUDO, NULL), "/proc");
-        must(mount("devpts", "/dev/pts", "devpts", MS_NOSUID | MS_NOEXEC, "newinstance,ptmxmode=0666,mode=0620"),
-             "/dev/pts");
+        mount_devices();
     } else if (pid_one) {
         must(mount("proc", "/proc", "proc", PSEUDO, NULL), "/proc"); /* bubblewrap's shows the outer namespace */
     }

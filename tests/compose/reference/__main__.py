@@ -1,10 +1,14 @@
 """`make record-docker`: run the reference project on Debian 13's Docker engine in a test node, and store the result."""
 
 import json
+import shlex
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
+from tests.compose.reference.debian_image import debian_archive
+from tests.compose.reference.listings import LISTINGS, collect_listings, copy_debian_project, fold, output_on_terminal
 from tests.compose.reference.scenario import RECORDING, copy_project, observe
 from tests.demo.docker import docker_node, run
 
@@ -33,8 +37,28 @@ class Docker:
     def logs(self, service):
         return self._run(f"docker compose logs {service}")
 
+    def compose(self, *words):
+        return self._run(f"docker compose {shlex.join(words)}")
 
-def main():
+    def compose_on_terminal(self, *words):
+        script = f"cd app && docker compose {shlex.join(words)}"
+        return output_on_terminal([*self.cluster.ssh, "-t", self.cluster.names[0], script])
+
+
+def record_listings():
+    with tempfile.TemporaryDirectory() as directory, docker_node() as cluster:
+        project = copy_debian_project(Path(directory, "debian"))
+        dockerfile = project / "Dockerfile"
+        dockerfile.write_text(dockerfile.read_text().replace("oci:image", "imported"))
+        run(cluster, "docker import - imported", debian_archive().read_bytes())
+        docker = Docker(cluster, project)
+        docker.deploy()
+        recording = docker.versions() | {"listings": fold(collect_listings(docker))}
+    LISTINGS.write_text(json.dumps(recording, indent=1, sort_keys=True) + "\n")
+    print(f"recorded {LISTINGS}")
+
+
+def record_observations():
     with tempfile.TemporaryDirectory() as directory, docker_node() as cluster:
         project = copy_project(Path(directory))
         docker = Docker(cluster, project)
@@ -43,4 +67,7 @@ def main():
     print(f"recorded {len(recording['observations'])} observations in {RECORDING}")
 
 
-main()
+RECORDERS = {"observations": record_observations, "listings": record_listings}
+
+for name in sys.argv[1:] or RECORDERS:
+    RECORDERS[name]()

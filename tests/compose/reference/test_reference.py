@@ -3,9 +3,12 @@
 import contextlib
 import fnmatch
 import json
+import os
 import re
 import signal
 import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -13,16 +16,27 @@ from manor.compose import support
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.parser.resolve import lookup
+from manor.demo.wait import wait_until
 from tests.compose.deployment import Deployer
+from tests.compose.reference.debian_image import debian_archive
+from tests.compose.reference.listings import (
+    LISTINGS,
+    collect_listings,
+    copy_debian_project,
+    flatten,
+    output_on_terminal,
+)
 from tests.compose.reference.scenario import RECORDING, TIMEOUT_S, copy_project, observe
 from tests.compose.test_local import command
 from tests.demo.snapshot import installed_machines
 from tests.docs.test_build import ROOT
 from tests.vagga.conftest import own_network, users_project  # noqa: F401
+from tests.vagga.oci_images import write_layout
 
 # ruff: noqa: F811
 
 DIFFERENCES = ROOT / "docs/reference/docker-differences.md"
+CRON_JOB = "echo $(id -un) became $(sudo id -un)"
 NOT_OBSERVABLE = {
     "env_file",  # resolved by the parser
     *("deploy.placement", "deploy.update_config"),  # Swarm only
@@ -44,6 +58,13 @@ class Nodes:
 
     def logs(self, service):
         return self._deployer.manor(self._project, "logs", f"reference/{service}", "--since", "1h", status=None)
+
+    def compose(self, *words, status=0):
+        return self._deployer.manor(self._project, *words, status=status)
+
+    def compose_on_terminal(self, *words):
+        manor = Path(sys.executable).with_name("manor")
+        return output_on_terminal([manor, *words], cwd=self._project, env=os.environ | self._deployer.environ)
 
 
 class ManorUp:
@@ -82,8 +103,9 @@ def intended_differences(heading):
     return [pattern for cell in cells for pattern in re.findall("`(.+?)`", cell)]
 
 
-def compare(observed, *headings):
-    recorded = json.loads(RECORDING.read_text())["observations"]
+def compare(observed, *headings, recorded=None):
+    """Fail on a difference that is not listed under the headings. Returns the names that were not observed."""
+    recorded = recorded or json.loads(RECORDING.read_text())["observations"]
     differing = {name for name in observed if observed[name] != recorded.get(name)}
     patterns = [pattern for heading in headings for pattern in intended_differences(heading)]
     intended = {name for pattern in patterns for name in fnmatch.filter(differing, pattern)}
@@ -94,15 +116,71 @@ def compare(observed, *headings):
     return recorded.keys() - observed.keys()
 
 
+@pytest.fixture(scope="module")
+def deployer(tmp_path_factory):
+    home = tmp_path_factory.mktemp("home")
+    with installed_machines(2) as cluster:
+        deployer = Deployer(cluster, home, None)
+        deployer.manor(home, "setup", *cluster.names)
+        yield deployer
+
+
+@pytest.fixture(scope="class")
+def debian(deployer):
+    project = copy_debian_project(deployer.directory / "debian")
+    write_layout(project / "image", [debian_archive().read_bytes()], Env=["PATH=/usr/sbin:/usr/bin:/sbin:/bin"])
+    nodes = Nodes(deployer, project)
+    nodes.deploy()
+    nodes.compose("exec", "-u", "app", "mail", "sh", "-c", f"echo '* * * * * {CRON_JOB}' | crontab -")
+    yield nodes
+    nodes.compose("down", "--yes")
+
+
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(1500)
-def test_two_nodes_behave_like_docker(tmp_path):
+class TestDebianImage:
+    def test_whole_listings_match_dockers(self, debian):
+        recorded = flatten(json.loads(LISTINGS.read_text())["listings"])
+        observed = dict.fromkeys(recorded) | flatten(collect_listings(debian))
+        compare(observed, "Files, mounts and limits on a cluster", recorded=recorded)
+
+    def test_cron_rsyslog_postfix_and_sudo_work_under_supervisord(self, debian):
+        def wait_for(file, *texts):
+            def has_texts():
+                content = debian.compose("exec", "mail", "cat", file, status=None)
+                return all(text in content for text in texts)
+
+            wait_until(f"{texts} in {file}", has_texts, within_s=TIMEOUT_S)
+
+        debian.compose("exec", "-u", "app", "mail", "sh", "-c", "echo sent by $(id -un) | sendmail app")
+        wait_for("/var/mail/app", "\nsent by app\n", "\napp became root\n")  # cron mails a job's output
+        wait_for("/var/log/syslog", f"(app) CMD ({CRON_JOB})", "(root) CMD (true from cron.d)", "status=sent")
+        wait_for("/var/log/auth.log", "USER=root ; COMMAND=/usr/bin/id -un")
+
+    def test_the_file_or_the_administrator_can_forbid_privileges(self, debian):
+        def gains_group(command, service):
+            return {"50": True, "1000": False}[debian.compose(command, service, "/built/setgid", "-g").strip()]
+
+        assert not gains_group("exec", "locked")
+        debian.compose("sandbox", "revoke", "debian", "--set-id")
+        assert not gains_group("run", "user")
+        assert "NET_ADMIN has no effect" in debian.compose("sandbox", "allow", "debian", "--capability=NET_ADMIN")
+        row = debian.compose("sandbox", "list").splitlines()[-1]
+        assert row.split() == ["debian", "--capability", "NET_ADMIN", "--set-id"]
+        debian.compose("sandbox", "allow", "debian", "--set-id")
+        assert gains_group("run", "user")
+        debian.compose("sandbox", "revoke", "debian", "--all")
+        assert json.loads(debian.compose("sandbox", "list", "--json"))["projects"] == {}
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(1500)
+def test_two_nodes_behave_like_docker(deployer, tmp_path):
+    """It reboots the nodes, so it is their last test."""
     project = copy_project(tmp_path / "project")
-    with installed_machines(2) as cluster:
-        deployer = Deployer(cluster, tmp_path, None)
-        deployer.manor(tmp_path, "setup", *cluster.names)
-        observed = observe(Nodes(deployer, project), project)
+    observed = observe(Nodes(deployer, project), project)
     assert compare(observed, "Everywhere", "On a cluster") == set()
 
 

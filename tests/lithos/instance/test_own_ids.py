@@ -17,7 +17,7 @@ from manor.lithos.instance import data_volumes
 from manor.lithos.instance.own_ids import allocate_range, closing_fd
 from manor.lithos.process_config import encrypt_secret
 from manor.lithos.validation.results import HostPath
-from tests.lithos.machine import shell, wait_until
+from tests.lithos.machine import BIN, PATIENCE_S, shell, wait_until
 
 pytestmark = pytest.mark.system
 
@@ -229,6 +229,18 @@ def test_checks_exec_and_commands_can_open_their_pipes_by_name(machine, image):
     for words in (["--in", "shop/web.0", "sh", "-c", script], ["shop", "job"]):
         done = machine.run("lithos_cmd", "--master", machine.config, *words, input="text")
         assert (done.stdout, done.stderr) == ("text", "error\n")
+
+
+def test_a_command_can_open_its_terminal_by_name_and_leaves_it_unchanged(machine, image):
+    script = "echo text > /dev/stdout && ! chmod 666 /dev/console"
+    machine.image("shop/first", {"job": config(script, "interactive: true")})
+    machine.processes({"job": {"kind": "Command", "image": "first", "config": "/config/job.yaml"}})
+    master, slave = os.openpty()
+    with closing_fd(master), closing_fd(slave):
+        before = os.fstat(slave)
+        command = ["setsid", "--ctty", "--wait", BIN / "lithos_cmd", "--master", machine.config, "shop", "job"]
+        subprocess.run(command, stdin=slave, stdout=slave, stderr=slave, check=True, timeout=PATIENCE_S)
+        assert (os.fstat(slave).st_mode, os.fstat(slave).st_gid) == (before.st_mode, before.st_gid)
 
 
 def test_a_role_cannot_use_another_roles_secrets(machine):

@@ -40,6 +40,7 @@ from manor.lithos.instance.start import (
     start,
     with_oom_cause,
 )
+from manor.lithos.instance.terminal_access import lent_terminal
 from manor.lithos.log import log, open_log
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.master.file_watcher import FileWatcher
@@ -140,7 +141,10 @@ def run(options: argparse.Namespace) -> int:
         terminal=os.ttyname(0) if shared else None,
         tee=options.tee,
     )
+    lent = contextlib.ExitStack()
     try:
+        if shared and instance.limits.own_ids:
+            lent.enter_context(lent_terminal(instance, host))
         started = start(request, host)
         log.warning('Started "%s" (pid %s)', instance.name, started.record.main_pid or started.record.init_pid)
         if not interactive and not options.tee and sys.stderr.isatty():  # a hint for people only
@@ -150,6 +154,7 @@ def run(options: argparse.Namespace) -> int:
         log.error('Cannot start "%s": %s', instance.name, error)
         raise Fatal(f"cannot start {instance.name}: {error}") from error
     finally:
+        lent.close()
         _remove(record, host)
 
 

@@ -121,8 +121,12 @@ def _move_into(copy: Path, volume: Path) -> None:
 
 
 def _copy_tree(source: int, target: Path, first_id: int) -> None:
-    """Copy directories, files and symlinks with their modes, times and in-container owners. Follows no symlink."""
+    """Copy directories, files and symlinks with their modes, times, hard links and in-container owners.
+
+    Follows no symlink. Files lose their set-id bits, which would be real ones on the host's disk.
+    """
     waiting, directories = ["."], []
+    copies: dict[tuple[int, int], Path] = {}
     while waiting:
         name = waiting.pop()
         with closing_fd(open_beneath_no_symlinks(source, name, os.O_PATH | os.O_NOFOLLOW)) as fd:
@@ -134,7 +138,11 @@ def _copy_tree(source: int, target: Path, first_id: int) -> None:
             elif stat.S_ISLNK(status.st_mode):
                 copy.symlink_to(os.readlink("", dir_fd=fd))
                 _apply_status(copy, status, first_id)
+            elif first := copies.get((status.st_dev, status.st_ino)):
+                os.link(first, copy)
             elif stat.S_ISREG(status.st_mode):
+                if status.st_nlink > 1:
+                    copies[status.st_dev, status.st_ino] = copy
                 shutil.copyfile(opened, copy)
                 _apply_status(copy, status, first_id)
     for copy, status in directories:  # last, because adding entries changes their times

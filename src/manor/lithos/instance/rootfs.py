@@ -51,6 +51,7 @@ from manor.lithos.validation.volumes import volume_above
 LISTINGS: Final = (f"/{LAYER_FILE}", f"/{ATTRIBUTES_FILE}", f"/{LINKS_FILE}", f"/{PRIVILEGES_FILE}")
 SHM: Final = "/dev/shm"
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
+TTY_GROUP: Final = 5  # in every distribution
 BYTES_PER_INODE: Final = 4096
 CGROUP_VIEW: Final = "/sys/fs/cgroup"
 VISIBLE_V1_CONTROLLERS: Final = frozenset({"cpu", "cpuacct", "cpuset", "memory", "pids"})  # those that a JVM reads
@@ -77,6 +78,8 @@ def assemble_rootfs(
     with closing_fd(os.open(ROOT, os.O_PATH)) as fd, contextlib.ExitStack() as opened:
         root = _Root(fd, first_id)
         root.make_system_directories()
+        if instance.container.networks:
+            root.link_mount_table()
         for path in (*instance.container.hidden_files, *(LISTINGS if below else ())):
             root.hide(path)
         in_image = {}
@@ -105,6 +108,7 @@ def assemble_rootfs(
     _set_root_flags(instance)
     if instance.container.networks:
         prepared = replace(prepared, devices=_mount_own_devices(stage, prepared.devices, first_id))
+        shm = _mount_own_shm(stage, shm, first_id)
     return [
         ("writable", (str(stage), ROOT), "/", 0, 0),
         *device_mounts(prepared),
@@ -131,10 +135,22 @@ def _mount_own_devices(stage: Path, shared: Path, first_id: int) -> Path:
     devices.mkdir()
     mounts.mount("dev", devices, "tmpfs", mounts.MS_NOSUID, f"mode=1775,gid={first_id},size=1m,nr_inodes=256")
     fill_devices(devices)
+    (devices / "mqueue").mkdir()
+    os.chown(devices / "pts", 0, first_id + TTY_GROUP)  # see mount_devices() in init.c
     init = posixpath.basename(INIT_INSIDE)
     with closing_fd(os.open(devices / init, os.O_CREAT, 0o755)) as target:
         bind_source((str(shared), init), target, read_only=True)
     return devices
+
+
+def _mount_own_shm(stage: Path, shm: Mount, first_id: int) -> Mount:
+    """Give a tmpfs to the container's root, whose entrypoint may change its owner or mode."""
+    kind, _, place, mode, size = shm
+    if kind != "tmpfs":
+        return shm
+    (stage / "shm").mkdir()
+    mounts.mount("shm", stage / "shm", "tmpfs", MOUNT_FLAGS, f"size={size},mode={mode:o},uid={first_id},gid={first_id}")
+    return ("writable", (str(stage), "shm"), place, 0, 0)
 
 
 def _mount_etc_file(instance: Instance, file: Path, stage: Path, target: int) -> None:
@@ -184,6 +200,12 @@ class _Root:
                     continue
                 os.unlink(name, dir_fd=self._fd)
             os.mkdir(name, dir_fd=self._fd)
+
+    def link_mount_table(self) -> None:
+        """Add /etc/mtab, as Docker does, unless the image has one or no /etc."""
+        with contextlib.suppress(OSError), open_parent_inside(self._fd, "/etc/mtab") as (parent, name):
+            os.symlink("/proc/mounts", name, dir_fd=parent)
+            os.chown(name, self._first_id, self._first_id, dir_fd=parent, follow_symlinks=False)
 
     def open_directory(self, path: str) -> int:
         try:
