@@ -136,6 +136,17 @@ def test_set_id_bits_reach_the_container_but_not_the_nodes_disk(folder, node):
     assert [file for file in node.images.rglob("*") if file.lstat().st_mode & 0o6000] == []
 
 
+def test_named_pipes_reach_the_container_and_its_volumes(folder, node):
+    files = "mkdir /t; cd /t; touch empty; mkfifo -m 620 'a pipe'; chown 5:6 'a pipe'; cp -a /t /v"
+    configure(folder, [f"!Sh {json.dumps(files)}"])
+    folder.out("_build", "--layered", "web")
+    image = deliver(node, folder, "web")
+    script = "stat -c %A:%u:%g /t/* /v/*; echo text > '/t/a pipe' & cat '/t/a pipe'; ls -A / | grep manor; :"
+    (image / "config/pipes.yaml").write_text(config(script, "volumes: {/v: !Volume {name: v}}"))
+    done = run(node, "web", "pipes")
+    assert done.stdout.split() == [*["prw--w----:5:6", "-rw-r--r--:0:0"] * 2, "text"], done
+
+
 def test_a_change_makes_only_its_own_layer_and_old_ones_are_collected(folder):
     def layers(code, setting=""):
         configure(folder, ["!Sh mkdir /f; cd /f; touch $(seq 800)", f"!Text {{ /code: {code} }}"], setting)

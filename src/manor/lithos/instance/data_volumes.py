@@ -121,7 +121,7 @@ def _move_into(copy: Path, volume: Path) -> None:
 
 
 def _copy_tree(source: int, target: Path, first_id: int) -> None:
-    """Copy directories, files and symlinks with their modes, times, hard links and in-container owners.
+    """Copy directories, files, symlinks and pipes with their modes, times, hard links and in-container owners.
 
     Follows no symlink. Files lose their set-id bits, which would be real ones on the host's disk.
     """
@@ -137,6 +137,9 @@ def _copy_tree(source: int, target: Path, first_id: int) -> None:
                 directories.append((copy, status))
             elif stat.S_ISLNK(status.st_mode):
                 copy.symlink_to(os.readlink("", dir_fd=fd))
+                _apply_status(copy, status, first_id)
+            elif stat.S_ISFIFO(status.st_mode):
+                os.mkfifo(copy)
                 _apply_status(copy, status, first_id)
             elif first := copies.get((status.st_dev, status.st_ino)):
                 os.link(first, copy)

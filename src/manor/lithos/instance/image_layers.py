@@ -28,6 +28,7 @@ from manor.delivery.attributes import ATTRIBUTES_FILE, Attributes, read_attribut
 from manor.delivery.errors import ImageMalformed
 from manor.delivery.hard_links import read_links
 from manor.delivery.layers import lower_layers, read_layer_file
+from manor.delivery.named_pipes import PIPES_FILE, change_file_type, read_pipes
 from manor.delivery.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, Privileges, read_privileges
 from manor.kernel import mounts, namespaces
 from manor.kernel.files import locked_directory, remove_tree
@@ -48,6 +49,15 @@ class Layer(NamedTuple):
 
     image: Path
     attributes: Path | None
+
+
+class _Corrections(NamedTuple):
+    """How an image's files on a node differ from those that were built."""
+
+    attributes: Mapping[bytes, Attributes]
+    linked: Mapping[str, LinkedFile]
+    privileges: Mapping[bytes, Privileges]
+    pipes: Sequence[str]
 
 
 def resolve_image(image: Path) -> Path:
@@ -142,13 +152,13 @@ def _fill_cache(layer: Path, image: Path, first_id: int) -> None:
     """Mount a tmpfs with the image's attributes and deletions, unless the image is right as it is."""
     with _refusing_malformed():
         deleted = read_layer_file(image).deleted
-        attributes = read_attributes(image)
-        privileges = read_privileges(image)
-    linked = find_linked_files(image)
-    if deleted or attributes or linked or privileges:
+        needed = _Corrections(
+            read_attributes(image), find_linked_files(image), read_privileges(image), read_pipes(image)
+        )
+    if deleted or any(needed):
         mounts.mount("layer", layer, "tmpfs", MOUNT_FLAGS, "mode=0700,nr_inodes=0")
-        namespaces.with_private_mounts(lambda: _build_layer(layer, image, first_id, attributes, linked, privileges))
-        restore_links(layer / "upper", linked, read_links(image))
+        namespaces.with_private_mounts(lambda: _build_layer(layer, image, first_id, needed))
+        restore_links(layer / "upper", needed.linked, read_links(image))
         _write_whiteouts(layer / DELETIONS, deleted)
 
 
@@ -168,34 +178,38 @@ def _write_whiteouts(directory: Path, paths: Iterable[bytes]) -> None:
         os.mknod(whiteout, stat.S_IFCHR, os.makedev(0, 0))
 
 
-def _build_layer(
-    layer: Path,
-    image: Path,
-    first_id: int,
-    attributes: Mapping[bytes, Attributes],
-    linked: Mapping[str, LinkedFile],
-    privileges: Mapping[bytes, Privileges],
-) -> None:
+def _build_layer(layer: Path, image: Path, first_id: int, needed: _Corrections) -> None:
     os.chdir(layer)
     mount_overlay(image, first_id, None)
     with closing_fd(os.open(ROOT, os.O_PATH)) as root:
-        copy_up(root, linked)
-        for path, wanted in attributes.items():
-            name = os.fsdecode(path)
-            try:
-                with closing_fd(open_beneath_no_symlinks(root, name, os.O_PATH | os.O_NOFOLLOW)) as fd:
-                    os.chown(f"/proc/self/fd/{fd}", first_id + wanted.uid, first_id + wanted.gid)
-                    if not stat.S_ISLNK(os.fstat(fd).st_mode):
-                        os.chmod(f"/proc/self/fd/{fd}", wanted.mode)
-            except OSError as error:
-                raise StartRefused(f"{image / ATTRIBUTES_FILE}: `{name}`: {error.strerror}; push it again") from error
-        for path, granted in privileges.items():  # last, because chown removes them
-            name = os.fsdecode(path)
-            try:
+        copy_up(root, needed.linked)
+        for path, wanted in needed.attributes.items():
+            with _listed_in(image, ATTRIBUTES_FILE, path) as name:
+                _set_attributes(root, name, wanted, first_id)
+        for path, granted in needed.privileges.items():  # after chown, which removes them
+            with _listed_in(image, PRIVILEGES_FILE, path) as name:
                 _grant(root, name, granted, first_id)
-            except OSError as error:
-                raise StartRefused(f"{image / PRIVILEGES_FILE}: `{name}`: {error.strerror}; push it again") from error
+        for pipe in needed.pipes:
+            with _listed_in(image, PIPES_FILE, pipe):
+                change_file_type(root, pipe, stat.S_IFIFO)
     mounts.unmount(ROOT, lazy=True)
+
+
+@contextlib.contextmanager
+def _listed_in(image: Path, listing: str, path: str | bytes) -> Iterator[str]:
+    """Yield the path as text, and report an OSError as a fault of the listing."""
+    name = os.fsdecode(path)
+    try:
+        yield name
+    except OSError as error:
+        raise StartRefused(f"{image / listing}: `{name}`: {error.strerror}; push it again") from error
+
+
+def _set_attributes(root: int, name: str, wanted: Attributes, first_id: int) -> None:
+    with closing_fd(open_beneath_no_symlinks(root, name, os.O_PATH | os.O_NOFOLLOW)) as fd:
+        os.chown(f"/proc/self/fd/{fd}", first_id + wanted.uid, first_id + wanted.gid)
+        if not stat.S_ISLNK(os.fstat(fd).st_mode):
+            os.chmod(f"/proc/self/fd/{fd}", wanted.mode)
 
 
 def _grant(root: int, name: str, granted: Privileges, first_id: int) -> None:

@@ -22,6 +22,7 @@ from manor.container.plan import Mount, Source
 from manor.delivery.attributes import ATTRIBUTES_FILE
 from manor.delivery.hard_links import LINKS_FILE
 from manor.delivery.layers import LAYER_FILE
+from manor.delivery.named_pipes import PIPES_FILE
 from manor.delivery.privileges import PRIVILEGES_FILE
 from manor.kernel import cgroups, mounts
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
@@ -48,7 +49,7 @@ from manor.lithos.validation.results import Instance, PlannedVolume
 from manor.lithos.validation.volumes import volume_above
 
 # Each describes one layer, not the root.
-LISTINGS: Final = (f"/{LAYER_FILE}", f"/{ATTRIBUTES_FILE}", f"/{LINKS_FILE}", f"/{PRIVILEGES_FILE}")
+LISTINGS: Final = (f"/{LAYER_FILE}", f"/{ATTRIBUTES_FILE}", f"/{LINKS_FILE}", f"/{PIPES_FILE}", f"/{PRIVILEGES_FILE}")
 SHM: Final = "/dev/shm"
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
 TTY_GROUP: Final = 5  # in every distribution

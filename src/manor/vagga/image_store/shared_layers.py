@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import stat
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
@@ -17,6 +18,7 @@ from typing import Final
 
 from manor.delivery.hard_links import LINKS_FILE, format_links
 from manor.delivery.layers import LAYER_FILE, LayerFile
+from manor.delivery.named_pipes import PIPES_FILE, change_file_type, format_pipes
 from manor.delivery.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, SET_ID_BITS, Privileges, format_privileges
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.layers import Entry, Layer, Merged, flatten, merge
@@ -35,7 +37,7 @@ def store_shared_layers(store: Store, layers: Sequence[Layer], ids: tuple[str, s
 
 def write_layer(layers: Sequence[Layer], below: tuple[str, ...], into: Path) -> Merged:
     """Write what the layers add and delete as a new directory, and return its index."""
-    reserved = (LAYER_FILE, LINKS_FILE, PRIVILEGES_FILE)
+    reserved = (LAYER_FILE, LINKS_FILE, PIPES_FILE, PRIVILEGES_FILE)
     entries = {path: found for path, found in merge(layers).entries.items() if path.split("/")[0] not in reserved}
     flatten(Merged(entries), into)
     into.mkdir(exist_ok=True)
@@ -44,6 +46,11 @@ def write_layer(layers: Sequence[Layer], below: tuple[str, ...], into: Path) -> 
         listings[LINKS_FILE] = format_links(links)
     if privileges := dict(_privileged_files(Merged(entries))):
         listings[PRIVILEGES_FILE] = format_privileges(privileges)
+    if pipes := [path for path, (entry, _) in entries.items() if entry.kind == "p"]:
+        listings[PIPES_FILE] = format_pipes(pipes)
+    for path in pipes:
+        change_file_type(into, path, stat.S_IFREG)
+        entries[path] = entries[path][0]._replace(kind="f", content=hashlib.sha256().hexdigest()), into
     for name, text in listings.items():
         (file := into / name).write_bytes(text)
         file.chmod(0o644)
