@@ -44,6 +44,7 @@ PROJECT_WRITES = {
     "/v1/builds/{project}/{id}/close": "{}",
     "/v1/builds/{project}/{id}/import": "{}",
 }
+DELETE_VOLUME = "/v1/delete_volume"  # needs a right that no role has; see test_volume_deletion.py
 LIMIT = ("shop", "*er")  # the second also matches `_cluster`
 
 
@@ -146,7 +147,7 @@ def test_every_route_against_every_caller(agents, agent, host):
     for method, pattern, access in agents.routes(agent):
         path = re.sub(r"\{.*?\}", "x", pattern)
         for caller, headers, permissions in agents.callers(agent, host, method, path):
-            is_allowed = pattern in PUBLIC or set(access) & set(permissions or "")
+            is_allowed = pattern in PUBLIC or (pattern != DELETE_VOLUME and set(access) & set(permissions or ""))
             expected = {200} if is_allowed else {403} if permissions and headers else {401, 429}
             source = NEIGHBOURS[host] if caller.endswith("token") else host  # wrong tokens lock their address out
             status = agents.status(agent, host, method, path, {"Probe": "1", **headers}, source=source)
@@ -183,6 +184,8 @@ def test_a_limited_token_changes_only_its_projects(agents, agent, role, project)
 def missing_right(role, project, pattern, access):
     if not set(access) & set(ROLES[role]):
         return {"o": "--role operator", "d": "--role deployer", "a": "--role admin", "c": "cluster key"}[access[0]]
+    if pattern == DELETE_VOLUME:
+        return "--delete-volumes"
     if pattern not in PROJECT_WRITES:
         return "without `--project`"
     return "--project shop2" if project == "shop2" else None

@@ -56,6 +56,8 @@ def _down(context: Context) -> None:
         print(f"{project} is not deployed {place}")
     elif _is_confirmed(context, f"{' and '.join(effects)} {place}", to_type=project if doomed else None):
         if is_deployed:
+            for name in doomed:
+                _volumes(context).check_removal(name)
             remove_project(context.agent, project, keeps_volumes=not options.volumes)
         for name in doomed:
             _volumes(context).remove(argparse.Namespace(name=name, node=None, yes=True))

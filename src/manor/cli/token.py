@@ -8,7 +8,7 @@ from typing import get_args
 
 from manor.cli.runner import Command, Context, Parser
 from manor.provision import administration
-from manor.trust.tokens import Role, make_token
+from manor.trust.tokens import DELETE_VOLUMES, Role, make_token
 from manor.verwalter.ctl.command import duration
 from manor.verwalter.ctl.session import print_json
 
@@ -20,7 +20,7 @@ def token_name(text: str) -> str:
 
 
 def _project(text: str) -> str:
-    if not re.fullmatch(r"[\w.*?-]+", text, re.ASCII):
+    if not re.fullmatch(r"[\w.*?-]+", text, re.ASCII) or text == DELETE_VOLUMES:
         raise argparse.ArgumentTypeError("use a project's name, or a pattern such as `shop-*`")
     return text
 
@@ -38,13 +38,17 @@ def _create_arguments(parser: Parser) -> None:
         default=[],
         help="limit it to this project; repeatable",
     )
+    add("--delete-volumes", action="store_true", help="let it delete those projects' unused volumes, without root")
 
 
 def _create(context: Context) -> None:
     options = context.options
     projects = tuple(options.project)
+    if options.delete_volumes and not (projects and options.role in ("deployer", "admin")):
+        context.usage_error("--delete-volumes needs --role deployer, and --project to say whose volumes")
+    allowed = (*projects, DELETE_VOLUMES) if options.delete_volumes else projects
     token, entry = make_token(
-        options.name, options.role, options.ttl, roles_allowed=projects, limit_reads=bool(projects)
+        options.name, options.role, options.ttl, roles_allowed=allowed, limit_reads=bool(projects)
     )
     administration.add_token(context.cluster, entry, context.warn)
     if options.json:
@@ -54,12 +58,21 @@ def _create(context: Context) -> None:
 
 
 def _list(context: Context) -> None:
-    tokens = administration.list_tokens(context.cluster, context.warn)
-    document = [
-        {"name": token.name, "role": token.role, "expires": token.expires, "projects": token.roles_allowed}
-        for token in tokens
-    ]
-    rows = [(token.name, token.role, token.expires or "never", ", ".join(token.roles_allowed)) for token in tokens]
+    document, rows = [], []
+    for token in administration.list_tokens(context.cluster, context.warn):
+        projects = [pattern for pattern in token.roles_allowed if pattern != DELETE_VOLUMES]
+        deletes = DELETE_VOLUMES in token.roles_allowed
+        document.append(
+            {
+                "name": token.name,
+                "role": token.role,
+                "expires": token.expires,
+                "projects": projects,
+                "delete_volumes": deletes,
+            }
+        )
+        scope = ", ".join(projects) + (" (may delete volumes)" if deletes else "")
+        rows.append((token.name, token.role, token.expires or "never", scope))
     context.print_listing(document, ("NAME", "ROLE", "EXPIRES", "PROJECTS"), rows)
 
 

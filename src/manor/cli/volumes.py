@@ -24,6 +24,7 @@ from manor.cli.listing import print_rows
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.volume_operations import describe, has_succeeded
+from manor.cli.volume_removal import VolumeRemoval
 from manor.cli.volume_sources import stage
 from manor.cli.volume_transfer import POLL_S, Transfer, run_on
 from manor.config.errors import ManorError
@@ -239,15 +240,24 @@ class Volumes:
         if not options.yes:
             effect = f"This will delete {volume.name} on {', '.join(hosts)} for good."
             confirm(effect, refusal="this deletes data for good; confirm it with --yes", to_type=volume.name)
+        removal = self.check_removal(volume.name, options.node)
         if volume.node in hosts:
             self._transfer.act("forget_volume", volume.name)
         for host in hosts:
             if host in self._alive:
-                self._transfer.on_node(host, "remove", volume.name)
+                removal.delete(host)
             print(
                 f"{volume.name} is deleted on {host}" if host in self._alive else f"{host} is dead and keeps its copy"
             )
         self._wait_until_unlisted(volume.name, self._alive.intersection(hosts))
+
+    def check_removal(self, name: str, node: str | None = None) -> VolumeRemoval:
+        """Raise ManorError unless this user may delete the volume, or its copy on one node."""
+        volume = self._find(name)
+        hosts = {node} if node else {*volume.copies, *filter(None, [volume.node])}
+        removal = VolumeRemoval(self._transfer, volume.name, stays_pinned=volume.node not in (None, *hosts))
+        removal.check(sorted(hosts & self._alive), forgets=volume.node in hosts)
+        return removal
 
     def _wait_until_unlisted(self, name: str, hosts: set[str]) -> None:
         """A node reports its volumes every few seconds."""

@@ -40,6 +40,8 @@ PERMISSIONS: Final[Mapping[str, frozenset[str]]] = {
 }
 
 CLUSTER: Final = "_cluster"  # the role of actions on nodes and volumes
+# An entry of `roles-allowed`, not a key of its own: older releases reject unknown keys, but keep and forward this.
+DELETE_VOLUMES: Final = "_delete-volumes"
 
 SECRET_BYTES: Final = 32
 SALT_BYTES: Final = 16
@@ -73,7 +75,12 @@ class Identity:
     @property
     def projects(self) -> tuple[str, ...]:
         """The patterns of the projects that it may change."""
-        return tuple(pattern for pattern in self.roles_allowed if pattern != CLUSTER)
+        return tuple(pattern for pattern in self.roles_allowed if pattern not in (CLUSTER, DELETE_VOLUMES))
+
+    @property
+    def deletes_volumes(self) -> bool:
+        """Whether it may delete the unused volumes of its projects. No role and no pattern implies that."""
+        return DELETE_VOLUMES in self.roles_allowed
 
     def covers(self, role: str) -> bool:
         """Whether its limit includes a role. A pattern such as `*er` does not include the cluster by accident."""

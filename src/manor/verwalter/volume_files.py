@@ -221,8 +221,8 @@ class Volume:
     def discard_retired(self) -> None:
         self._delete(self.hidden(".moved"))
 
-    def remove(self) -> None:
-        with self.locked():
+    def remove(self, *, wait: bool = True) -> None:
+        with self.locked(wait=wait):
             self.require_unused()
             self._delete(self.hidden(".incoming"))
             self._delete(self.hidden(".moved"))

@@ -30,6 +30,7 @@ export type Responses = {
   "/v1/actions": Record<string, Record<string, unknown>>
   "/v1/render": Ok
   "/v1/forget_role": Ok
+  "/v1/delete_volume": Ok
   "/v1/restore": Restored
   "/v1/resign": Ok
   "/v1/recover": Ok

@@ -64,6 +64,9 @@ OPERATIONS: Final = {
     "/v1/actions": Operation("Actions that no round has handled yet", dict[str, dict[str, Any]]),
     "/v1/render": Operation("Render roles again", models.Ok, "node", {"roles": ["site"]}),
     "/v1/forget_role": Operation("Forget an orphaned role", models.Ok, "node", {"role": "site"}),
+    "/v1/delete_volume": Operation(
+        "Delete one node's copy of a forgotten volume", models.Ok, "node", {"volume": "shop/data"}
+    ),
     "/v1/restore": Operation("Start the next round from a stored schedule", models.Restored, "", {"hash": "6f0c"}),
     "/v1/resign": Operation("Make the leader step down", models.Ok, "", {}),
     "/v1/recover": Operation("Give up lost nodes, to elect a leader without them", models.Ok, "", {"nodes": ["lost"]}),

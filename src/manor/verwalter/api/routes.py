@@ -27,6 +27,7 @@ from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.recovery import recover
 from manor.verwalter.api.schedule_changes import ScheduleChanges
 from manor.verwalter.api.scopes import role_in_body, roles_in_body
+from manor.verwalter.api.volume_deletion import VolumeDeletion
 from manor.verwalter.api.volume_sizes import VolumeSizes
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Peers
@@ -73,6 +74,7 @@ def routes(
     known_certificates = list if certificates is None else certificates.describe
     projects = ProjectHandlers(forwarding, queries.schedule_or_empty, queries.nodes, known_certificates, parts.releases)
     sizes = VolumeSizes(node.identity.hostname, queries.schedule_or_empty, deployer.measure_volume)
+    deletion = VolumeDeletion(node, deployer.delete_volume)
 
     def origins(request: Request) -> dict[str, Origin | None]:
         return {} if parts.releases is None else parts.releases.origins(request.parameters["role"])
@@ -103,10 +105,11 @@ def routes(
         Route("GET", "/v1/plan", leader(queries.plan)),
         Route("GET", "/v1/explain/{role}", leader(queries.explain)),
         Route("GET", "/v1/shadow/{name}", leader(queries.shadow)),
-        Route("POST", "/v1/action", leader(actions.action), "o", scope=role_in_body),
+        Route("POST", "/v1/action", leader(actions.action), "o", scope=deletion.action_scope),
         Route("GET", "/v1/actions", leader(lambda _request: rounds.actions.documents())),
         Route("POST", "/v1/render", here(actions.render), "o", scope=roles_in_body),
         Route("POST", "/v1/forget_role", here(actions.forget_role), "o", scope=role_in_body),
+        Route("POST", "/v1/delete_volume", here(deletion.delete), "d", scope=deletion.scope),
         Route("POST", "/v1/restore", leader(blocking(actions.restore)), "a"),
         Route("POST", "/v1/resign", leader(actions.resign), "a"),
         Route("POST", "/v1/recover", lambda request: recover(node, request), "a"),

@@ -57,6 +57,14 @@ def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inv
     return inventory
 
 
+def users_of(schedule: ScheduleData, key: str) -> list[str]:
+    """The daemons and commands that mount a volume, whether or not it is pinned."""
+    inventory = Inventory({key: VolumeInfo(key)}, set())
+    for role, part in (schedule.get("roles") or {}).items():
+        _add_users(inventory, schedule, role, part.get("sandbox"))
+    return inventory.volumes[key].users
+
+
 def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
     lost = node is None or node.state == "dead" or (pin.state is State.PRESENT and _lacks(node, key))
     lost |= pin.state is State.SWAPPING and pin.lock is None  # its operation has given up waiting

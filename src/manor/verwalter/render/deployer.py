@@ -24,7 +24,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -56,6 +56,7 @@ JOBS_KEPT: Final = 1_000
 JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,200}")  # it becomes part of a file's name
 RESTART_AFTER_S: Final = 1.0  # of a renderer that died
 RESULT_LOST: Final = 125  # exit status of `lithos_cmd --resume`
+DELETE_WITHIN_S: Final = 3600.0
 MEASURE_WITHIN_S: Final = 60.0  # a stopping daemon waits for it
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
@@ -545,19 +546,28 @@ class Deployer:
 
     async def measure_volume(self, sandbox: str, volume: str) -> int:
         """Its bytes on disk, which only root can read. Raises ManorError, OSError."""
+        return (await self._on_volume("measure", sandbox, volume, MEASURE_WITHIN_S)).size
+
+    async def delete_volume(self, sandbox: str, volume: str) -> None:
+        """Raises ManorError, also if a process has it mounted, and OSError."""
+        await self._on_volume("delete_volume", sandbox, volume, DELETE_WITHIN_S)
+
+    async def _on_volume(
+        self, kind: Literal["measure", "delete_volume"], sandbox: str, volume: str, timeout_s: float
+    ) -> RenderResult:
         order = RenderRequest(
-            kind="measure",
+            kind=kind,
             config_dir=str(self._options.config_dir),
             lithos_master=self._options.settings.lithos.master,
             sandbox=sandbox,
             volume=volume,
-            timeout_s=MEASURE_WITHIN_S,
+            timeout_s=timeout_s,
         )
         with open(os.devnull, "wb") as output:
             done = await self._renderer.perform(order, output.fileno())
         if done.status != 0:
             raise ManorError(done.error or "")
-        return done.size
+        return done
 
     async def clean(self) -> None:
         """Run lithos' image garbage collection."""

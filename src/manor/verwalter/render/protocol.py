@@ -23,9 +23,9 @@ BUILT_IN: Final = Path(__file__).with_name("built_in")
 
 
 class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to render a role, run a job or a backup, measure a volume, or garbage-collect images."""
+    """A request to render a role, run a job or a backup, measure or delete a volume, or garbage-collect images."""
 
-    kind: Literal["render", "job", "clean", "backup", "measure"]
+    kind: Literal["render", "job", "clean", "backup", "measure", "delete_volume"]
     version: str = VERSION
     config_dir: str = ""
     lithos_master: str = ""
@@ -47,7 +47,7 @@ class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     resume: bool = False  # an earlier daemon started it
     # backup, of `sandbox`; it is written in place of the log
     backup: BackupJob | None = None
-    # measure, in `sandbox`
+    # measure and delete_volume, in `sandbox`
     volume: str = ""
 
 

@@ -22,7 +22,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -34,6 +34,9 @@ from manor.verwalter.render.pipeline import Work, check_names, remove_abandoned_
 from manor.verwalter.render.protocol import RenderRequest, RenderResult, locate_template
 from manor.verwalter.render.templates import ScheduleLookups
 from manor.verwalter.schedule import BackupJob
+
+if TYPE_CHECKING:
+    from manor.verwalter.volume_files import Volume
 
 INPUT_BYTES_MAX: Final = 256 << 20
 MESSAGE_BYTES_MAX: Final = 60_000
@@ -207,7 +210,10 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
         if order.backup is not None:
             return _write_backup(order, order.backup, number)
         if order.kind == "measure":
-            return RenderResult(number=number, size=_measure_volume(order))
+            return RenderResult(number=number, size=_find_volume(order).size())
+        if order.kind == "delete_volume":
+            _delete_volume(order)
+            return RenderResult(number=number)
         if order.kind != "render":
             return RenderResult(number=number, status=_run_lithos(order))
         check_names(order.variables)
@@ -280,13 +286,21 @@ def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderRe
     return RenderResult(number=number, status=status, error=last_line if status else None)
 
 
-def _measure_volume(order: RenderRequest) -> int:
+def _delete_volume(order: RenderRequest) -> None:
+    """It does not wait for the lock: by the end of a backup, the project may have been deployed again."""
+    try:
+        _find_volume(order).remove(wait=False)
+    except BlockingIOError:
+        raise ManorError("it is being backed up or deleted; try again later") from None
+
+
+def _find_volume(order: RenderRequest) -> Volume:
     """Only this child imports lithos' formats, which the resident process would have to keep in memory."""
     from manor.lithos.process_config import DEFAULT_MASTER_CONFIG
     from manor.verwalter.volume_files import find_volume
 
     master = DEFAULT_MASTER_CONFIG if by_sudo() else order.lithos_master
-    return find_volume(Path(master), f"{order.sandbox}/{order.volume}").size()
+    return find_volume(Path(master), f"{order.sandbox}/{order.volume}")
 
 
 def _program(name: str) -> str:

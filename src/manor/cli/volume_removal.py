@@ -1,0 +1,73 @@
+"""Delete the copies of a volume: through the API if the token has that right, and otherwise as root over SSH."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
+from urllib.parse import urlencode
+
+from manor.cli.volume_transfer import Transfer, run_on
+from manor.config.errors import ManorError
+from manor.delivery.retry import retrying
+from manor.http.client import NotAuthorised, Refused
+from manor.trust.tokens import CLUSTER, Identity
+from manor.verwalter.models import Caller
+
+RIGHT: Final = "a token with `--delete-volumes`"
+DELETED_WITHIN_S: Final = 140.0  # longer than a node waits for a forwarded request
+RETRY_FOR_S: Final = 60.0  # the node may not have the schedule without the volume yet
+RETRY_EVERY_S: Final = 1.0
+
+
+class VolumeRemoval:
+    """Methods raise ManorError."""
+
+    def __init__(self, transfer: Transfer, key: str, *, stays_pinned: bool) -> None:
+        """With `stays_pinned`, only a stale copy is deleted, which always needs root."""
+        caller = retrying(lambda: transfer.agent.get("/v1/whoami", Caller))
+        self._transfer = transfer
+        self._key = key
+        self._token = Identity(caller.name or "", caller.role or "viewer", tuple(caller.acts_on))
+        self._stays_pinned = stays_pinned
+        self._uses_api = self._token.deletes_volumes and not stays_pinned
+
+    def check(self, hosts: Iterable[str], *, forgets: bool) -> None:
+        """Refuse what would fail for lack of a right, before anything is changed."""
+        token = self._token
+        if forgets and not self._uses_api and token.projects and not token.covers(CLUSTER):
+            raise NotAuthorised(f"nothing was changed, because deleting {self._key} needs {RIGHT}")
+        for host in hosts:
+            if self._uses_api:
+                self._request(host, check="1")
+            else:
+                self._require_root(host)
+
+    def delete(self, host: str) -> None:
+        if self._uses_api:
+            self._request(host)
+        else:
+            self._transfer.on_node(host, "remove", self._key)
+
+    def _require_root(self, host: str) -> None:
+        try:
+            run_on(host, self._transfer.remote(host).command("true"))
+        except ManorError as error:
+            needed = f"root on {host}" if self._stays_pinned else f"root on {host}, or {RIGHT}"
+            raise ManorError(f"nothing was changed, because deleting {self._key} needs {needed}: {error}") from error
+
+    def _request(self, host: str, **query: str) -> None:
+        agent = replace(self._transfer.agent, answer_within_s=DELETED_WITHIN_S)
+        deadline = time.monotonic() + RETRY_FOR_S
+        while True:
+            try:
+                agent.send("POST", f"/v1/delete_volume?{urlencode({'node': host, **query})}", {"volume": self._key})
+            except Refused as error:
+                if error.status in (404, 405):
+                    raise ManorError("a node is too old to delete volumes for a token; run `manor setup`") from error
+                if error.status not in (409, 503) or time.monotonic() > deadline:
+                    raise ManorError(f"{host}: {error.document.get('error') or error}") from error
+                time.sleep(RETRY_EVERY_S)
+            else:
+                return

@@ -1,0 +1,75 @@
+"""A token deletes only its own projects' forgotten volumes, and only with that right."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from manor.http.errors import HttpProblem
+from manor.kernel.files import write_whole
+from manor.trust.keys import generate_key
+from manor.trust.tokens import DELETE_VOLUMES, Identity, make_token
+from manor.verwalter.api.volume_deletion import VolumeDeletion
+from tests.verwalter.cluster import Cluster, until, with_sandbox
+
+TOKENS = {
+    "own": ("deployer", ("si*", DELETE_VOLUMES)),
+    "other": ("deployer", ("blog", DELETE_VOLUMES)),
+    "plain": ("deployer", ("site", "*-volumes")),
+    "operator": ("operator", ("site", DELETE_VOLUMES)),
+    "admin": ("admin", ()),
+}
+
+
+@pytest.mark.system
+def test_a_volume_is_deleted_through_another_node(tmp_path):
+    tokens = {name: make_token(name, role, roles_allowed=allowed) for name, (role, allowed) in TOKENS.items()}
+    write_whole(tmp_path / "tokens.yaml", "".join(entry for _, entry in tokens.values()).encode(), mode=0o600)
+    write_whole(tmp_path / "cluster.key", generate_key().encode(), mode=0o600)
+    cluster, volumes = Cluster(tmp_path, ["alpha", "beta"]), tmp_path / "volumes"
+    with_sandbox(cluster)
+    with (tmp_path / "beta/lithos/sandboxes/site.yaml").open("a") as sandbox:
+        sandbox.write(f"volumes-dir: {volumes}\n")
+    for name in ("data", "kept"):
+        (volumes / name).mkdir(parents=True)
+        (volumes / name / "rows").touch()
+    (volumes / "data/link").symlink_to(volumes / "kept")
+
+    def post(token, path, **body):
+        return cluster.ask("alpha", path, {"volume": "site/data"} | body, Authorization=f"Bearer {tokens[token][0]}")
+
+    def act(token, action):
+        return post(token, "action", role="_cluster", action=action, node="beta")
+
+    def delete(token, query="", **body):
+        return post(token, f"delete_volume?node=beta{query}", **body)[0]
+
+    try:
+        cluster.start()
+        until(lambda: (act("admin", "pin_volume")[1] or {}).get("ok"), "a pin that both nodes have stored")
+        until(lambda: delete("own", "&check=1") == 200)
+        assert delete("own") == 409
+        for token, right in (("other", "--project site"), ("plain", "--delete-volumes"), ("operator", "deployer")):
+            status, refusal = act(token, "forget_volume")
+            assert status == 403 and right in refusal["error"]
+        assert {act("own", action)[0] for action in ("lock_volume", "promote_volume", "drain_node")} == {403}
+        assert act("own", "forget_volume")[1]["ok"]
+        assert {delete(token) for token in tokens.keys() - {"own"}} == {403}
+        assert {delete("own", volume=key) for key in ("site", "site/..", "site/.labels", "site/a/../kept", 1)} == {400}
+        assert (volumes / "data/rows").exists()
+        until(lambda: delete("own") == 200)
+        assert list(volumes.rglob("rows")) == [volumes / "kept/rows"]
+    finally:
+        cluster.close()
+
+
+def test_a_shared_sandbox_and_an_unpinned_volume_in_use_are_refused():
+    slot = {"version": "v1", "daemons": {"db": {"image": "db.1", "config": "/c", "volumes": ["data"]}}}
+    roles = {"site": {"sandbox": "site"}, "bank": {"sandbox": "site"}}
+    schedule = SimpleNamespace(data={"roles": roles, "state": {"site": {"slots": {"a": slot}}}})
+    deletion = VolumeDeletion(SimpleNamespace(transport=SimpleNamespace(stable=schedule)), None)
+    request = SimpleNamespace(identity=Identity("ci", *TOKENS["own"]), query={}, json=lambda: {"volume": "site/data"})
+    with pytest.raises(HttpProblem, match="--project bank"):
+        deletion.scope(request)
+    with pytest.raises(HttpProblem, match="used by site/db"):
+        asyncio.run(deletion.delete(request))
