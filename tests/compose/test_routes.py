@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,6 +10,10 @@ from manor.compose.passwords import hash_password
 from manor.compose.service import NOT_ENCRYPTED_YET
 from manor.compose.traefik.rules import Match, parse_rule
 from manor.config.errors import ConfigError
+from manor.deployment.published_routes import route_problems
+from manor.verwalter.default_sandbox import DefaultSandbox
+from manor.verwalter.ingress.routes import declared_routes
+from manor.verwalter.scheduler.reports import INGRESS_FORMAT
 from tests.compose.test_compiler import Compiled
 
 HASH = "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/"
@@ -155,3 +160,21 @@ def test_labels_without_effect_get_a_warning(tmp_path):
     assert "`web` gets no route" in Compiled(tmp_path, labelled("services.a.loadbalancer.server.port=80")).warnings
     text = labelled(RULE, "routers.a.middlewares=sso@file") + "    x-manor: {domains: [a.test]}"
     assert "do not protect this service" in Compiled(tmp_path, text).warnings
+
+
+@pytest.mark.parametrize(("label", "compress"), [("=true", True), ("=false", None), (".encodings=br", True)])
+def test_the_compress_middleware_becomes_an_option(tmp_path, label, compress):
+    compiled = Compiled(tmp_path, labelled(RULE, "routers.a.middlewares=m", f"middlewares.m.compress{label}"))
+    assert compiled.role["daemons"]["web"]["routes"][0].get("compress") is compress
+    assert ("is ignored" in compiled.warnings) == ("encodings" in label)
+
+
+@pytest.mark.parametrize(
+    ("known", "compress", "refused"), [(2, False, False), (2, True, True), (INGRESS_FORMAT, True, False)]
+)
+def test_only_compress_needs_the_newest_ingress(known, compress, refused):
+    node = SimpleNamespace(state="alive", report=SimpleNamespace(ingress_format=known))
+    responses = {"/v1/schedule": {}, "/v1/default-sandbox": DefaultSandbox(), "/v1/nodes?brief=1": {"a": node}}
+    routes = declared_routes("shop/web", {"routes": [{"domain": "a.test", "compress": compress}]})
+    problems = route_problems(SimpleNamespace(get=lambda path, *_: responses[path]), ["shop"], routes)
+    assert list(problems.values()) == ["manor on a is too old for `compress`; upgrade with `manor setup`"] * refused

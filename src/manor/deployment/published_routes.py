@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -13,8 +13,10 @@ from manor.deployment.release import DeployFailed, Release, fetch_default_sandbo
 from manor.http.client import Client, ClientError
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
 from manor.verwalter.models import CertificateInfo, NodeInfo
-from manor.verwalter.scheduler.reports import INGRESS_FORMAT
 from manor.verwalter.scheduler.roles.releases import declared_role
+
+LONG_ROUTES_FORMAT: Final = 2
+COMPRESS_FORMAT: Final = 3
 
 
 def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
@@ -38,16 +40,19 @@ def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: 
     for route in wanted:
         if (allowed := allowances[route.role]) and (problem := sandbox_problem(route, allowed)):
             problems[route] = problem
-    if (extended := next((route for route in wanted if route.options), None)) and (old := old_ingress_nodes(agent)):
-        problems[extended] = f"manor on {', '.join(old[:5])} is too old for `routes`; upgrade with `manor setup`"
+    extended = [route for route in wanted if route.options]
+    compressed = [route for route in wanted if route.options and route.options.compress]
+    for routes, key, needed in ((compressed, "compress", COMPRESS_FORMAT), (extended, "routes", LONG_ROUTES_FORMAT)):
+        if routes and (old := old_ingress_nodes(agent, needed)):
+            problems[routes[0]] = f"manor on {', '.join(old[:5])} is too old for `{key}`; upgrade with `manor setup`"
     return problems
 
 
-def old_ingress_nodes(agent: Client | CachedReads) -> list[str]:
-    """The live nodes that know neither long routes nor maintenance pages."""
+def old_ingress_nodes(agent: Client | CachedReads, needed: int = LONG_ROUTES_FORMAT) -> list[str]:
+    """The live nodes below an ingress format: by default, those that know neither long routes nor maintenance pages."""
     nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
     reports = {name: node.report for name, node in nodes.items() if node.state != "dead" and node.report}
-    return sorted(name for name, report in reports.items() if report.ingress_format < INGRESS_FORMAT)
+    return sorted(name for name, report in reports.items() if report.ingress_format < needed)
 
 
 def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:

@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import gzip
 import http.client
 import os
 import random
@@ -30,6 +31,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
             return self.rfile.read()
         if self.path == "/count":
             return self.wfile.write(b"HTTP/1.0 200 OK\\r\\n\\r\\n%d" % len(silent))
+        if self.path.startswith("/typed/"):
+            head = f"HTTP/1.0 200 OK\\r\\nContent-Type: {self.path[7:]}\\r\\n\\r\\n"
+            return self.wfile.write(head.encode() + b"text" * 1000)
         self.send_response(502 if self.path == "/fail" else 200)
         self.send_header("X-Own", "application")
         self.end_headers()
@@ -70,6 +74,7 @@ SHOP = routes(
     {"path": "/down", "port": 8001},
     {"path": "/silent", "timeout": 1},
     {"domain": "*.shop.test", "hsts": True, "headers": {"strict-transport-security": "max-age=1"}},
+    {"domain": "small.shop.test", "compress": True},
     {"domain": "www.shop.test", "redirect": "shop.test"},
     {"domain": "staff.shop.test", "path": "/tools", "basic-auth": USERS},
 )
@@ -107,6 +112,29 @@ def test_paths_redirects_headers_and_limits(ingress):
     assert response_headers(ingress, "a.shop.test").get_all("Strict-Transport-Security") == ["max-age=1"]
     assert ingress.request("shop.test", "/silent")[0] == 504
     assert ingress.request("shop.test", "/count") == (200, "1")
+
+
+@pytest.mark.parametrize(
+    ("host", "content_type", "accepted", "encoding"),
+    [
+        ("small.shop.test", "text/html", "gzip, br", "gzip"),
+        ("small.shop.test", "application/json;charset=utf-8", "gzip", "gzip"),
+        ("small.shop.test", "text/html", "identity", None),
+        ("small.shop.test", "text/event-stream", "gzip", None),
+        ("small.shop.test", "image/png", "gzip", None),
+        ("shop.test", "text/html", "gzip", None),
+    ],
+)
+def test_only_text_of_a_route_with_compress_is_compressed(ingress, host, content_type, accepted, encoding):
+    with contextlib.closing(http.client.HTTPConnection(host, timeout=PATIENCE_S)) as connection:
+        connection.sock = ingress.network.socket()
+        connection.sock.connect(("127.0.0.1", 80))
+        connection.request("GET", f"/typed/{content_type}", headers={"Accept-Encoding": accepted, "Via": "1.1 cdn"})
+        response = connection.getresponse()
+        body = response.read()
+    assert response.headers["Content-Encoding"] == encoding
+    assert (gzip.decompress(body) if encoding else body) == b"text" * 1000
+    assert not encoding or response.headers["Vary"] == "Accept-Encoding"
 
 
 def test_a_protected_route_has_no_way_around(ingress):

@@ -11,7 +11,7 @@ from manor.compose.traefik.rules import Match, Untranslatable
 
 Options = Mapping[str, str]  # the rest of a label's name, as it was written -> its value
 
-_WITHOUT_EFFECT_ON_ACCESS: Final = ("compress", "retry", "circuitbreaker", "errors", "contenttype")
+_WITHOUT_EFFECT_ON_ACCESS: Final = ("retry", "circuitbreaker", "errors", "contenttype")
 _HEADERS: Final = {
     "contentsecuritypolicy": "Content-Security-Policy",
     "contentsecuritypolicyreportonly": "Content-Security-Policy-Report-Only",
@@ -79,6 +79,11 @@ def apply(kind: str, written: Options, match: Match, route: Data, warn: Callable
         _strip(items(options.get("prefixes", "")), match, route)
     elif kind == "buffering":
         route["max-body-size"] = options.get("maxrequestbodybytes", "0")
+    elif kind == "compress":
+        if is_true(options.get("", "true")):
+            route["compress"] = True
+        for option in filter(None, written):
+            warn(f"`compress.{option}` is ignored; text of 1 KiB or more gets gzip, except event streams")
     elif kind == "redirectregex":
         _redirect(options, match, route)
     elif kind in _WITHOUT_EFFECT_ON_ACCESS:

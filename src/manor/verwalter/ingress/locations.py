@@ -22,6 +22,14 @@ FILE_PREFIX: Final = "location-"
 _DOT_SEGMENT: Final = r"^[^?]*(?:[/\x5c]|%2f|%5c)(?:\.|%2e){1,2}(?:[/\x5c;?#]|%2f|%5c|%3b|$)"
 _SEPARATOR: Final = r"(?:[/\x5c]|;[^/\x5c]*+)++"  # what some server takes for one `/`
 _SEGMENT_END: Final = r"(?:[/\x5c;\x00-\x20\x85\xa0]|$)"
+# nginx adds text/html. Event streams and gRPC are left out, and so are formats that are compressed already.
+_GZIP: Final = (
+    "gzip on; gzip_vary on; gzip_proxied any; gzip_min_length 1024; gzip_comp_level 4; gzip_types "
+    "text/plain text/css text/csv text/javascript text/markdown text/xml image/svg+xml font/otf font/ttf "
+    "application/javascript application/x-javascript application/wasm application/json application/ld+json "
+    "application/manifest+json application/problem+json application/vnd.api+json application/xml "
+    "application/atom+xml application/rss+xml application/xhtml+xml;"
+)
 _SHOW_PAGE: Final = (
     "types { } default_type text/html; charset utf-8; "
     "add_header Retry-After 60 always; add_header Cache-Control no-store always;"
@@ -67,6 +75,7 @@ def domain_locations(plan: IngressPlan, routes: Sequence[Route], upstreams: Upst
             *_access(options),
             *_limits(options),
             *_response_headers(options),
+            *([_GZIP] if options.compress else ()),
             f"error_page 502 = @refused{index}; error_page 504 = @silent{index};",
             destination,
         ]

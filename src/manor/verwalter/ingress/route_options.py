@@ -43,6 +43,7 @@ class RouteOptions(
     allow: tuple[str, ...] | None = None
     max_body_size: Size | None = None
     timeout: Duration | None = None
+    compress: bool = False
 
     def __hash__(self) -> int:
         return hash((self.path, self.match))
