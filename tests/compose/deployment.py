@@ -17,6 +17,7 @@ from pathlib import Path
 from manor.demo.wait import wait_until
 from tests.compose.stand_in_images import write_postgres, write_python
 from tests.demo.machines import machines
+from tests.ports import free_port
 from tests.verwalter.certificates.pebble import self_signed
 
 DOMAIN = "shop.example.com"
@@ -98,6 +99,19 @@ class Deployer:
         done = subprocess.run(command, cwd=project, env=environ, input="", capture_output=True, text=True)
         assert status in (None, done.returncode), done.stdout + done.stderr
         return done.stderr if status else done.stdout
+
+    def get_through_tunnel(self, target, path):
+        """Return the body of an HTTP response from `PROJECT/SERVICE:PORT`."""
+        port = free_port()
+        command = [Path(sys.executable).with_name("manor"), "tunnel", target, f"--port={port}"]
+        with contextlib.ExitStack() as stack:
+            tunnel = subprocess.Popen(command, env=os.environ | self.environ, stdout=subprocess.PIPE, text=True)
+            stack.callback(stack.enter_context(tunnel).terminate)
+            assert tunnel.stdout.readline().startswith(f"127.0.0.1:{port} leads to {target}")
+            connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
+            stack.callback(connection.close)
+            connection.request("GET", path)
+            return connection.getresponse().read().decode()
 
     def set_up(self):
         self.manor(self.directory, "setup", "--etc", "etc", *self.cluster.names)

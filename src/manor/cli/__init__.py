@@ -46,6 +46,7 @@ _GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> na
         "top": ("manor.cli.top:main", "list the processes of services"),
         "wait": ("manor.cli.wait:main", "wait until services exit"),
         "cp": ("manor.cli.cp:main", "copy files to or from a running instance"),
+        "tunnel": ("manor.cli.service_tunnel:main", "reach a service's private port from this computer"),
         "volumes": ("manor.cli.volumes:main", "list, save, load, move and remove named volumes"),
         "backup": ("manor.cli.backup:main", "back up volumes off-site, and restore them"),
         "pages": ("manor.cli.pages:pages", "print a sign-in link to the web UI"),

@@ -30,7 +30,7 @@ COMMANDS: Final[Mapping[str, str]] = {
 }
 
 # After `docker compose up -d`, these change the local containers. In manor they change the cluster's.
-CLUSTER_ONLY: Final = ("cp", "exec", "kill", "restart", "run", "scale", "start", "stop", "wait")
+CLUSTER_ONLY: Final = ("cp", "exec", "kill", "restart", "run", "scale", "start", "stop", "tunnel", "wait")
 
 PULL_POLICIES: Final = ("always", "missing", "never")  # after `--pull`, which takes no value in manor
 
