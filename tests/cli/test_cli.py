@@ -193,3 +193,17 @@ def test_a_repeated_message_of_ssh_is_shown_once(capfd):
         with pytest.raises(NoConnection):
             agent.get("/v1/health")
     assert capfd.readouterr().err == "refused while it restarts\n"
+
+
+@pytest.mark.parametrize(("words", "token"), [([], "admin.saved"), (["--token-file=ci"], "ci.limited")])
+def test_push_prefers_the_given_token_to_that_of_the_saved_cluster(tmp_path, monkeypatch, words, token):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "ci").touch(mode=0o600)
+    (tmp_path / "ci").write_text("ci.limited\n")
+    (tmp_path / "image").mkdir()
+    used = []
+    monkeypatch.setattr("manor.cli.push.choose_cluster", lambda _: None)
+    monkeypatch.setattr("manor.cli.push.open_upload_channel", lambda *_: (Client("a", "admin.saved"), None))
+    monkeypatch.setattr("manor.cli.push.push", lambda _options, agent, _display: used.append(agent.token))
+    assert cli.main(["push", "image", "--sandbox=shop", "--name=app.1", *words]) == 0
+    assert used == [token]

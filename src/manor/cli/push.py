@@ -47,7 +47,12 @@ def _arguments(parser: Parser) -> None:
     add("--version", metavar="V", help="version of the release")
     add("--metadata", metavar="FILE", type=Path, help="release file to publish; needs --role and --version")
     add("--url", metavar="URL", help="API address of any node, instead of a saved cluster")
-    add("--token-file", metavar="F", type=Path, help="file with a deployer token (default: ~/.config/manor/token)")
+    add(
+        "--token-file",
+        metavar="F",
+        type=Path,
+        help="file with a deployer token (default: the saved cluster's, else ~/.config/manor/token)",
+    )
     add("--wait", choices=("all", "majority", "none"), default="all", help="nodes to wait for (default: %(default)s)")
     add("--timeout", metavar="D", type=_checked(parse_duration), default=1800.0, help="overall timeout (default: 30m)")
     add("--ssh", metavar="HOST", help="with --url: ssh destination of that node (default: its address)")
@@ -62,10 +67,14 @@ def _arguments(parser: Parser) -> None:
 def _way(arguments: argparse.Namespace) -> tuple[Client, RsyncTransport]:
     if arguments.url is None:
         try:
-            return open_upload_channel(choose_cluster(arguments.cluster), arguments.limit)
+            agent, way = open_upload_channel(choose_cluster(arguments.cluster), arguments.limit)
         except NoCluster:
             if arguments.cluster is not None:
                 raise
+        else:
+            if arguments.token_file is not None:
+                agent = replace(agent, token=read_token(arguments.token_file))
+            return agent, way
     agent = Client(arguments.url or URL, read_token(arguments.token_file), answer_within_s=COMMIT_WITHIN_S)
     return agent, RsyncTransport(
         host=arguments.ssh,
