@@ -20,6 +20,7 @@ class Invariant(Enum):
     CREDENTIALS = "valid credentials work and revoked ones do not"
     RESULTS = "a command that reports success did what it said"
     RESTARTS = "no container restarts without need"
+    UNDISTURBED = "no running service is signalled or handed a killed child"
 
 
 class Violation(Exception):

@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 from manor.demo.wait import wait_until
+from tests.sequences import bystander
 from tests.sequences.access_steps import note_token
 from tests.sequences.model import NODES
 
@@ -19,6 +20,7 @@ def create(run, step):
     model.members |= set(nodes)
     note_token(run)
     run.observer_token = run.once("token", "create", "observer", "--role", "viewer").stdout.strip()
+    bystander.deploy(run)
 
 
 def setup(run, step):
@@ -90,8 +92,9 @@ def drain(run, step):
         run.manor("node", "drain", step.node)
     model.drained.add(step.node)
     run.may_stop |= {(step.node, f"{name}/web") for name in model.projects}
-    if not model.volumes_on(step.node):
-        run.require(not run.bed.instances([step.node]), f"{step.node} still runs containers")
+    pinned = {service for key in model.volumes_on(step.node) for service in model.database_of(key)}
+    left = {instance.service for instance in run.bed.instances([step.node])} - pinned
+    run.require(not left, f"{step.node} still runs {left}")
 
 
 def activate(run, step):

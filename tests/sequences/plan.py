@@ -5,7 +5,7 @@ from collections import defaultdict
 import msgspec
 
 from manor.provision.clusters import ClusterFile
-from tests.sequences import access_steps, backup_steps, node_steps, project_steps
+from tests.sequences import access_steps, backup_steps, bystander, node_steps, project_steps
 from tests.sequences.model import ADMINISTRATORS, CI, NODES, Step, token_name
 
 KILLED_SHARE = 0.12
@@ -57,6 +57,8 @@ KINDS = {
     "boot_without_disk": (backup_steps.boot_without_disk, 2),
     "down_with_volumes": (backup_steps.down_with_volumes, 1.5),
     "ship_directory": (backup_steps.ship_directory, 1),
+    "interrupt_exec": (bystander.interrupt_exec, 2),
+    "widen_sandbox": (bystander.widen_sandbox, 2),
 }
 
 
@@ -242,6 +244,9 @@ def _mishaps(run, who):
     if model.down or not model.active:
         return
     yield Step("ship_directory", who)
+    yield Step("widen_sandbox", who)
+    if run.sessions:
+        yield Step("interrupt_exec", who)
     for project in model.deployed:
         key, volume = project.key, model.volumes[project.key]
         if all(run.bed.copies(name) <= model.up for name in model.volumes_of(project.name)):

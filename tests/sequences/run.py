@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from manor.config.errors import ManorError
 from manor.provision.forgetting import read_view
 from manor.volumes.operation import read_operations, running_on
-from tests.sequences import invariants
+from tests.sequences import bystander, invariants
 from tests.sequences.model import CI, Invariant, Model, Step, Violation
 
 COMMAND_WITHIN_S = 420
@@ -29,6 +29,7 @@ class Run:
         self.observer_token = None  # a viewer's, which is never revoked
         self.step = Step("start")
         self.may_stop = set()  # what the current step gives a reason to stop; see `needless_restarts`
+        self.sessions = {}  # see `bystander.py`
         self.played, self.totals = Counter(), Counter()
         self._durations_s = {}
         self._numbers = itertools.count(1)
@@ -45,9 +46,12 @@ class Run:
         bed.timeline.add("step", repr(step))
         before = bed.instances(model.current)
         self.may_stop = {(node, f"{name}/web") for node in model.drained for name in model.projects}
+        drained = set(model.drained)
         action(self, step)
+        self.may_stop |= {(node, bystander.SERVICE) for node in drained | model.drained}
         self.settle(settle_within_s)
         self.require_none(invariants.needless_restarts(before, bed.instances(model.running), self.may_stop))
+        self.require_none(bystander.disturbances(self))
         self.write_rows()
         self.played[step.kind] += 1
 

@@ -2,12 +2,14 @@
 
 import os
 import random
+import signal
 from pathlib import Path
 
 import pytest
 
+from manor.demo.wait import wait_until
 from manor.kernel.files import remove_tree
-from tests.sequences import defects, plan
+from tests.sequences import bystander, defects, plan
 from tests.sequences.model import Invariant, Step, Violation, Volume
 from tests.sequences.run import Run
 from tests.sequences.testbed import open_testbed
@@ -24,7 +26,10 @@ def run():
     directory = Path(f"/var/lib/manor-test-sequences-{os.getpid()}")  # short enough for ssh's control sockets
     try:
         with open_testbed(directory) as bed:
-            yield Run(bed)
+            run = Run(bed)
+            yield run
+            for session in run.sessions.values():
+                session.close()
             print(bed.timeline.path.read_text())
     finally:
         remove_tree(directory)
@@ -34,11 +39,17 @@ def test_commands_hold_the_invariants_and_planted_defects_do_not(run):
     play(run, Step("create", "ann", "node2"))
     play(run, Step("deploy", "ann", subject="shop"))
     play(run, Step("login", "bob", "node2"))
+    play(run, Step("interrupt_exec", "ann"))
+    play(run, Step("widen_sandbox", "ann"))
     rng = random.Random(SEED)
     for _ in range(COMMANDS):
         play(run, plan.choose_step(run, rng, KINDS, killed_share=0))
+    play(run, Step("login", "ann", "node1"))  # her token may have been revoked
     (target,) = run.model.up - {run.model.volumes["shop/data"].home}
     play(run, Step("move", "ann", target, "shop/data", kill_at=0.9))
+    assert run.totals["checked PostgreSQL sessions"] >= 2 * COMMANDS
+    play(run, Step("drain", "ann", target))
+    play(run, Step("activate", "ann", target))
     play(run, Step("boot_without_disk", "ann", subject="shop/data"))
     plant_defects(run)
 
@@ -57,6 +68,10 @@ def violated_by(run, defect, step, **options):
 
 def plant_defects(run):
     model = run.model
+    os.kill(next(iter(run.sessions.values())).pid, signal.SIGHUP)
+    found = wait_until("the signal's effect", lambda: dict(bystander.disturbances(run)), within_s=60)
+    assert "got SIGHUP" in found[Invariant.UNDISTURBED]
+
     found = violated_by(run, defects.login_restarts_the_containers, Step("login", "ann", "node1"))
     assert "was stopped" in found[Invariant.RESTARTS]
 

@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import os
+import select
 import shlex
 import shutil
 import signal
@@ -135,7 +136,7 @@ class Testbed:
     def saved_cluster(self, who):
         return self.directory / who / "manor/clusters/default"
 
-    def manor(self, who, words, *, kill_after_s, variables):
+    def manor(self, who, words, *, kill_after_s, variables, kill_on_output=False):
         """Run a command on someone's computer. The result has the errors in `stdout` too."""
         own = {"XDG_CONFIG_HOME": str(self.directory / who), "MANOR_SSH_COMMAND": shlex.join(self.cluster.ssh)}
         planted = self.defect and [sys.executable, "-P", defects.__file__, self.defect.__name__]
@@ -146,6 +147,9 @@ class Testbed:
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         ) as process:  # fmt: skip
             try:
+                if kill_on_output:
+                    select.select([process.stdout], [], [], kill_after_s)
+                    os.killpg(process.pid, signal.SIGKILL)
                 output, _ = process.communicate(timeout=kill_after_s)
             except subprocess.TimeoutExpired:
                 os.killpg(process.pid, signal.SIGKILL)
