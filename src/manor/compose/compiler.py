@@ -106,6 +106,7 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     role["update"] = scheduling.declare_update(services.values(), first)
     for name, daemon in native.release["daemons"].items():
         daemon["patient"] = True
+        daemon |= given({"after_started": scheduling.only_started_daemons(services[name], services)})
         if "min-age" not in role["update"] and scheduling.is_paced_by_readiness(services[name]):
             daemon["min_age_once"] = True
             if "batch" not in role["update"]:

@@ -63,6 +63,12 @@ def awaited_daemons(service: Service, services: Mapping[str, Service]) -> list[s
     return sorted(name for name in names if name in services and not services[name].is_command)
 
 
+def only_started_daemons(service: Service, services: Mapping[str, Service]) -> list[str]:
+    """Those of `awaited_daemons` that need not become healthy."""
+    dependencies = service.spec.depends_on
+    return [name for name in awaited_daemons(service, services) if dependencies[name].condition == "service_started"]
+
+
 def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
     """A project updates as a whole, so the most cautious `update_config` applies. `commands` run first, in order."""
     services = list(services)

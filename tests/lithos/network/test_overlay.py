@@ -205,7 +205,11 @@ def test_starting_instances_are_a_last_resort_and_updates_lose_nothing(lan):
     settle(lan, b, "shop/db_slow.0", "starting")
     db = web.resolve("db")
     wait_until(lambda: web.fetch(db) == "shop/db_slow.0")
-    assert a.fetch(db) == "refused", "the ingress must wait for readiness"
+    wait_until(lambda: a.fetch(db) == b.fetch(db) == "shop/db_slow.0", "the setup page, as the ingress requests it")
+    del lan.schedule["network"]["services"]["shop/db"]["never_ready"]  # as once an instance has been ready
+    lan.publish()
+    wait_until(lambda: a.fetch(db) == b.fetch(db) == "refused", "the ingress waits for readiness")
+    assert web.fetch(db) == "shop/db_slow.0"
 
     lan.schedule["roles"]["shop"]["services"]["db"] = service("front")
     lan.place(b, "shop", db_slow="slow", db_old="front")

@@ -128,3 +128,12 @@ def test_an_instance_that_failed_on_a_suspect_node_does_not_get_traffic_back():
     for one in (node("suspect", a="ready"), node("suspect", a="starting"), node("unmanaged") | {"report": None}):
         network = derive(nodes={"x": node(a="ready"), "y": one}, parents=[network])
     assert backends(network)["y"] == {"entries": ["db-a"]}
+
+
+def test_starting_instances_get_traffic_only_until_one_has_been_ready():
+    roles = {"shop": {"services": {"db": {"listen": [80], "networks": ["default"]}}}}
+    parents, found = [], []
+    for slot, state in [("a", "starting"), ("b", "starting"), ("b", "ready"), ("b", "starting"), ("a", "starting")]:
+        parents = [derive(roles, {"x": node(**{slot: state})}, slots=slot, parents=parents)]
+        found.append(parents[0]["services"]["shop/db"].get("never_ready", False))
+    assert found == [True, True, False, False, False]

@@ -86,6 +86,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         networks: if there are any, all its ports are reachable, from the containers in these networks.
         listens: an instance has a listening TCP port, so new ones are expected to open one too.
         request_ports: those that the ingress sends HTTP requests to.
+        never_ready: no instance has ever been ready, so starting ones get all traffic. They may show a setup page.
     """
 
     sandbox: _SandboxName
@@ -96,6 +97,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     networks: tuple[_HostName, ...] = ()
     listens: bool = False
     request_ports: tuple[int, ...] = ()
+    never_ready: bool = False
 
     def __post_init__(self) -> None:
         for port in self.ports:

@@ -37,7 +37,7 @@ class Pool(NamedTuple):
 
     Attributes:
         targets: the addresses that get new connections.
-        is_starting: no instance is ready. Only containers reach the targets then, on every port.
+        is_starting: no instance is ready. Only containers reach the targets through the pool then.
         addresses: of all instances. Clients of the service may connect to them directly.
     """
 
@@ -117,7 +117,10 @@ def node_subnet(config: MasterConfig, number: int) -> ipaddress.IPv4Network:
 
 
 def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Record]) -> Routes:
-    """Choose all endpoints: ready instances, else draining ones, else nodes that may have one by now."""
+    """Choose all endpoints: ready instances, else draining ones, else nodes that may have one by now.
+
+    Starting instances come before those nodes if the service has never been ready.
+    """
     nodes = {name: node.address for name, node in services.nodes.items() if node.address and not node.dead}
     members = {node.address for node in services.nodes.values() if node.address}
     own_address = services.nodes.get(services.node, ClusterNode()).address
@@ -137,13 +140,14 @@ def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Re
         remote = [
             (nodes[name], one) for name, one in service.backends.items() if name in nodes and name != services.node
         ]
+        starting = _running(service, here, records) if service.never_ready else []
         routes.instances.update(one.name for one in local)
         routes.service_of |= {record.name: service for record in local}
         routes.withdrawn -= _still_used(service, here, current, local)
         for text, node_port in service.ports.items():
             port, protocol = parse_service_port(text)
             ready = _endpoints((one for one in current if one.state == "running"), protocol, port, host_address)
-            inbound = ready or _endpoints(local, protocol, port, host_address)
+            inbound = ready or _endpoints(local or starting, protocol, port, host_address)
             routes.frontends[Frontend(virtual_ip(config, service), protocol, port)] = (
                 ready + [(address, node_port) for address, one in remote for _ in range(one.ready)]
                 or inbound + [(address, node_port) for address, one in remote if one.draining]
@@ -152,6 +156,12 @@ def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Re
             if own_address is not None:
                 routes.frontends[Frontend(own_address, protocol, node_port)] = inbound
     return routes
+
+
+def _running(service: Service, here: Backend, records: Iterable[Record]) -> list[Record]:
+    entries = {f"{service.sandbox}/{entry}" for entry in here.entries}
+    running = (record for record in records if record.state == "running")
+    return [record for record in running if InstanceName.parse(record.name).entry in entries]
 
 
 def _still_used(service: Service, here: Backend, current: list[Record], local: list[Record]) -> set[str]:

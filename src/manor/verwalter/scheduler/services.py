@@ -125,6 +125,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
                 networks=one.networks,
                 listens=bool(one.networks) and _listens(one.sandbox, backends, hosts, previous.get(name)),
                 request_ports=tuple(sorted({route.target for route in one.routes if route.is_http})),
+                never_ready=bool(one.networks) and _was_never_ready(backends, previous.get(name)),
             )
     nodes = _nodes(document.get("nodes") or {}, parents, has_overlay=has_overlay)
     if has_overlay and len(nodes) > len(lithos.SUBNET_NUMBERS):
@@ -332,6 +333,12 @@ def _listens(
         if any(instances.get(f"{sandbox}/{entry}.0", {}).get("listening") for entry in entries):
             return True
     return False
+
+
+def _was_never_ready(backends: Mapping[str, lithos.Backend], previous: lithos.Service | None) -> bool:
+    """A service in the map of an older leader counts as having been ready."""
+    was_ready = previous is not None and not previous.never_ready
+    return not was_ready and not any(backend.ready for backend in backends.values())
 
 
 def _addresses(instances: Mapping[str, Any], names: Iterable[str], states: tuple[str, ...]) -> tuple[str, ...]:

@@ -13,6 +13,7 @@ from manor.verwalter.scheduler.roles.nodes import Node, amounts
 from manor.verwalter.scheduler.roles.placement import Budget, Counts, NodeUsage, Placed, Request, place, place_on
 from manor.verwalter.scheduler.roles.ports import PortAllocator
 from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.starts import has_waited_for_start
 from manor.verwalter.scheduler.roles.state import (
     Override,
     Scaling,
@@ -208,8 +209,7 @@ def _awaited_dependency(this: RoleRound, daemon: str) -> str | None:
     state = this.state
     is_new = state.unproven or daemon not in state.slots[state.slot].daemons
     for other in this.role.daemons[daemon].after if is_new and this.total(daemon) else ():
-        if this.total(other) and not any(
-            this.ready(other, slot, this.placed(other, slot), any_age=True) for slot in state.slots
-        ):
+        is_ready = any(this.ready(other, slot, this.placed(other, slot), any_age=True) for slot in state.slots)
+        if this.total(other) and not is_ready and not has_waited_for_start(this, daemon, other):
             return other
     return None

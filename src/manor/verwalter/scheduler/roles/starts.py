@@ -11,6 +11,7 @@ from manor.verwalter.scheduler.roles.state import Slot, Update
 from manor.verwalter.scheduler.versions import Process
 
 RESTARTS_MAX: Final = 2  # it may have started before its database; more is a crash loop
+STARTED_AFTER_MS: Final = 60_000  # how long a dependency that only has to be started may take to become ready
 
 
 def final_failure(this: RoleRound, slot: str) -> str | None:
@@ -40,6 +41,22 @@ def overdue_daemon(this: RoleRound) -> str | None:
             return daemon
         this.wake(due_at)
     return None
+
+
+def has_waited_for_start(this: RoleRound, daemon: str, dependency: str) -> bool:
+    """Whether a daemon may start although its dependency is not ready, like the proxy in front of a setup page."""
+    update = this.state.update
+    slot = this.state.slot if update is None else update.growing
+    process = this.released_daemon(daemon, slot)
+    if process is None or dependency not in process.after_started or dependency not in this.state.slots[slot].daemons:
+        return False
+    for _, instance in _instances(this, dependency, slot):
+        if instance["state"] == "starting":
+            due_at = instance["since"] + STARTED_AFTER_MS
+            if this.now >= due_at:
+                return True
+            this.wake(due_at)
+    return False
 
 
 def _initializing(this: RoleRound) -> Iterator[tuple[str, int]]:
