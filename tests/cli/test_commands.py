@@ -20,6 +20,7 @@ from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import ClusterView
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.verwalter.models import NodeInfo
+from manor.verwalter.scheduler.reports import CommandContainer
 from manor.verwalter.scheduler.roles.state import Setup
 
 SETUPS = {"db": {"image": "db.1", "config": "/c", "volumes": ["data"]}, "web": {"image": "web.1", "config": "/c"}}
@@ -95,6 +96,21 @@ def test_ps_lists_stopped_services_and_who_stopped_them(manor, monkeypatch):
     assert manor("ps --format json") == manor("ps --json")
     monkeypatch.chdir("/")
     assert manor("ps --services") == (0, "shop/db\nshop/web\n")
+
+
+def test_ps_lists_jobs_and_one_off_containers(manor):
+    manor.responses["/v1/nodes"]["a"].report.commands = {
+        "shop/cmd.web-a.7": CommandContainer(since=1, label="web-run-1"),
+        "shop/cmd.tool.8": CommandContainer(since=1, job="shop.tool.1"),
+        "blog/cmd.web.9": CommandContainer(since=1),
+    }
+    runs = [line.split() for line in manor("ps")[1].splitlines() if "-run-" in line]
+    assert [(row[0][:9], row[4], row[6]) for row in runs] == [
+        ("web-run-1", "a", "one-off,"),
+        ("tool-run-", "a", "job,"),
+    ]
+    assert [run["name"] for run in json.loads(manor("ps web --json")[1])[0]["runs"]] == ["web-run-1"]
+    assert "-run-" not in manor("ps --status stopped")[1]
 
 
 def test_a_service_is_not_stopped_while_a_node_still_reports_it():

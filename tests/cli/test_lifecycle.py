@@ -57,6 +57,16 @@ def test_a_failing_dependency_stops_the_run_only_if_it_must_be_healthy(monkeypat
         start(must_be_healthy=True)
 
 
+def test_a_dependency_that_only_has_to_be_started_need_not_become_healthy(monkeypatch):
+    services = {"web": service("starting", error="not installed", instances=[instance(state="starting", since=1)])}
+    views = [SimpleNamespace(services=lambda _: services)]
+    monkeypatch.setattr(dependencies.ClusterView, "fetch", lambda _: views.pop())
+    messages = []
+    plan = plan_dependencies({"tool": [Dependency("web", only_started=True)]}, services, "tool")
+    start_dependencies(None, "shop", plan, messages.append)
+    assert messages[-1] == "warning: web is not ready: not installed"
+
+
 def test_scaling_up_waits_for_new_nodes_to_get_the_image(monkeypatch):
     def node(images=None, **fields):
         sandboxes = {} if images is None else {"shop": {"images": dict.fromkeys(images)}}

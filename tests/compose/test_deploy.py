@@ -10,6 +10,7 @@ import pytest
 
 from manor.demo.wait import wait_until
 from tests.compose.deployment import DOMAIN, bare_nodes, django_project, set_version
+from tests.compose.installation import install_forum
 from tests.demo.snapshot import installed_tree
 from tests.docs.previews import follow_preview_guide
 from tests.vagga.oci_images import busybox_layer, write_layout
@@ -218,6 +219,10 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     assert manor("run", "wiki/web", "busybox", "sh", "-c", retried).endswith(PASSWORD * 2)  # its route may come later
     assert "wiki/data is deleted" in manor("down", "-p", "wiki", "-v", "--yes")
     wait_until("its removal", lambda: "wiki" not in manor("volumes") + manor("status", status=None), within_s=90)
+
+
+def test_installation_steps_precede_the_first_deployment_and_end_with_down(user, tmp_path):
+    install_forum(user, tmp_path, curl)
 
 
 def test_ci_deploys_and_deletes_a_preview_without_root(user, tmp_path):

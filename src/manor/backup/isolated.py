@@ -90,7 +90,7 @@ def try_service(
     With `use`, call that once it is healthy, and then let it shut down cleanly. After `inspect`, it is killed.
     """
     host, instance = prepare(*read_master_config(target.master)), _isolate(service, volumes, target.name)
-    record = replace(command_record(instance, host), job=_job(target), output=str(log))
+    record = replace(command_record(instance, host), job=_job(target), output=str(log), scratch=True)
 
     def run() -> str | None:
         netlink.route_to_loopback((), source="127.0.0.1")

@@ -1,4 +1,4 @@
-"""`manor cp`: copy files to or from a running instance, as a tar stream through `manor exec`."""
+"""`manor cp`: copy files to or from a service, as a tar stream through an instance or a one-off container."""
 
 from __future__ import annotations
 
@@ -9,15 +9,32 @@ import subprocess
 import tarfile
 import tempfile
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
-from manor.cli.containers import add_instance_options
+from manor.cli.containers import add_instance_options, reachable_hosts, script_command
 from manor.cli.exec import instance_command
+from manor.cli.run_containers import pin_written_volumes, tracks_runs
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.config.programs import require_programs
+from manor.deployment.one_off import deployed_setup, plan_one_off
+from manor.deployment.services import ClusterView
+from manor.verwalter.scheduler.roles.state import Setup
 
 Inside = Callable[[Sequence[str]], list[str]]  # a command in the container -> the local command that runs it
+
+
+class CopyFailed(ManorError):
+    """The command in the container has failed, and has printed why."""
+
+
+@dataclass(frozen=True)
+class _StoppedService:
+    view: ClusterView
+    project: str
+    name: str
+    setup: Setup
 
 
 def _arguments(parser: Parser) -> None:
@@ -38,8 +55,55 @@ def _run(context: Context) -> None:
         context.usage_error("exactly one of SOURCE and TARGET is SERVICE:PATH")
     if "-" in (source, target):
         context.usage_error("for a tar stream, use `manor exec SERVICE tar ...`")
-    inside = instance_command(context, from_service or to_service or "", terminal=False)
-    (download if from_service else upload)(inside, source, target)
+    service = from_service or to_service or ""
+    stopped = _find_stopped(context, service)
+    if stopped is None:
+        (download if from_service else upload)(instance_command(context, service, terminal=False), source, target)
+    elif from_service:
+        download(_one_off(context, stopped, f"--copy-from={source}")[1], source, target)
+    else:
+        _upload_to_stopped(context, stopped, source, target)
+
+
+def _find_stopped(context: Context, text: str) -> _StoppedService | None:
+    """The service, if it is deployed but has no container to copy through."""
+    view = ClusterView.fetch(context.agent)
+    is_qualified = "/" in text or len(context.project.roles) == 1
+    project, name = context.project.service(text, None if is_qualified else view.schedule)
+    setup = deployed_setup(view, project, name)
+    if setup is None:
+        return None
+    instances = view.services(project)[name].instances
+    if any(not instance.exited and instance.state != "failing" for instance in instances):
+        return None
+    return _StoppedService(view, project, name, setup)
+
+
+def _one_off(context: Context, service: _StoppedService, flag: str) -> tuple[str, Inside]:
+    """Choose the node, and return how to run a command in a new container there."""
+    hosts = reachable_hosts(context)
+    allowed = [name for name in hosts if context.options.node in (None, name)]
+    plan = plan_one_off(service.view, service.project, service.name, service.setup, allowed)
+    if not tracks_runs(service.view, plan.node):
+        raise ManorError(f"`{service.name}` does not run; start it, or upgrade {plan.node} with `manor setup`")
+    script = 'exec lithos_cmd --one-off --attached --entrypoint= "$@"'
+    start = ["sh", flag, *plan.words]
+    return plan.node, lambda words: script_command(context, hosts[plan.node], script, [*start, *words], terminal=False)
+
+
+def _upload_to_stopped(context: Context, service: _StoppedService, source: str, target: str) -> None:
+    view, project, setup = service.view, service.project, service.setup
+    node, inside = _one_off(context, service, f"--copy-to={target}")
+    try:
+        upload(inside, source, target)
+    except CopyFailed as error:
+        rule = f"`{service.name}` does not run, so only its volumes can be written to"
+        raise CopyFailed(f"{error}. {rule}; mount one at the target, or start the service") from None
+    pins = [view.volume_pin(project, volume) for volume in (*setup.volumes, *setup.shipped_volumes)]
+    is_tied = pin_written_volumes(context, view, project, setup, node) or any(pins)
+    if not is_tied and len(view.nodes) > 1 and context.options.node is None:
+        problem = f"the files are only on {node}, and `{service.name}` may start elsewhere"
+        raise ManorError(f"{problem}; copy them to each of its nodes with --node")
 
 
 def upload(inside: Inside, source: str, target: str) -> None:
@@ -104,12 +168,12 @@ def _merge(source: Path, target: Path) -> None:
 
 def _check(status: int) -> None:
     if status != 0:
-        raise ManorError("the copy failed; it needs `sh` and `tar` in the image, and access for the service's user")
+        raise CopyFailed("the copy failed; it needs `sh` and `tar` in the image, and access for the service's user")
 
 
 main = Command(
     "cp",
-    "Copy files or directories between this machine and one running instance of a service.",
+    "Copy files or directories between this machine and one instance of a service, or a stopped service.",
     _run,
     _arguments,
     project=True,

@@ -78,7 +78,7 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
     found = find_project(Path.cwd())
     if found is None or not found[1].roles or options.file:
         with ExitStack() as lock:
-            return _deploy_compose(options, options.cluster or (found and found[1].cluster), display, lock)
+            return deploy_compose(options, options.cluster or (found and found[1].cluster), display, lock)
     directory, project = found
     if options.show or options.project_name or options.profile or options.env_file or options.remove_orphans:
         raise NoProject(f"{directory / FILE} names roles, so no Compose file is read; name one with -f")
@@ -105,7 +105,14 @@ def _safeguard(options: argparse.Namespace, reads: CachedReads, directory: Path,
     return Safeguard(reads, directory, choose_reaction(strict=given.get("strict", False), may_ask=may_ask), display)
 
 
-def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, display: Display, lock: ExitStack) -> int:
+def deploy_compose(
+    options: argparse.Namespace,
+    cluster_name: str | None,
+    display: Display,
+    lock: ExitStack,
+    adjust: Callable[[Release], None] = lambda _: None,
+) -> int:
+    """`adjust` may change the release once it is built."""
     if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
         options.pull = options.roles.pop(0) == "always"
         options.keep_tags = not options.pull
@@ -145,6 +152,7 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
         with open_node_build(agent, compose, display) as on_node:
             release = compose.build_release(lambda: on_node.build(role, refresh=options.pull), display)
             release.deliver_images = on_node.deliver
+            adjust(release)
             safeguard.check_releases([release])
             return _roll_out(options, cluster, reads, [release], display, unlock=lock.close)
 
@@ -153,6 +161,7 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
         return role
 
     releases = [compose.build_release(build_here, display)]
+    adjust(releases[0])
     safeguard.check_releases(releases)
     return _roll_out(options, cluster, reads, releases, display, unlock=lock.close)
 

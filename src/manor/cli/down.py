@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 import time
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from manor.cli.confirmation import confirm
 from manor.cli.local import add_local_option, local_run
@@ -115,8 +116,7 @@ def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> N
     while running := [
         host
         for host, node in retrying(lambda: agent.get("/v1/nodes")).items()
-        if node["state"] != "dead"
-        and any(name.startswith(prefix) for name in (node["report"] or {}).get("instances") or ())
+        if node["state"] != "dead" and any(name.startswith(prefix) for name in _containers(node["report"] or {}))
     ]:
         if time.monotonic() > deadline:
             raise ManorError(f"{role} is removed, but still runs on {', '.join(running)}; see `manor status`")
@@ -124,10 +124,14 @@ def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> N
     print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
 
 
+def _containers(report: Mapping[str, Any]) -> list[str]:
+    return [*(report.get("instances") or ()), *(report.get("commands") or ())]
+
+
 down = Command(
     "down",
-    "Stop all services and cron jobs of this project on the cluster. Without -v its volumes are kept. "
-    "`manor deploy` starts it again.",
+    "Stop all services, jobs and one-off containers of this project on the cluster. "
+    "Without -v its volumes are kept. `manor deploy` starts it again.",
     _down,
     _down_arguments,
     project=True,

@@ -84,11 +84,10 @@ _OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "ps": {"--filter": "use --status STATE, or --json"},
     "logs": {"--index": "name the instance, as in `manor logs PROJECT/web-a.0`; `manor ps --instances` lists them"},
     "exec": {
-        "-d --detach": "the program ends with the connection; for work in the background, use `x-manor.schedule`",
+        "-d --detach": "the program ends with the connection; for work in the background, use `manor run -d`",
         "--privileged": "containers never get more privileges than the file gives them",
     },
     "run": {
-        "-d --detach": "a one-off container stays in the foreground; for a job, use `x-manor.schedule`",
         "-v --volume": "add the volume to the service in the file, or pipe the data through standard input",
         "-P --publish --service-ports": "a one-off container publishes no ports; deploy it as a service",
         "--name -l --label --use-aliases": "a one-off container has no name that others can reach; leave it out",

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from manor.cli.containers import run_on_nodes
+from manor.cli.run_containers import select_runs, stop_runs
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.scaling import POLL_S, SETTLES_WITHIN_S
@@ -33,7 +34,7 @@ def _parse_signal(text: str) -> signal.Signals:
 
 def _arguments(parser: Parser) -> None:
     add = parser.add_argument
-    add("names", metavar="SERVICE", nargs="*", help="services of this project (default: all)")
+    add("names", metavar="SERVICE", nargs="*", help="services, jobs or one-off containers (default: all services)")
     text = "the signal, by name or number (default: KILL); with another, the service is not marked as stopped"
     add("-s", "--signal", type=_parse_signal, default=signal.SIGKILL, help=text)
 
@@ -41,7 +42,11 @@ def _arguments(parser: Parser) -> None:
 def _run(context: Context) -> None:
     project, names = context.project.services(context.options.names)
     view, number = ClusterView.fetch(context.agent), context.options.signal
-    names = [service.service for service in long_running(view, project, names)]
+    runs, others = select_runs(view, project, names)
+    names = [service.service for service in long_running(view, project, others)] if others or not names else []
+    stop_runs(context, project, runs, number)
+    if runs and not names:
+        return
     if number == signal.SIGKILL:
         _kill(context, project, names)
         return

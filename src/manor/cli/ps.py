@@ -10,6 +10,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.deployment.services import ClusterView, ServiceStatus, pick_services
 from manor.verwalter.ctl.tables import ago, span_ms
 from manor.verwalter.models import InstanceInfo, JobInfo
+from manor.verwalter.projects.runs import RunInfo
 from manor.verwalter.projects.services import ServiceState
 
 _DOCKER_STATES: Final = {"exited": ["stopped", "completed"], "restarting": ["failing"]}
@@ -40,11 +41,17 @@ def _run(context: Context) -> None:
     view = ClusterView.fetch(context.agent)
     if len(projects) != 1:
         projects = [name for name in view.projects if not projects or name in projects]
-    services = [one for name in projects for one in pick_services(view.services(name), options.names, name)]
+    services = [one for name in projects for one in pick_services(_services(view, name), options.names, name)]
+    shows_runs = not states or "running" in states
+    runs = [(service, run) for service in services for run in service.runs or () if shows_runs]
     services = [service for service in services if not states or service.state in states]
 
-    def label(service: ServiceStatus) -> str:
-        return service.service if projects == context.project.roles[:1] else f"{service.project}/{service.service}"
+    def label(service: ServiceStatus, run: RunInfo | None = None) -> str:
+        name = service.service if run is None else run.name
+        return name if projects == context.project.roles[:1] else f"{service.project}/{name}"
+
+    for name in filter(view.is_setup_only, projects):
+        context.warn(f"{name} has only what `manor run` needed; `manor deploy` starts the rest")
 
     if options.services and not options.json:
         print("".join(f"{label(service)}\n" for service in services), end="")
@@ -54,11 +61,28 @@ def _run(context: Context) -> None:
             for service in services
             for one in service.instances
         ]
+        rows += [(label(service), run.name, run.node, "running", ago(run.since), "-", "-") for service, run in runs]
         header = ("SERVICE", "INSTANCE", "NODE", "STATE", "FOR", "RESTARTS", "VERSION")
         context.print_listing([one for service in services for one in service.instances], header, rows)
     else:
         header = ("SERVICE", "STATE", "READY", "RESTARTS", "NODES", "PUBLISHED", "NOTE")
-        context.print_listing(services, header, [(label(service), *_cells(service)) for service in services])
+        table = [(label(service), *_cells(service)) for service in services]
+        table += [(label(service, run), *_run_cells(run)) for service, run in runs]
+        context.print_listing(services, header, table)
+
+
+def _services(view: ClusterView, project: str) -> dict[str, ServiceStatus]:
+    """A service that is not deployed is listed as a job while it has a one-off container."""
+    services = view.services(project)
+    runs = view.runs(project)
+    for name in sorted({run.service for run in runs} - services.keys()):
+        own = [run for run in runs if run.service == name]
+        services[name] = ServiceStatus(project=project, service=name, state="job", job=JobInfo(running=True), runs=own)
+    return services
+
+
+def _run_cells(run: RunInfo) -> tuple[str, ...]:
+    return "running", "-", "-", run.node, "-", f"{'job' if run.is_job else 'one-off'}, started {ago(run.since)} ago"
 
 
 def _state(instance: InstanceInfo) -> str:
@@ -99,7 +123,7 @@ def _describe_job(job: JobInfo) -> str:
 
 main = Command(
     "ps",
-    "List the services of this project; outside a project, those of all.",
+    "List the services, running jobs and one-off containers of this project; outside a project, those of all.",
     _run,
     _arguments,
     project=True,

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import secrets
 import subprocess
 import sys
 from collections.abc import Sequence
 from typing import Final
 
 from manor.cli.containers import REQUIRE_NEW_NODE, add_process_options, process_flags, reachable_hosts, script_command
+from manor.cli.run_containers import pin_written_volumes, run_attached, tracks_runs, wait_until_listed
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.dependencies import dependency_graph, plan_dependencies, start_dependencies
-from manor.deployment.one_off import deployed_setup, plan_one_off
+from manor.deployment.one_off import deployed_setup, per_node_volumes, plan_one_off
 from manor.deployment.services import ClusterView
+from manor.deployment.setup_release import wait_for_pins
+from manor.verwalter.projects.runs import run_name
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Setup
 
@@ -32,6 +36,7 @@ def _arguments(parser: Parser) -> None:
     add("words", metavar="COMMAND", nargs=argparse.REMAINDER, help="replaces the service's `command`")
     add_process_options(parser)
     add("--entrypoint", metavar="COMMAND", help="replace the image's entrypoint")
+    add("-d", "--detach", action="store_true", help="print the container's name and leave it running; see `manor logs`")
     add("--rm", action="store_true", help="no effect: the container is always removed")
     add("--no-deps", action="store_true", help="do not start or wait for the services that it depends on")
 
@@ -59,20 +64,51 @@ def _run(context: Context) -> int:
         command, *arguments = options.words
         return _run_declared_command(context, view, options.service, [command, *_without_separator(arguments)])
     project, service = context.project.service(options.service)
-    view.project(project)
     local = context.project.compose if context.project.compose_name == project else None
+    if local is not None and (project not in view.projects or view.is_setup_only(project)):
+        from manor.cli.first_run import deploy_for_run
+
+        deploy_for_run(context, view, local, service)
+        view = ClusterView.fetch(context.agent)
     graph = {} if options.no_deps else dependency_graph(view, project, local)
     dependencies = plan_dependencies(graph, view.services(project), service)
-    setup = deployed_setup(view, project, service) or _deliver_undeployed(context, view, project, service)
+    deployed = deployed_setup(view, project, service)
+    setup = deployed or _deliver_undeployed(context, view, project, service)
     if dependencies.awaited:
         start_dependencies(context.agent, project, dependencies, context.warn)
         view = ClusterView.fetch(context.agent)
-    hosts = reachable_hosts(context)
-    plan = plan_one_off(view, project, service, setup, hosts)
-    script, words = f'{REQUIRE_NEW_NODE}exec lithos_cmd --one-off "$@"', ["sh", *flags, *plan.words, *options.words]
-    return subprocess.run(
-        script_command(context, hosts[plan.node], script, words, terminal=not options.no_tty)
-    ).returncode
+    if view.is_setup_only(project):
+        view = wait_for_pins(context.agent, project, set(setup.volumes) - per_node_volumes(view, project))
+    plan = plan_one_off(view, project, service, setup, reachable_hosts(context))
+    words = [*flags, *plan.words, *options.words]
+    if not tracks_runs(view, plan.node):
+        return _run_on_old_node(context, plan.node, f'{REQUIRE_NEW_NODE}exec lithos_cmd --one-off "$@"', ["sh", *words])
+    status = _run_container(context, project, service, plan.node, ["--one-off", *words])
+    if deployed is not None and status == 0:
+        pin_written_volumes(context, view, project, setup, plan.node)
+    return status
+
+
+def _run_container(context: Context, project: str, service: str, node: str, words: Sequence[str]) -> int:
+    options = context.options
+    name = run_name(service, secrets.randbits(32))
+    words = ["sh", f"--name={name}", "--detach" if options.detach else "--attached", *words]
+    terminal = not (options.no_tty or options.detach)
+    command = script_command(context, reachable_hosts(context)[node], 'exec lithos_cmd "$@"', words, terminal=terminal)
+    if not options.detach:
+        return run_attached(context, node, name, command)
+    status = subprocess.run(command, stdin=subprocess.DEVNULL).returncode
+    if status == 0:
+        print(name, flush=True)
+        wait_until_listed(context, project, [name])
+    return status
+
+
+def _run_on_old_node(context: Context, node: str, script: str, words: Sequence[str]) -> int:
+    if context.options.detach:
+        raise ManorError(f"manor on {node} is too old for --detach; upgrade it with `manor setup`")
+    host = reachable_hosts(context)[node]
+    return subprocess.run(script_command(context, host, script, words, terminal=not context.options.no_tty)).returncode
 
 
 def _names_a_role(context: Context, view: ClusterView) -> bool:
@@ -81,6 +117,8 @@ def _names_a_role(context: Context, view: ClusterView) -> bool:
     if not words or name not in (view.schedule.get("roles") or {}) or context.project.chosen_name not in (None, name):
         return False
     project, services = context.project.local_services() or (None, [])
+    if name in services and project == name and (name not in view.projects or view.is_setup_only(name)):
+        return False
     if project is None or not (name in services or deployed_setup(view, project, name)):
         return True
     return project == name and any(words[0] in _commands(view, node, name) for node in view.nodes)
@@ -100,10 +138,10 @@ def _run_declared_command(context: Context, view: ClusterView, role: str, words:
         known = sorted({command for node in hosts for command in _commands(view, node, role)})
         raise ManorError(f"`{role}` has no command `{words[0]}`; it has {', '.join(known) or 'none'}")
     sandbox = str(found_at(view.schedule, "roles", role, "sandbox") or role)
-    command = script_command(
-        context, hosts[node], _SCRIPT, [role, sandbox, *words], terminal=not context.options.no_tty
-    )
-    return subprocess.run(command).returncode
+    if not tracks_runs(view, node):
+        return _run_on_old_node(context, node, _SCRIPT, [role, sandbox, *words])
+    tee = [] if context.options.detach else ["--tee"]
+    return _run_container(context, role, words[0], node, [*tee, sandbox, *words])
 
 
 def _deliver_undeployed(context: Context, view: ClusterView, project: str, service: str) -> Setup:
@@ -132,8 +170,7 @@ def _deliver_undeployed(context: Context, view: ClusterView, project: str, servi
 run = Command(
     "run",
     "Run a command in a new container with a service's image, environment and volumes, and exit with its status. "
-    "The service may be stopped, crashing, or in a profile that is not deployed. Stopped services that it depends on "
-    "are started first.",
+    "The service may be stopped, crashing, or not deployed. The services that it depends on are started first.",
     _run,
     _arguments,
     project=True,

@@ -6,7 +6,9 @@ import argparse
 import re
 from collections.abc import Mapping
 
+from manor.cli.run_containers import select_runs, stop_runs
 from manor.cli.runner import Command, Context, Parser
+from manor.config.errors import ManorError
 from manor.deployment.scaling import set_counts, wait_for_images
 from manor.deployment.services import ClusterView, ServiceStatus, long_running, role_state
 from manor.verwalter.schedule import COUNT_MAX
@@ -49,7 +51,14 @@ def _scale(context: Context) -> None:
 def _stop(context: Context) -> None:
     project, names = context.project.services(context.options.names)
     view = ClusterView.fetch(context.agent)
-    _apply(context, project, {service.service: 0 for service in long_running(view, project, names)})
+    runs, others = select_runs(view, project, names)
+    services = long_running(view, project, others) if others or not names else []
+    if view.is_setup_only(project):  # the others have not started, and the deployment must not leave them stopped
+        services = [service for service in services if service.wanted]
+    stop_runs(context, project, runs)
+    _apply(context, project, {service.service: 0 for service in services})
+    if left := [run.name for run in view.runs(project) if run not in runs and (not names or run.service in names)]:
+        context.warn(f"jobs or one-off containers still run; stop them with `manor stop {' '.join(left)}`")
     jobs = view.project(project).jobs
     if not names and (scheduled := [name for name, job in jobs.items() if job.schedule]):
         context.warn(f"scheduled jobs still run: {', '.join(scheduled)}; `manor down` stops them too")
@@ -63,6 +72,8 @@ def _start(context: Context) -> None:
         role = declared_role(slot.declaration, slot.daemons, slot.commands)
         names += role.with_dependencies(name for name in names if name in role.daemons)
     stopped = [name for name, service in view.services(project).items() if name in names and service.manual_count == 0]
+    if not stopped and view.is_setup_only(project):
+        raise ManorError(f"`{project}` is not deployed yet; `manor deploy` starts it")
     if not stopped:
         print("nothing is stopped")
     _apply(context, project, dict.fromkeys(stopped))
@@ -78,7 +89,8 @@ scale = Command(
 )
 stop = Command(
     "stop",
-    "Stop services until `manor start`. Later deployments leave them stopped.",
+    "Stop services until `manor start`. Later deployments leave them stopped. "
+    "Also takes the name of a running job or one-off container.",
     _stop,
     _service_arguments,
     project=True,

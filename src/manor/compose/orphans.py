@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from typing import Final
 
 from manor.compose.parser.model import Data
+
+SETUP_KEY: Final = "setup_services"  # in a release that `manor run` made: the services that it starts
 
 
 def find_orphans(release: Data, current: Data) -> dict[str, str]:
@@ -12,6 +15,8 @@ def find_orphans(release: Data, current: Data) -> dict[str, str]:
     declared, names = current.get("role") or {}, {*release["daemons"], *release["commands"]}
     scheduled = (name for name, one in (declared.get("commands") or {}).items() if (one or {}).get("schedule"))
     found = dict.fromkeys(current.get("daemons") or (), "daemons") | dict.fromkeys(scheduled, "commands")
+    if SETUP_KEY in current:  # the others have never run
+        found = {name: kind for name, kind in found.items() if name in current[SETUP_KEY]}
     return {name: kind for name, kind in found.items() if name not in names}
 
 

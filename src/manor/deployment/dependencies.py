@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
 from manor.compose.parser.model import Project
@@ -13,6 +13,7 @@ from manor.deployment.services import ClusterView, ServiceStatus, role_state
 from manor.deployment.updates import send_action
 from manor.http.client import Client
 from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.verwalter.scheduler.roles.starts import STARTED_AFTER_MS
 
 
 @dataclass(frozen=True)
@@ -21,6 +22,7 @@ class Dependency:
     is_required: bool = True
     must_be_healthy: bool = False
     profiles: tuple[str, ...] = ()
+    only_started: bool = False  # `service_started`; a release does not tell
 
 
 Graph = Mapping[str, list[Dependency]]
@@ -44,11 +46,28 @@ def dependency_graph(view: ClusterView, project: str, local: Project | None) -> 
     specs = local.spec.services if local is not None else {}
     for name, spec in specs.items():
         graph[name] = [
-            Dependency(other, how.required, how.condition == "service_healthy", tuple(specs[other].profiles))
+            Dependency(
+                other,
+                how.required,
+                how.condition == "service_healthy",
+                tuple(specs[other].profiles),
+                only_started=how.condition == "service_started",
+            )
             for other, how in spec.depends_on.items()
             if other in specs
         ]
     return graph
+
+
+def needed_services(graph: Graph, service: str, profiles: Collection[str]) -> list[str]:
+    """All that a service depends on, also indirectly, except what is optional and in none of these profiles."""
+    found = [service]
+    for name in found:
+        for dependency in graph.get(name, ()):
+            is_active = not dependency.profiles or not {"*", *dependency.profiles}.isdisjoint(profiles)
+            if dependency.service not in found and (dependency.is_required or is_active):
+                found.append(dependency.service)
+    return found[1:]
 
 
 def plan_dependencies(graph: Graph, services: Mapping[str, ServiceStatus], service: str) -> DependencyPlan:
@@ -78,6 +97,7 @@ def start_dependencies(agent: Client, project: str, plan: DependencyPlan, say: C
         send_action(agent, project, action="scale", daemon=name, count="auto")
     left = {dependency.service for dependency in plan.awaited}
     essential = {one.service for one in plan.awaited if one.is_required and one.must_be_healthy}
+    lenient = left - {dependency.service for dependency in plan.awaited if not dependency.only_started}
     if starting := sorted(left.difference(plan.stopped)):
         say(f"waiting for {', '.join(starting)}; --no-deps skips this")
     started_at = time.monotonic()
@@ -87,7 +107,7 @@ def start_dependencies(agent: Client, project: str, plan: DependencyPlan, say: C
             status = services[name]
             if status.manual_count != 0 and (status.ready or status.state == "stopped"):
                 left.remove(name)
-            elif is_stuck(status, time.monotonic() - started_at):
+            elif is_stuck(status, time.monotonic() - started_at) or (name in lenient and _runs_unready(status)):
                 problem = f"{name} is not ready: {status.error or status.state}"
                 if name in essential:
                     raise ManorError(f"{problem}; see `manor logs {project}/{name}`, or add --no-deps")
@@ -95,3 +115,9 @@ def start_dependencies(agent: Client, project: str, plan: DependencyPlan, say: C
                 left.remove(name)
         if left:
             time.sleep(POLL_S)
+
+
+def _runs_unready(service: ServiceStatus) -> bool:
+    """Whether it has had its time to become ready. It may be waiting for the very command that depends on it."""
+    starts = (instance.since for instance in service.instances if instance.state == "starting" and instance.since)
+    return any(time.time() * 1000 - since >= STARTED_AFTER_MS for since in starts)

@@ -7,6 +7,9 @@ from dataclasses import dataclass
 
 from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView, role_state
+from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, holds
+from manor.verwalter.scheduler.roles.nodes import machine_labels
+from manor.verwalter.scheduler.roles.releases import declared_role
 from manor.verwalter.scheduler.roles.state import Setup
 
 
@@ -32,7 +35,7 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
     required = required or _volume_node(view, project, _written_volumes(view, project, setup)[:1])
     instances = [one for one in view.instances if (one.role, one.daemon) == (project, service)]
     entries = {one.node: one.process for one in sorted(instances, key=lambda one: one.version == role.version)}
-    candidates = [required] if required else [*entries, *role.nodes, *view.nodes]
+    candidates = [required] if required else [*entries, *_other_nodes(view, project, service)]
     usable = [
         name for name in candidates if name in reachable and name in view.nodes and view.nodes[name].state == "alive"
     ]
@@ -45,6 +48,34 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
     return OneOff(node, ["--image", setup.image, setup.config, sandbox, service])
 
 
+def per_node_volumes(view: ClusterView, project: str) -> set[str]:
+    """The volumes that only services on every node mount. They are never pinned."""
+    per_node, counted = set[str](), set[str]()
+    for name, daemon in _declared_daemons(view, project).items():
+        if (setup := deployed_setup(view, project, name)) is not None:
+            users = per_node if isinstance(daemon.instances, PerNode) else counted
+            users.update(setup.volumes, setup.shipped_volumes)
+    return per_node - counted
+
+
+def _declared_daemons(view: ClusterView, project: str) -> dict[str, Daemon]:
+    state = role_state(view.schedule, project)
+    slot = state.slots.get(state.slot) if state is not None else None
+    return declared_role(slot.declaration, slot.daemons, slot.commands).daemons if slot and slot.declaration else {}
+
+
+def _other_nodes(view: ClusterView, project: str, service: str) -> list[str]:
+    """Those where the service may run come first, because a write to a shipped volume ties it to the node."""
+    rules = _declared_daemons(view, project).get(service, Daemon()).placement.require
+
+    def is_excluded(host: str) -> bool:
+        node = view.nodes[host]
+        labels = machine_labels(node.report.machine) if node.report else {}
+        return node.mode.mode != "active" or not all(holds(rule, host, labels) for rule in rules)
+
+    return sorted((host for host in (*view.project(project).nodes, *view.nodes) if host in view.nodes), key=is_excluded)
+
+
 def _written_volumes(view: ClusterView, project: str, setup: Setup) -> list[str]:
     """The shipped volumes that have a node. As in the scheduler, the first one decides unless a named one does."""
     return [volume for volume in setup.shipped_volumes if view.volume_pin(project, volume) is not None]
@@ -55,7 +86,8 @@ def _volume_node(view: ClusterView, project: str, volumes: Collection[str]) -> s
     for volume in volumes:
         pin = view.volume_pin(project, volume)
         if pin is None:
-            if any(volume in setup.volumes for setup in _running_setups(view, project)):
+            is_in_use = any(volume in setup.volumes for setup in _running_setups(view, project))
+            if is_in_use or volume in per_node_volumes(view, project):
                 continue  # of a service on every node, or not yet written to
             raise ManorError(f"the volume `{volume}` has no node yet; deploy a service that mounts it first")
         if pin.lock is not None:

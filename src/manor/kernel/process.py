@@ -125,3 +125,16 @@ def kernel_version() -> tuple[int, int]:
     """The running kernel's major and minor version."""
     major, minor = re.findall(r"\d+", os.uname().release)[:2]
     return int(major), int(minor)
+
+
+def is_alive(pid: int | None, start_time: int | None) -> bool:
+    """Whether the process with this PID and start time exists and is not a zombie."""
+    if pid is None:
+        return False
+    try:
+        return _start_time_of(pid) == start_time and state(pid) not in "ZX"
+    except ProcessLookupError:
+        return False
+
+
+_start_time_of = start_time  # a parameter of `is_alive` hides that name

@@ -34,6 +34,7 @@ from manor.lithos.formats.ingress_ports import INGRESS_PORTS_FILE, IngressPort
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
 from manor.lithos.formats.output import PARTS_MAX, Line, OutputReader, Written, first_time, output_files
 from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, name_problems
+from manor.lithos.formats.running_commands import RunningCommand, running_commands
 from manor.lithos.formats.sandbox import (
     DEFAULT_SANDBOX_KEY,
     DEFAULT_SANDBOX_PUBLIC_KEY,
@@ -88,6 +89,7 @@ __all__ = [
     "Places",
     "ProcessEntry",
     "ProcessesConfig",
+    "RunningCommand",
     "SandboxConfig",
     "Service",
     "ServiceMap",
@@ -110,6 +112,7 @@ __all__ = [
     "read_sandbox",
     "read_shipped_updates",
     "read_status",
+    "running_commands",
     "sandbox_names",
     "sandbox_of",
     "standby_path",

@@ -424,11 +424,12 @@ def test_the_fix_of_a_database_that_never_started_is_not_complete_while_the_old_
 
 @pytest.mark.parametrize(("after_started", "expected"), [(["db"], 2), ([], 1)])
 def test_a_dependency_that_only_has_to_be_started_is_not_awaited_for_ever(after_started, expected):
-    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 1}}")
+    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")
 
     def never_ready(document):
-        for instance in document["nodes"]["n1"]["report"]["instances"].values():
-            instance["state"] = "starting"
+        for node in document["nodes"].values():
+            for instance in node["report"]["instances"].values():
+                instance["state"] = "starting"
 
     edit_input(play, never_ready)
     daemons = {"web": {"image": "web.1", "after_started": after_started}, "db": {"image": "db.1"}}
@@ -437,3 +438,16 @@ def test_a_dependency_that_only_has_to_be_started_is_not_awaited_for_ever(after_
     assert len(running(play)) == 1
     after(play, 2)
     assert len(running(play)) == expected
+
+
+def test_the_deployment_after_a_setup_release_is_a_first_one(play):
+    first = play.runtime["site"]["v1"]
+    first["setup_services"] = ["db"]
+    first["role"] = {"daemons": DECLARATION["daemons"] | {"web": {"instances": 0}}}
+    assert role(after(play, 1))["setup_only"]
+    (before,) = database(play)
+    assert deploy(play, "v2", web="broken")["ok"]
+    last = role(after(play, 3))
+    assert (last["version"], last["rollback_to"], last.get("setup_only")) == ("v2", None, None)
+    assert list(database(play)) == [before]
+    assert "made for `manor run`" in answer_to(play, role="site", action="start_update", version="v1")["error"]

@@ -123,6 +123,12 @@ export type ChangeLine = {
   text: string
 }
 
+export type CommandContainer = {
+  since: number
+  label?: string | null
+  job?: string | null
+}
+
 export type CurrentSchedule = {
   hash: string
 }
@@ -357,6 +363,7 @@ export type NodeReport = {
   prepared_images?: Array<string> | null
   backups?: BackupReport | null
   volume_operations?: Record<string, Progress> | null
+  commands?: Record<string, CommandContainer> | null
 }
 
 export type OffSiteBackup = {
@@ -530,6 +537,15 @@ export type RoundSummary = {
   took_ms: number
 }
 
+export type RunInfo = {
+  name: string
+  service: string
+  node: string
+  instance: string
+  since: number
+  is_job: boolean
+}
+
 export type Sandbox = {
   images?: Record<string, string | null>
   incoming?: Record<string, number>
@@ -567,6 +583,7 @@ export type ServiceStatus = {
   maintenance?: boolean
   instances?: Array<InstanceInfo>
   job?: JobInfo | null
+  runs?: Array<RunInfo>
 }
 
 export type ShadowResult = {

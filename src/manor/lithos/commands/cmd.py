@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import dataclasses
 import os
+import signal
 import sys
 import time
 from collections.abc import Sequence
@@ -17,11 +18,13 @@ import msgspec
 from manor.container import terminal
 from manor.container.launch import Container, LaunchFailed
 from manor.kernel import process
+from manor.lithos.commands.detach import fork_to_background
 from manor.lithos.commands.options import add_log_options, parser, require_sandbox, run_reporting_errors
 from manor.lithos.commands.overrides import Overrides, add_override_options, find_program, one_off_instance
+from manor.lithos.commands.stop import stop_commands, stop_on_hangup, was_stopped
 from manor.lithos.errors import Fatal, StartRefused
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
-from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
+from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
 from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.processes import entry_of_instance
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore, read_life
@@ -29,6 +32,7 @@ from manor.lithos.instance.container_exec import MAIN_ENVIRON, allow_reopening, 
 from manor.lithos.instance.foreground import hold_signals, wait_in_foreground
 from manor.lithos.instance.host import Host, prepare, require_root
 from manor.lithos.instance.log_rotation import note_time, write_line
+from manor.lithos.instance.shipped_volumes import check_shipped_volumes
 from manor.lithos.instance.start import (
     Request,
     Started,
@@ -70,6 +74,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         "lithos_cmd [OPTION...] SANDBOX NAME [ARGUMENT...]\n"
         "       lithos_cmd [--master FILE] --in SANDBOX/PROCESS.N PROGRAM [ARGUMENT...]\n"
         "       lithos_cmd [--master FILE] --resume ID\n"
+        "       lithos_cmd [--master FILE] [--signal N] --stop NAME...\n"
         "       lithos_cmd [OPTION...] --one-off SANDBOX NAME [PROGRAM [ARGUMENT...]]"
     )
     made.add_argument(
@@ -84,6 +89,13 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     made.add_argument("--batch", action="store_true", help="ignore `interactive: true`: no stdin, output to the log")
     made.add_argument("--job", metavar="ID", help="name this run, for --resume")
     made.add_argument("--resume", metavar="ID", help="start nothing, but wait for a run whose lithos_cmd was killed")
+    made.add_argument("--name", metavar="LABEL", help="a second name for the container, for --stop")
+    mode = made.add_mutually_exclusive_group()
+    mode.add_argument("--attached", action="store_true", help="stop the container if the reader of stderr goes away")
+    mode.add_argument("--detach", action="store_true", help="like --batch, but return once the container runs")
+    mode.add_argument("--stop", nargs="+", metavar="NAME", help="stop these commands' containers, and wait for that")
+    text = "with --stop: send this signal instead, and wait only after SIGKILL"
+    made.add_argument("--signal", type=int, choices=range(1, signal.SIGSYS + 1), metavar="N", help=text)
     add_override_options(made)
     add_log_options(made)
     made.add_argument(
@@ -93,12 +105,18 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         help="the sandbox, its command, and arguments to append",
     )
     options = made.parse_args(argv)
-    if options.resume is None and len(options.words) < (1 if options.inside else 2):
+    if options.resume is None and not options.stop and len(options.words) < (1 if options.inside else 2):
         made.error("a program is missing" if options.inside else "SANDBOX and NAME are missing")
     if not options.one_off and (options.image or options.entrypoint is not None):
         made.error("--image and --entrypoint need --one-off")
     if not (options.one_off or options.inside) and Overrides.from_options(options) != Overrides():
         made.error("--env, --workdir and --user need --in or --one-off")
+    if not options.one_off and (options.copy_from or options.copy_to):
+        made.error("--copy-from and --copy-to need --one-off")
+    if options.signal and not options.stop:
+        made.error("--signal needs --stop")
+    if options.detach and options.tee:
+        made.error("--detach and --tee exclude each other")
     return options
 
 
@@ -110,6 +128,15 @@ def run(options: argparse.Namespace) -> int:
     if options.resume is not None:
         open_log(config, places.logs, level=options.log_level, to_stderr=options.log_stderr, is_master=False)
         return _resume(options.resume, prepare(config, places))
+    if options.stop:
+        for name in stop_commands(places, options.stop, options.signal):
+            print(name)
+        return 0
+    return _run_container(options, config, places)
+
+
+def _run_container(options: argparse.Namespace, config: MasterConfig, places: Places) -> int:
+    detach = fork_to_background() if options.detach else None  # first: the container is named after our PID
     sandbox, name, *arguments = options.words
     configured = _configured(places, sandbox)
     if options.one_off:
@@ -127,11 +154,13 @@ def run(options: argparse.Namespace) -> int:
         make_bridge(config)
     process.set_child_subreaper()
     hold_signals()
-    interactive = instance.container.interactive and not options.batch
+    interactive = instance.container.interactive and not (options.batch or options.detach)
     shared = terminal.SharedTerminal() if interactive and terminal.is_ours() else None
     if interactive:
         allow_reopening((0, 1, 2))
-    record = msgspec.structs.replace(_record(instance, host, interactive=interactive), job=options.job)
+    record = msgspec.structs.replace(
+        _record(instance, host, interactive=interactive), job=options.job, label=options.name
+    )
     request = Request(
         instance=instance,
         record=record,
@@ -149,6 +178,10 @@ def run(options: argparse.Namespace) -> int:
         log.warning('Started "%s" (pid %s)', instance.name, started.record.main_pid or started.record.init_pid)
         if not interactive and not options.tee and sys.stderr.isatty():  # a hint for people only
             print(f"{name} writes to {record.output}", file=sys.stderr, flush=True)
+        if detach is not None:
+            detach()
+        if options.attached:
+            stop_on_hangup(places, started.record)
         return _wait(instance.limits, started, shared, host)
     except (StartRefused, LaunchFailed) as error:
         log.error('Cannot start "%s": %s', instance.name, error)
@@ -156,6 +189,8 @@ def run(options: argparse.Namespace) -> int:
     finally:
         lent.close()
         _remove(record, host)
+        if options.one_off and instance.container.shipped_volumes:
+            check_shipped_volumes(places.shipped)  # so that the caller finds a volume that this run has created
 
 
 def _remove(record: Record, host: Host) -> None:
@@ -230,6 +265,8 @@ def _record(instance: Instance, host: Host, *, interactive: bool) -> Record:
     return msgspec.structs.replace(
         command_record(instance, host),
         kill_timeout=instance.container.kill_timeout,
+        stop_signal=instance.container.stop_signal,
+        kill_if_unhandled=instance.container.kill_if_unhandled,
         normal_exit_codes=instance.container.normal_exit_codes,
         output=None if interactive else log_of(instance.name, instance.limits.output_to, host.places.output),
     )
@@ -269,7 +306,10 @@ def _report(record: Record, ending: Ending, host: Host) -> int:
             write_line(record.output, name, f'Process "{name}" {ending}, uptime {uptime_s}s')
             if record.output != JOURNAL:
                 note_time(Path(record.output))
-    return exit_status(ending, record.normal_exit_codes)
+    status = exit_status(ending, record.normal_exit_codes)
+    if status == 0 and was_stopped(host.places, record):  # half a migration must not count as done
+        return 128 + signal.SIGTERM
+    return status
 
 
 def exit_status(ending: Ending, normal_exit_codes: Sequence[int]) -> int:

@@ -20,6 +20,7 @@ from manor.config.loader import Document
 from manor.container.accounts import Locate, find_account, in_one_tree
 from manor.delivery.layers import locate
 from manor.kernel.rooted_paths import stat_inside
+from manor.lithos.commands.stored_files import require_stored, with_only_stored_writes
 from manor.lithos.errors import Fatal
 from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
@@ -38,6 +39,8 @@ def add_override_options(parser: argparse.ArgumentParser) -> None:
     add("--one-off", action="store_true", help="run a new container like those of the entry NAME, even a daemon")
     add("--image", nargs=2, metavar=("IMAGE", "CONFIG"), help="with --one-off: use these instead of an entry")
     add("--entrypoint", metavar="COMMAND", type=shlex.split, help="with --one-off: replace the image's entrypoint")
+    add("--copy-from", metavar="PATH", help="with --one-off: fail if PATH differs between containers")
+    add("--copy-to", metavar="PATH", help="likewise, and allow writes only to volumes that outlive the container")
     add("--env", metavar="NAME=VALUE", type=_variable, action="append", default=[], help="set a variable; repeatable")
     add("--workdir", metavar="DIR", default="", help="with --in or --one-off: the working directory")
     add("--user", metavar="USER[:GROUP]", default="", help="with --in or --one-off: names or numbers in the container")
@@ -111,6 +114,11 @@ def one_off_instance(
     document = read_container(image, entry.config)
     variables = dict(text.split("=", 1) for text in overrides.variables)
     config = _as_command(document.value)
+    copy_to = vars(options).get("copy_to")  # callers from before these options do not set them
+    if copied := copy_to or vars(options).get("copy_from"):
+        require_stored(config, copied)
+    if copy_to:
+        config = with_only_stored_writes(config, entry.config)
     config = msgspec.structs.replace(
         config,
         workdir=posixpath.normpath(posixpath.join(config.workdir, overrides.workdir)),

@@ -60,6 +60,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     owner_pid: int | None = None
     owner_start_time: int | None = None
     job: str | None = None  # of `lithos_cmd --job`
+    label: str | None = None  # of `lithos_cmd --name`
+    scratch: bool = False  # a backup runs it on a copy of the volumes
     init_pid: int | None = None
     init_start_time: int | None = None
     main_pid: int | None = None
@@ -147,11 +149,11 @@ class RecordStore:
     def remove(self, container_id: str) -> None:
         self.path(container_id).unlink(missing_ok=True)
 
-    def read_all(self) -> tuple[list[Record], list[RecordError]]:
-        """Return all records sorted by id, and an error for each corrupt file."""
+    def read_all(self, ids: str = "*") -> tuple[list[Record], list[RecordError]]:
+        """Return the records whose ids match a glob, sorted by id, and an error for each corrupt file."""
         records: list[Record] = []
         errors: list[RecordError] = []
-        for path in sorted(self._directory.glob("*.json")):
+        for path in sorted(self._directory.glob(f"{ids}.json")):
             if path.name.startswith("."):
                 continue
             try:

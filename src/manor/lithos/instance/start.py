@@ -26,6 +26,7 @@ from manor.container.launch import launch as launch_container
 from manor.kernel import cgroups, namespaces, process
 from manor.kernel.files import remove_tree
 from manor.kernel.low_ports import allow_low_ports
+from manor.kernel.process import is_alive as is_alive
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import Persistent, Secret, SecretFile, Secrets, Statedir
@@ -276,16 +277,6 @@ def with_oom_cause(life: Life, record: Record, host: Host) -> Life:
     # A shell whose child was killed exits with 128 + the signal.
     killed = ending.signal == signal.SIGKILL or ending.code == 128 + signal.SIGKILL
     return replace(life, oom_count=count, ending=replace(ending, out_of_memory=killed))
-
-
-def is_alive(pid: int | None, start_time: int | None) -> bool:
-    """Whether the process with this PID and start time exists and is not a zombie."""
-    if pid is None:
-        return False
-    try:
-        return process.start_time(pid) == start_time and process.state(pid) not in "ZX"
-    except ProcessLookupError:
-        return False
 
 
 def find_main_process(init_pid: int) -> int | None:

@@ -13,6 +13,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.verwalter.ingress.routes import scheduled_routes
 from manor.verwalter.models import InstanceInfo, JobInfo, NodeInfo, RoleInfo
+from manor.verwalter.projects.runs import RunInfo, list_runs
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Override, RoleState
 from manor.verwalter.views import describe_roles, list_instances
@@ -42,6 +43,7 @@ class ServiceStatus(msgspec.Struct, kw_only=True):
     maintenance: bool = False
     instances: list[InstanceInfo] = []
     job: JobInfo | None = None
+    runs: list[RunInfo] | msgspec.UnsetType = msgspec.UNSET  # present while it has any
 
 
 def role_state(schedule: Mapping[str, Any], project: str) -> RoleState | None:
@@ -96,7 +98,18 @@ class ClusterServices:
         services = {name: self._service(project, name) for name in sorted(names)}
         for name in sorted({name for slot in slots for name in slot.commands} - names):
             services[name] = ServiceStatus(project=project, service=name, state="job", job=role.jobs.get(name))
+        for run in list_runs(self.nodes, role.sandbox or project, services):
+            if (service := services.get(run.service)) is not None:
+                service.runs = [*(service.runs or ()), run]
         return services
+
+    def runs(self, project: str) -> list[RunInfo]:
+        """A project's running jobs and one-off containers, also of services that are not deployed."""
+        return list(list_runs(self.nodes, self.project(project).sandbox or project, self.services(project)))
+
+    def is_setup_only(self, project: str) -> bool:
+        """Whether the project has only what `manor run` has started before its first deployment."""
+        return found_at(self.schedule, "roles", project, "setup_only") is True
 
     def _service(self, project: str, name: str) -> ServiceStatus:
         role = self.projects[project]

@@ -58,6 +58,7 @@ RESTART_AFTER_S: Final = 1.0  # of a renderer that died
 RESULT_LOST: Final = 125  # exit status of `lithos_cmd --resume`
 DELETE_WITHIN_S: Final = 3600.0
 MEASURE_WITHIN_S: Final = 60.0  # a stopping daemon waits for it
+STOP_WITHIN_S: Final = 90_000.0  # above the longest `kill-timeout`
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -486,6 +487,32 @@ class Deployer:
                 order = self._job_request(id, job.deadline or 0, resume=True)
                 self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, "", order, None))
 
+    def stop_removed_commands(self, running: Collection[str]) -> None:
+        """Stop those of these jobs and one-off containers whose role was removed."""
+        if self._wanted is None or self._options.dry_run:
+            return
+        for name in running:
+            if f"stop {name}" not in self._busy and _is_removed(self._wanted.data, name.partition("/")[0]):
+                self._busy[f"stop {name}"] = asyncio.create_task(self._stop_command(name))
+
+    async def _stop_command(self, name: str) -> None:
+        sandbox, _, command = name.partition("/")
+        order = RenderRequest(
+            kind="stop",
+            config_dir=str(self._options.config_dir),
+            lithos_master=self._options.settings.lithos.master,
+            timeout_s=STOP_WITHIN_S,
+            sandbox=sandbox,
+            command=command,
+        )
+        try:
+            with self.logs.open_role(sandbox if ROLE_NAME.fullmatch(sandbox) else "jobs", "stop") as (output, _):
+                await self._renderer.perform(order, output)
+        except OSError as error:  # the next report tries again
+            log.warning("command.not_stopped name=%s reason=%s", name, error)
+        finally:
+            del self._busy[f"stop {name}"]
+
     def _job_request(self, id: str, deadline_ms: int, **fields: Any) -> RenderRequest:
         return RenderRequest(
             kind="job",
@@ -577,6 +604,12 @@ class Deployer:
         )
         with self.logs.open_role("lithos_clean", "clean") as (output, _):
             await self._renderer.perform(order, output)
+
+
+def _is_removed(data: Mapping[str, Any], sandbox: str) -> bool:
+    """Whether the sandbox has roles, and all of them were removed."""
+    roles = [role for role, part in (data.get("roles") or {}).items() if found_at(part, "sandbox") == sandbox]
+    return bool(roles) and all(isinstance(found_at(data, "state", role, "removed"), list) for role in roles)
 
 
 def _files_below(directory: Path) -> list[Path]:

@@ -34,6 +34,7 @@ from manor.verwalter.scheduler.reports import (
     INGRESS_FORMAT,
     REPORT_BYTES_MAX,
     STATE_FORMAT,
+    CommandContainer,
     Instance,
     Job,
     NodeReport,
@@ -70,6 +71,7 @@ class LocalLithos:
     configs: Mapping[str, lithos.SandboxConfig] = field(default_factory=dict)
     default: lithos.SandboxConfig | None = None  # the default sandbox, with `@{role}` in its paths
     own_files: frozenset[str] = frozenset()  # sandboxes that never use the default, even while their file is invalid
+    records: Path | None = None  # of its containers
 
     def place(self, sandbox: str) -> Place | None:
         """Where a sandbox's images are, or will be once a new role gets its first one."""
@@ -106,7 +108,7 @@ def find_lithos(master: Path) -> LocalLithos | None:
         default = lithos.read_default_sandbox(places.default_sandbox).value
     sandboxes = {name: _place_of(config) for name, config in configs.items()}
     own_files = frozenset(name for name in names if places.sandbox_file(name).exists())
-    return LocalLithos(places.runtime / "status.json", sandboxes, configs, default, own_files)
+    return LocalLithos(places.runtime / "status.json", sandboxes, configs, default, own_files, places.records)
 
 
 def _volume_facts(config: lithos.SandboxConfig) -> dict[str, Any]:
@@ -260,6 +262,7 @@ class Reporter:
             if self.woken.is_set() or status != self._status_stamp or now - made_at >= MAKE_EVERY_S:
                 self.woken.clear()
                 made_at, report = now, self._report()
+                self._deployer.stop_removed_commands(report.commands or ())
                 essence = msgspec.json.encode(msgspec.structs.replace(report, at=0, schedule=None))
                 if self._reports.put(report, report.at):
                     self._wake_round("report")
@@ -293,6 +296,7 @@ class Reporter:
             machine=deployer.machine,
             sandboxes=self._sandboxes,
             volume_operations=None if self.volume_workers is None else self.volume_workers.progress(),
+            commands=self._commands(),
             backups=_backup_report(self._sandboxes),
             default_sandbox=self.lithos is not None and self.lithos.default is not None,
             routes_generation=0 if status is None else status.routes_generation,
@@ -319,6 +323,16 @@ class Reporter:
                 for id, job in deployer.jobs.items()
             },
         )
+
+    def _commands(self) -> dict[str, CommandContainer]:
+        if self.lithos is None or self.lithos.records is None:
+            return {}
+        try:
+            running = lithos.running_commands(self.lithos.records)
+        except OSError as error:
+            log.warning("lithos.records_unreadable reason=%s", error)
+            return {}
+        return msgspec.convert(running, dict[str, CommandContainer], from_attributes=True)
 
     def _look_at_images(self) -> None:
         self.look_for_lithos()

@@ -23,9 +23,9 @@ BUILT_IN: Final = Path(__file__).with_name("built_in")
 
 
 class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to render a role, run a job or a backup, measure or delete a volume, or garbage-collect images."""
+    """A request to render a role, run or stop a job, back up, measure or delete a volume, or garbage-collect images."""
 
-    kind: Literal["render", "job", "clean", "backup", "measure", "delete_volume"]
+    kind: Literal["render", "job", "clean", "backup", "measure", "delete_volume", "stop"]
     version: str = VERSION
     config_dir: str = ""
     lithos_master: str = ""
@@ -39,7 +39,7 @@ class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     baselines: dict[str, str] = {}  # of `!Condition`, if the last attempt failed or was interrupted
     command_timeout_s: float = 120.0
     dry_run: bool = False
-    # job
+    # job; to stop one, `command` is its instance in `sandbox`
     sandbox: str = ""
     command: str = ""
     args: tuple[str, ...] = ()

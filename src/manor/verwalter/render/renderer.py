@@ -314,6 +314,8 @@ def _run_lithos(order: RenderRequest) -> int:
     words = ["lithos_clean", *(f"--config={path}" for path in master), "--delete-unused", "--verbose"]
     if order.resume:
         words = ["lithos_cmd", *(f"--master={path}" for path in master), f"--resume={order.job}"]
+    elif order.kind == "stop":
+        words = ["lithos_cmd", *(f"--master={path}" for path in master), f"--stop={order.sandbox}/{order.command}"]
     elif order.kind == "job":
         for name in (order.sandbox, order.command):
             if NAME.fullmatch(name) is None:

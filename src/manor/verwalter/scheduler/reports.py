@@ -58,6 +58,14 @@ class Job(msgspec.Struct, kw_only=True):
     ended: int | None = None
 
 
+class CommandContainer(msgspec.Struct, kw_only=True):
+    """The container of a job or of `manor run`."""
+
+    since: int
+    label: str | None = None
+    job: str | None = None
+
+
 class MachineFacts(msgspec.Struct, kw_only=True):
     """The validated fields of the files in `machine/`. A node may report more."""
 
@@ -92,6 +100,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
     prepared_images: list[str] | None = None  # of the service map's `upcoming_images`; None: its lithos is too old
     backups: BackupReport | None = None  # None: the node is too old
     volume_operations: dict[str, Progress] | None = None  # likewise, or it cannot run them
+    commands: dict[str, CommandContainer] | None = None  # by instance name; None: the node is too old
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:
@@ -154,6 +163,8 @@ def _move_times(report: NodeReport, by_ms: int) -> None:
     report.at += by_ms
     for instance in (report.instances or {}).values():
         instance.since += by_ms
+    for command in (report.commands or {}).values():
+        command.since += by_ms
     for role in report.roles.values():
         role.at += by_ms
     for job in report.jobs.values():
@@ -167,4 +178,5 @@ def _essence(report: dict[str, Any]) -> Any:
     states = instances and {name: {**one, "since": 0} for name, one in instances.items()}
     jobs = {name: one["status"] for name, one in report["jobs"].items()}
     roles = {name: {**one, "at": 0} for name, one in report["roles"].items()}
-    return {**report, "at": 0, "schedule": None, "instances": states, "jobs": jobs, "roles": roles}
+    timeless = {"instances": states, "jobs": jobs, "roles": roles, "commands": sorted(report.get("commands") or ())}
+    return {**report, "at": 0, "schedule": None, **timeless}

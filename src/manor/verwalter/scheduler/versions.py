@@ -78,6 +78,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     commands: dict[str, Process] = {}
     role: Any = None  # the role's declaration, unparsed; see `roles/releases.py`
     container_format: int = 1  # of its container configs
+    setup_services: tuple[str, ...] | None = None  # of a release that `manor run` made: those that it starts
 
     @property
     def images(self) -> list[str]:

@@ -221,6 +221,8 @@ def _run(this: RoleRound, action: Action) -> str:
 
 def _usable(this: RoleRound, version: object) -> str:
     if isinstance(version, str) and version in this.versions.usable:
+        if this.is_setup_release(version) and not this.is_setup_release(this.state.version):
+            raise ActionRefused(f"{version} was made for `manor run`, and would stop the services that are deployed")
         return version
     if version in this.versions.bad:
         raise ActionRefused(f"version {version} cannot be used: {this.versions.bad[str(version)]}")

@@ -134,6 +134,7 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
             for volume, one in role.backups.items()
             if one.command or one.restore
         },
+        "setup_only": this.is_setup_release(state.version),
         "restart_error": state.restart_error,
         "maintenance_services": sorted(filter(state.maintenance.covers, role.daemons)),
         "declared_by": "release" if this.from_release else None,

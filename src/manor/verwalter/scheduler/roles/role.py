@@ -134,6 +134,11 @@ class RoleRound:
         release = self.versions.usable.get(self.state.slots[slot].version)
         return 1 if release is None else release.container_format
 
+    def is_setup_release(self, version: str) -> bool:
+        """Whether `manor run` made it, before the first deployment."""
+        release = self.versions.usable.get(version)
+        return release is not None and release.setup_services is not None
+
     def can_run(self, node: Node, image: str) -> bool:
         """Whether the image is for the node's architecture."""
         return node.can_run(self.versions.architectures.get(image))

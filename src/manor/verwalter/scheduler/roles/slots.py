@@ -145,6 +145,8 @@ def has_served(this: RoleRound, *, any_age: bool = False) -> bool:
     state = this.state
     if state.preparing_ts is not None:  # only what the first migrations need is running
         return False
+    if this.is_setup_release(state.version):  # so nothing is ever rolled back to it
+        return False
     if state.unproven or not state.served:
         placed = {daemon: this.placed(daemon, state.slot) for daemon in this.role.daemons}
         ready = [this.ready(daemon, state.slot, hosts, any_age=any_age) for daemon, hosts in placed.items() if hosts]

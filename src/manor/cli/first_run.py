@@ -1,0 +1,49 @@
+"""Prepare a project that is not deployed for `manor run`; see `deployment/setup_release.py`."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+
+from manor.cli import deploy
+from manor.cli.runner import Context
+from manor.compose.parser.model import Project
+from manor.config.errors import ManorError
+from manor.delivery.progress import LinesDisplay, QuietDisplay
+from manor.deployment.dependencies import dependency_graph, needed_services
+from manor.deployment.published_routes import is_in_roles_file
+from manor.deployment.release import Release
+from manor.deployment.services import ClusterView
+from manor.deployment.setup_release import restrict_release, started_services, wait_for_jobs
+
+
+def deploy_for_run(context: Context, view: ClusterView, local: Project, service: str) -> None:
+    """Each run does this again, because installation steps change the project's files in between."""
+    specs = local.spec.services
+    if service not in specs:
+        raise ManorError(f"`{local.name}` has no service `{service}`; it has {', '.join(specs) or 'none'}")
+    if is_in_roles_file(context.agent.get("/v1/roles").get(local.name) or {}):
+        raise ManorError(f"roles.yaml declares `{local.name}`, so it can only start as a whole; run `manor deploy`")
+    profiles = {*context.project.profiles, *specs[service].profiles}
+    profiles.update(filter(None, map(str.strip, local.variables.get("COMPOSE_PROFILES", "").split(","))))
+    needed = needed_services(dependency_graph(view, local.name, local), service, profiles)
+    earlier = [name for name in started_services(context.agent, view, local.name) if name in specs]
+    started = {*earlier, *(() if context.options.no_deps else needed)}
+    profiles.update(profile for name in (*needed, *earlier) for profile in specs[name].profiles[:1])
+    what = f"only {', '.join(sorted(started))}" if started else "no service"
+    context.warn(f"{local.name} is not deployed on `{context.cluster.name}` yet; building it, and starting {what}")
+
+    options = deploy.main.parser().parse_args(["--no-follow", "--remove-orphans"])
+    options.file = context.project.files
+    options.env_file = context.project.env_files
+    options.project_name = context.project.chosen_name
+    options.profile = sorted(profiles)
+    releases = []
+
+    def restrict(release: Release) -> None:
+        restrict_release(release.metadata, started)
+        releases.append(release)
+
+    with contextlib.redirect_stdout(sys.stderr), contextlib.ExitStack() as lock:  # standard output is the container's
+        deploy.deploy_compose(options, context.options.cluster, QuietDisplay(LinesDisplay()), lock, restrict)
+    wait_for_jobs(context.agent, local.name, releases[0].version or None, context.warn)

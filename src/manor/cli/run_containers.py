@@ -1,0 +1,125 @@
+"""Follow and stop the containers of jobs and of `manor run`, over SSH."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from manor.cli.containers import reachable_hosts, run_on_nodes
+from manor.cli.runner import Context
+from manor.config.errors import ManorError
+from manor.deployment.one_off import per_node_volumes
+from manor.deployment.scaling import POLL_S
+from manor.deployment.services import ClusterView
+from manor.verwalter.projects.runs import RunInfo
+from manor.verwalter.scheduler.roles.state import Setup
+
+_LITHOS_CMD: Final = 'exec lithos_cmd "$@"'
+_INTERRUPTIONS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_REPORTED_WITHIN_S: Final = 5.0
+_OUTPUT_WITHIN_S: Final = 2.0
+
+
+def tracks_runs(view: ClusterView, node: str) -> bool:
+    """Whether the node is new enough to list and stop these containers."""
+    report = view.nodes[node].report if node in view.nodes else None
+    return report is not None and report.commands is not None
+
+
+def run_attached(context: Context, node: str, name: str, command: Sequence[str]) -> int:
+    """Run the local command of a container and return its status. A signal stops the container; a second kills it."""
+    received: list[int] = []
+
+    def interrupt(number: int, _frame: object) -> None:
+        received.append(number)
+        raise KeyboardInterrupt
+
+    for number in _INTERRUPTIONS:
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, interrupt)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # ssh has the last output to relay after Ctrl-C
+    client = subprocess.Popen(command)
+    try:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return client.wait()
+    except KeyboardInterrupt:
+        _stop_interrupted(context, node, name, client)
+        return 128 + received[0]
+    finally:
+        client.terminate()  # the node stops a container that had not started yet, when the connection closes
+
+
+def _stop_interrupted(context: Context, node: str, name: str, client: subprocess.Popen[bytes]) -> None:
+    remote = context.cluster.remote(reachable_hosts(context)[node])
+    try:
+        context.warn(f"stopping {name}; press Ctrl-C again to kill it")
+        remote.run(_LITHOS_CMD, f"--stop={name}")
+        client.wait(_OUTPUT_WITHIN_S)
+    except subprocess.TimeoutExpired:
+        return
+    except KeyboardInterrupt:
+        remote.run(_LITHOS_CMD, f"--signal={signal.SIGKILL:d}", f"--stop={name}")
+
+
+def wait_until_listed(context: Context, project: str, names: Sequence[str], *, is_listed: bool = True) -> None:
+    """Let `manor ps` catch up with the nodes. A short run may end before it is ever reported."""
+    deadline = time.monotonic() + _REPORTED_WITHIN_S
+    while time.monotonic() < deadline:
+        if any(run.name in names for run in ClusterView.fetch(context.agent).runs(project)) == is_listed:
+            return
+        time.sleep(POLL_S)
+
+
+def select_runs(view: ClusterView, project: str, names: Sequence[str]) -> tuple[list[RunInfo], list[str]]:
+    """Return the containers that these names stand for, and the other names.
+
+    The name of a long-running service stands only for its instances.
+    """
+    daemons = {name for name, service in view.services(project).items() if service.state != "job"}
+    wanted = set(names) - daemons
+    runs = [run for run in view.runs(project) if wanted & {run.name, run.service}]
+    used = wanted & {name for run in runs for name in (run.name, run.service)}
+    return runs, [name for name in names if name not in used]
+
+
+def stop_runs(context: Context, project: str, runs: Sequence[RunInfo], number: signal.Signals | None = None) -> None:
+    """Stop the containers, or send them a signal."""
+    if not runs:
+        return
+    options = ["--stop"] if number is None else [f"--signal={number:d}", "--stop"]
+    arguments: dict[str, list[str]] = {}
+    for run in runs:
+        arguments.setdefault(run.node, [*options]).append(run.instance)
+    outputs = run_on_nodes(context, _LITHOS_CMD, arguments)
+    if number is None or number == signal.SIGKILL:
+        wait_until_listed(context, project, [run.name for run in runs], is_listed=False)
+        effect = "stopped" if number is None else "killed"
+    else:
+        effect = f"sent {number.name}"
+    for run in runs:
+        print(f"{project}/{run.name}: {effect if run.instance in outputs[run.node].split() else 'has exited already'}")
+
+
+def pin_written_volumes(context: Context, view: ClusterView, project: str, setup: Setup, node: str) -> list[str]:
+    """Wait until the shipped volumes that a container on this node was the first to write to are pinned there.
+
+    Until then a service could start on another node, without those files. Returns these volumes.
+    """
+    shared = set(setup.shipped_volumes) - per_node_volumes(view, project)
+    unpinned = [volume for volume in sorted(shared) if view.volume_pin(project, volume) is None]
+    if not unpinned or len(view.nodes) == 1:
+        return []
+    from manor.cli.volume_transfer import Transfer
+    from manor.deployment.setup_release import wait_for_pins
+
+    transfer = Transfer(context.cluster, context.agent, context.warn)
+    sandbox = view.project(project).sandbox
+    written = [volume for volume in unpinned if transfer.on_node(node, "state", f"{sandbox}/{volume}") == "present"]
+    view = wait_for_pins(context.agent, project, written)
+    for volume in written:
+        if (pin := view.volume_pin(project, volume)) is not None and pin.host != node:
+            raise ManorError(f"`{volume}` was also written to on {pin.host}, whose copy counts; repeat the command")
+    return written

@@ -1,0 +1,101 @@
+"""Stop the container of a command from outside its lithos_cmd, which may be gone or from an older release."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import threading
+import time
+from collections.abc import Collection
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from manor.container.launch import send_signal
+from manor.container.pid_one import discards_signal
+from manor.kernel.process import is_alive
+from manor.lithos.errors import Fatal
+from manor.lithos.formats.master_config import Places
+from manor.lithos.formats.running_commands import command_records
+from manor.lithos.formats.state import Record
+
+POLL_S: Final = 0.05
+GONE_WITHIN_S: Final = 60.0  # after SIGKILL
+_MARKER: Final = "stopped"  # in the container's runtime directory
+
+
+def stop_commands(places: Places, names: Collection[str], number: int | None = None) -> list[str]:
+    """Stop the commands with these instance names or labels, or send them a signal. Returns those that ran."""
+    records = [record for record in command_records(places.records) if record.name in names or record.label in names]
+    with ThreadPoolExecutor(len(records) or 1) as pool:
+        list(pool.map(lambda record: _stop_and_wait(places, record, number), records))
+    return [record.name for record in records]
+
+
+def was_stopped(places: Places, record: Record) -> bool:
+    return (places.files_of(record.id) / _MARKER).exists()
+
+
+def stop_on_hangup(places: Places, record: Record) -> None:
+    """Stop the container once nobody reads our standard error. Without a terminal, sshd sends no signal."""
+
+    def watch() -> None:
+        hangup = select.poll()
+        hangup.register(2, 0)
+        hangup.poll()
+        _stop(places, record, None)
+
+    threading.Thread(target=watch, daemon=True).start()
+
+
+def _stop_and_wait(places: Places, record: Record, number: int | None) -> None:
+    while (current := _current(places, record)) is not None and current.init_pid is None:  # it is still starting
+        time.sleep(POLL_S)
+    if current is None:
+        return
+    if number is not None and number != signal.SIGKILL:
+        _send(current, number)
+        return
+    _stop(places, current, number)
+    deadline = time.monotonic() + GONE_WITHIN_S
+    while _current(places, record) is not None:
+        if time.monotonic() > deadline:
+            raise Fatal(f"{record.name} still exists {GONE_WITHIN_S:g} s after it was killed; see lithos_ps")
+        time.sleep(POLL_S)
+
+
+def _current(places: Places, record: Record) -> Record | None:
+    return next((other for other in command_records(places.records) if other.id == record.id), None)
+
+
+def _stop(places: Places, record: Record, number: int | None) -> None:
+    is_first = _mark(places, record)  # many programs take a second stop signal as an order to abort
+    if number is None:
+        if is_first:
+            _send(record, _stop_signal(record))
+        deadline = time.monotonic() + record.kill_timeout
+        while is_alive(record.init_pid, record.init_start_time) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+    _send(record, signal.SIGKILL)
+
+
+def _mark(places: Places, record: Record) -> bool:
+    try:
+        (places.files_of(record.id) / _MARKER).touch(exist_ok=False)
+    except OSError as error:
+        return not isinstance(error, FileExistsError)
+    return True
+
+
+def _stop_signal(record: Record) -> int:
+    number = signal.Signals[f"SIG{record.stop_signal}"]
+    is_deaf = record.kill_if_unhandled and record.main_pid and discards_signal(record.main_pid, number)
+    return signal.SIGKILL if is_deaf else number
+
+
+def _send(record: Record, number: int) -> None:
+    assert record.init_pid is not None
+    with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(record.init_pid), "rb") as pidfd:
+        if is_alive(record.init_pid, record.init_start_time):
+            send_signal(pidfd.fileno(), number)

@@ -1,0 +1,98 @@
+"""A product's installation steps, on the cluster of `test_deploy.py`."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+from manor.demo.wait import wait_until
+from tests.vagga.oci_images import busybox_layer, write_layout
+
+COMPOSE = """
+name: forum
+services:
+  app:
+    image: oci:busybox
+    command: sh -c 'cat /data/config /site/key /data/copied > /data/index.html && exec busybox httpd -f -h /data'
+    ports: ["8002:80"]
+    volumes: [data:/data, ./site:/site]
+    healthcheck: {test: test -e /data/installed, interval: 1s}
+    depends_on: {db: {condition: service_healthy}, seed: {condition: service_completed_successfully}}
+    x-manor: {domains: [forum.example.com]}
+  db:
+    image: oci:busybox
+    command: sh -c 'echo started >> /rows/log; exec busybox httpd -f -h /rows'
+    healthcheck: {test: "busybox wget -O /dev/null http://127.0.0.1/log", interval: 1s, retries: 60}
+    volumes: [rows:/rows]
+  seed: {image: oci:busybox, command: "sh -c 'echo seeded > /rows/seed'", volumes: [rows:/rows]}
+  report: {image: oci:busybox, command: busybox sleep 7001, x-manor: {schedule: every 5s}}
+volumes: {data: , rows: }
+"""
+CONFIGURE = """
+for i in $(busybox seq 90); do busybox wget -qO /data/config http://db/seed && break; busybox sleep 1; done
+echo key > /site/key; cat /data/config
+"""
+
+
+def install_forum(user, project, curl):
+    write_layout(project / "busybox", [busybox_layer()], Cmd=["sh"])
+    (project / "compose.yaml").write_text(COMPOSE)
+    (project / "site").mkdir()
+    (project / "site/shipped").touch()
+    (project / "copied").write_text("copied\n")
+    manor = partial(user.manor, project)
+
+    def services():
+        return {service["service"]: service for service in json.loads(manor("ps", "--json"))}
+
+    def sleepers():
+        lines = [
+            line for node in user.cluster.names for line in user.cluster.run(node, "ps", "-eo", "args").splitlines()
+        ]
+        return {line.split()[-1] for line in lines if line.removeprefix("/bin/").startswith("busybox sleep 700")}
+
+    assert manor("run", "--rm", "app", "sh", "-c", CONFIGURE) == "seeded\n"
+    assert manor("ps", "-q", "--status", "running") == "db\n"
+    assert not sleepers()
+    manor("cp", "copied", "app:/data")
+    assert "only its volumes can be written to" in manor("cp", "copied", "app:/etc", status=1)
+    manor("cp", "app:/site/key", "key")
+    assert (project / "key").read_text() == "key\n"
+
+    manor("deploy", "--no-follow")
+    for node in user.cluster.names:
+        for url in ("http://any:8002", "http://forum.example.com"):
+            page, _ = wait_until(f"{url} on {node}", partial(curl, user, node, url), within_s=180)
+            assert page == "seeded\nkey\ncopied\n"
+    assert services()["app"]["ready"] == 0
+    assert manor("exec", "db", "busybox", "cat", "/rows/log") == "started\n"
+
+    _interrupt_run(user, project)
+    stopped = manor("run", "-d", "db", "busybox", "sleep", "7003").strip()
+    manor("run", "-d", "db", "busybox", "sleep", "7004")
+    wait_until("the listing", lambda: stopped in manor("ps") and services()["report"].get("runs"), within_s=90)
+    assert manor("stop", stopped) == f"forum/{stopped}: stopped\n"
+    assert sleepers() == {"7001", "7004"}
+    manor("down", "-v", "--yes")
+    assert not sleepers()
+
+
+def _interrupt_run(user, project):
+    script = "trap 'echo bye > /rows/last; exit' TERM; busybox sleep 7002 & echo started; wait"
+    client = subprocess.Popen(
+        [Path(sys.executable).with_name("manor"), "run", "db", "sh", "-c", script],
+        cwd=project,
+        env=os.environ | user.environ,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        start_new_session=True,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+    )
+    with client.stdout:
+        assert client.stdout.readline() == b"started\n"
+        os.killpg(client.pid, signal.SIGINT)
+        assert client.wait(120) == 130
+    assert user.manor(project, "exec", "db", "busybox", "cat", "/rows/last") == "bye\n"
