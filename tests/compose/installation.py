@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from manor.demo.wait import wait_until
-from tests.vagga.oci_images import busybox_layer, write_layout
+from tests.vagga.oci_images import busybox_layer, layer, write_layout
 
 COMPOSE = """
 name: forum
@@ -26,6 +26,7 @@ services:
     image: oci:busybox
     command: sh -c 'echo started >> /rows/log; exec busybox httpd -f -h /rows'
     healthcheck: {test: "busybox wget -O /dev/null http://127.0.0.1/log", interval: 1s, retries: 60}
+    post_start: [{command: "sh -c 'echo $$WORD $$(busybox id -u) > /dev/shm/hook'", user: app, environment: {WORD: as}}]
     volumes: [rows:/rows]
   seed: {image: oci:busybox, command: "sh -c 'echo seeded > /rows/seed'", volumes: [rows:/rows]}
   report: {image: oci:busybox, command: busybox sleep 7001, x-manor: {schedule: every 5s}}
@@ -38,7 +39,8 @@ echo key > /site/key; cat /data/config
 
 
 def install_forum(user, project, curl):
-    write_layout(project / "busybox", [busybox_layer()], Cmd=["sh"])
+    tar = layer(("bin/tar", b'#!/bin/sh\nexec busybox tar "$@"\n', 0o755, 0))
+    write_layout(project / "busybox", [busybox_layer(), tar], Cmd=["sh"])
     (project / "compose.yaml").write_text(COMPOSE)
     (project / "site").mkdir()
     (project / "site/shipped").touch()
@@ -68,7 +70,7 @@ def install_forum(user, project, curl):
             page, _ = wait_until(f"{url} on {node}", partial(curl, user, node, url), within_s=180)
             assert page == "seeded\nkey\ncopied\n"
     assert services()["app"]["ready"] == 0
-    assert manor("exec", "db", "busybox", "cat", "/rows/log") == "started\n"
+    assert manor("exec", "db", "busybox", "cat", "/rows/log", "/dev/shm/hook") == "started\nas 999\n"
 
     _interrupt_run(user, project)
     stopped = manor("run", "-d", "db", "busybox", "sleep", "7003").strip()

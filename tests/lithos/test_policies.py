@@ -8,7 +8,7 @@ import pytest
 
 from manor.lithos import events as e
 from manor.lithos.dependencies import AWAITED_S, STALE_MAP_AWAITED_S, unready_dependency
-from manor.lithos.formats.container import Probe
+from manor.lithos.formats.container import Hook, Probe
 from manor.lithos.formats.services import Backend, ClusterNode, Service, ServiceMap
 from manor.lithos.formats.state import Ending
 from manor.lithos.supervisor import HOLD_WITHIN_S, Supervisor
@@ -49,6 +49,24 @@ def test_what_has_accepted_a_connection_is_a_server_and_never_complete(failure: 
     world.end(WEB, SUCCESS)
     world.tick(2.0)
     assert world.status().state == state
+
+
+def test_a_failed_hook_is_retried_and_readiness_waits_for_it() -> None:
+    def requested(after_s):
+        return [action for action in world.tick(after_s) if isinstance(action, e.RunHook | e.RunProbe)]
+
+    world = running(instance(post_start=(Hook(exec=("one",)), Hook(exec=("two",))), readiness=Probe(tcp="80")))
+    for _ in range(2):  # a reconfiguration may repeat a result
+        world.tell(e.HookDone(world.id(), "post-start.0", None))
+    world.tell(e.HookDone(world.id(), "post-start.1", "has failed"))
+    assert requested(29.0) == []
+    assert (world.status().state, world.status().error) == ("starting", "post-start hook has failed")
+    (retry,) = requested(2.0)
+    assert retry.hook.exec == ("two",)
+    world.tell(e.HookDone(world.id(), retry.run, None))
+    world.tick()
+    world.tell(e.ProbeDone(world.id(), None))
+    assert (world.status().state, world.status().error) == ("ready", None)
 
 
 def test_restarts_are_limited() -> None:

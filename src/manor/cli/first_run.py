@@ -11,10 +11,10 @@ from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay, QuietDisplay
 from manor.deployment.dependencies import dependency_graph, needed_services
-from manor.deployment.published_routes import is_in_roles_file
 from manor.deployment.release import Release
 from manor.deployment.services import ClusterView
 from manor.deployment.setup_release import restrict_release, started_services, wait_for_jobs
+from manor.verwalter.schedule import found_at
 
 
 def deploy_for_run(context: Context, view: ClusterView, local: Project, service: str) -> None:
@@ -22,7 +22,8 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
     specs = local.spec.services
     if service not in specs:
         raise ManorError(f"`{local.name}` has no service `{service}`; it has {', '.join(specs) or 'none'}")
-    if is_in_roles_file(context.agent.get("/v1/roles").get(local.name) or {}):
+    role = found_at(view.schedule, "roles", local.name)
+    if role is not None and found_at(role, "declared_by") != "release":
         raise ManorError(f"roles.yaml declares `{local.name}`, so it can only start as a whole; run `manor deploy`")
     profiles = {*context.project.profiles, *specs[service].profiles}
     profiles.update(filter(None, map(str.strip, local.variables.get("COMPOSE_PROFILES", "").split(","))))

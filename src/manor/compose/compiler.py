@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from manor.compose import scheduling
 from manor.compose.container import NO_HEALTH_CHECK, container_config, extension_command, image_overrides
+from manor.compose.hooks import hook_options
 from manor.compose.images import base_containers, project_root
 from manor.compose.mounts import Mounts
 from manor.compose.parser.model import Data, Diagnostics, Project
@@ -166,9 +167,10 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     check_secret_files(service)
     secrets = SecretArguments(service)
     overrides = secrets.hide_in_overrides(overrides)
+    hooks = hook_options(service, secrets)
     mounted = (volume.value for volume in mounts.volumes.values() if volume.tag == "Volume")
     native.volumes.update({options["name"]: options for options in mounted if "name" in options})
-    for problem in _schema_problems(config | {"executable": "/"}, ContainerConfig):
+    for problem in _schema_problems(config | hooks | {"executable": "/"}, ContainerConfig):
         service.error(_source_key(problem.path), problem.text)
     container, steps = f"{native.name}-{service.name}", [Tagged("Container", base), *mounts.steps]
     native.containers[container] = {"setup": steps, "auto-clean": True}
@@ -177,7 +179,7 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
 
     def add_process(kind: str, name: str, declaration: Data, overrides: Data, resolved: str, file: str) -> None:
         header = {"extends": resolved, "kind": "Daemon" if kind == "daemons" else "Command"}
-        text = dump(header | config | secrets.container_options)
+        text = dump(header | config | (hooks if name == service.name else {}) | secrets.container_options)
         steps.extend([Tagged("ImageConfig", {"path": resolved} | overrides), Tagged("Text", {file: text})])
         native.release[kind][name] = {"config": file}
         native.release["role"][kind][name] = declaration

@@ -50,6 +50,7 @@ _SUPPORTED: Final = {
         "build arguments and `PATH` are not"
     ),
     "restart deploy.restart_policy": "see [Processes](#processes); `delay` and `window` are ignored",
+    "post_start pre_stop": "see [Lifecycle hooks](#lifecycle-hooks)",
     "init": "the command is PID 1, or with `true` the child of a minimal init",
     "sysctls": (
         "those of the container's own network and IPC: `net.*` except `net.netfilter`, `fs.mqueue.*`, `kernel.shm*`, "
@@ -117,7 +118,7 @@ _REFUSED: Final = {
     "privileged pid ipc uts cgroup": "a deployment cannot leave its sandbox, so remove it",
     "devices gpus deploy.resources.reservations.devices": "containers get no devices, so run it outside manor",
     "volumes_from": "mount the same named volume in both services",
-    "post_start pre_start pre_stop": "use `x-manor.before-deploy`, or the entrypoint",
+    "pre_start": "use `x-manor.before-deploy`, or the entrypoint",
     "external_links": "join an external network and use the name SERVICE.PROJECT",
 }
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from manor.compose import ports
 from manor.compose.container import extension_command
+from manor.compose.hooks import pre_stop_timeout_s
 from manor.compose.mounts import volume_name
 from manor.compose.network_mode import is_on_host_network, network_owner, shares_network
 from manor.compose.networks import network_names
@@ -81,6 +82,7 @@ def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
     batches = [update.parallelism for update in updates]
     slowest = max((service.spec.healthcheck.start_period or 0 for service in services), default=0)
     slowest += 2 * max((service.spec.stop_grace_period or 0 for service in services), default=0)  # to drain, then exit
+    slowest += max(map(pre_stop_timeout_s, services), default=0)
     options = {
         "steps": [{"run": name} for name in commands],
         "batch": min(filter(None, batches), default="100%" if 0 in batches else None),

@@ -60,6 +60,14 @@ class SecretArguments:
             self._service.warn(path, f"the first word may be the program, so its variable is not encrypted; {remedy}")
         return self._hide(str(path[-1]), words, 1 if may_be_program else 0, source)
 
+    def hide_arguments(self, name: str, command: Sequence[str]) -> list[str]:
+        return self._hide(name, command, 1)
+
+    def hide_word(self, name: str, word: str) -> str:
+        """Hide it even if no variable went into it."""
+        self._values[name] = word
+        return placeholder(name)
+
     def _hide(self, name: str, words: Sequence[str], start: int, source: Any = None) -> list[str]:
         shown, values = _hide_words(name, words, start, source)
         self._values |= values

@@ -49,6 +49,16 @@ class Healthcheck(_Section, frozen=True, kw_only=True):
         return self.disable or (self.test or [])[:1] == NO_TEST
 
 
+class Hook(_Section, frozen=True, kw_only=True):
+    """An entry of `post_start` or `pre_stop`."""
+
+    command: list[str] | None = None
+    user: str = ""
+    working_dir: str = ""
+    environment: dict[str, str | None] = {}
+    privileged: bool = False
+
+
 class Dependency(_Section, frozen=True, kw_only=True):
     condition: Condition = "service_started"
     required: bool = True
@@ -178,6 +188,8 @@ class ServiceSpec(_Section, frozen=True, kw_only=True):
     stop_grace_period: float | None = None
     healthcheck: Healthcheck = Healthcheck()
     depends_on: dict[str, Dependency] = {}
+    post_start: list[Hook] = []
+    pre_stop: list[Hook] = []
 
     hostname: str | None = None
     container_name: str | None = None

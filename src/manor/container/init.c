@@ -42,6 +42,7 @@
  *     --user UID:GID[:GID]...  user, group and supplementary groups
  *     --capabilities HEX  capabilities to keep, for any user; the rest leave the bounding set
  *     --set-id HEX        leave these in the bounding set too, for set-id programs and file capabilities (with --users)
+ *     --exec-root HEX     with --pid-1: exec requests may choose their user, and root gets these capabilities
  *     --pid-1             make the main process PID 1 of a nested PID namespace (not with --ids or --restart)
  *     --same-group        keep the main process in our process group
  *     --terminal          make its process group the foreground group of the terminal on stdin
@@ -122,7 +123,7 @@ static struct list moves, keep, closed, ignored, pid_names, limits, sysctls;
 static struct sock_fprog filters[FILTERS_MAX];
 static struct stream streams[STREAMS_MAX];
 static int filter_count, stream_count;
-static int system_mounts, same_group, terminal, wait_all, own_user, pid_one, set_id;
+static int system_mounts, same_group, terminal, wait_all, own_user, pid_one, set_id, exec_root;
 static int groups_allowed; /* with --pid-1: found out early, because we have no /proc/self in the nested /proc */
 static int report = -1, life = -1, control = -1, line = -1, leave = -1, environment_fd = -1, users = -1;
 static int exec_failed = -1; /* in the main process before its exec: tells the parent that the program never ran */
@@ -130,7 +131,7 @@ static long long restart_ms = -1;
 static const char *directory = "/", *uid_map, *gid_map;
 static unsigned int ids[GROUPS_MAX];
 static int id_count;
-static unsigned long long capabilities, gainable;
+static unsigned long long capabilities, gainable, exec_capabilities;
 static char **command, **environment;
 
 /* ---- messages ------------------------------------------------------------------------------------------------- */
@@ -324,6 +325,9 @@ static void parse_options(char **word)
         } else if (!strcmp(option, "--set-id")) {
             set_id = 1;
             gainable = strtoull(value_of(&word), NULL, 16);
+        } else if (!strcmp(option, "--exec-root")) {
+            exec_root = 1;
+            exec_capabilities = strtoull(value_of(&word), NULL, 16);
         } else if (!strcmp(option, "--same-group")) {
             same_group = 1;
         } else if (!strcmp(option, "--terminal")) {
@@ -348,6 +352,9 @@ static void parse_options(char **word)
     command = word + 1;
     if (set_id && users < 0) {
         misused("--set-id without --users"); /* a program could become the host's root */
+    }
+    if (exec_root && !pid_one) {
+        misused("--exec-root without --pid-1");
     }
     if (getpid() != 1) {
         misused("not process 1 of a pid namespace");
@@ -662,6 +669,11 @@ static void become_user(void)
         sets[0].effective = sets[0].permitted |= 1U << CAP_KILL | 1U << CAP_SETUID | 1U << CAP_SETGID;
         sets[0].permitted |= 1U << CAP_SYS_ADMIN;
     }
+    if (exec_root) { /* under no-new-privileges, an exec gains only what was permitted before it */
+        sets[0].effective |= 1U << CAP_KILL | 1U << CAP_SETUID | 1U << CAP_SETGID;
+        sets[0].permitted |= sets[0].effective | (uint32_t)exec_capabilities;
+        sets[1].permitted |= (uint32_t)(exec_capabilities >> 32);
+    }
     must(syscall(SYS_capset, &header, sets), "capabilities");
     for (int number = 0; number <= CAPABILITIES_MAX; number++) {
         if (inherit && capabilities >> number & 1) {
@@ -812,6 +824,7 @@ static pid_t start_main(void)
     if (pid == 0) {
         exec_failed = failed[1];
         if (pid_one) {
+            exec_root = 0; /* the main process gets none of that */
             arrange_mounts(); /* here, so that /proc shows the nested namespace */
             become_user();
         }
@@ -831,6 +844,7 @@ static pid_t start_main(void)
         execute(command, environment);
     }
     if (pid_one) {
+        gainable |= exec_capabilities;
         become_user();
     }
     char byte;

@@ -423,6 +423,8 @@ def _init_arguments(
         words += ["--ids", *ids]
     if (restart_s := plan.get("restart_s")) is not None:
         words += ["--restart", str(restart_s)]
+    if "exec_root" in plan:
+        words += ["--exec-root", f"{plan['exec_root']:x}"]
     words += ["--capabilities", f"{plan.get('capabilities', 0):x}", "--umask", f"{plan.get('umask', 0o022):o}"]
     words += ["--directory", plan.get("directory", "/")]
     words += {"own": [], "caller": ["--same-group"], "terminal": ["--terminal"]}[plan.get("group", "own")]

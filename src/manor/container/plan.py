@@ -40,6 +40,7 @@ class Plan(TypedDict, total=False):
     # Lets set-id programs and file capabilities gain the capabilities of this mask. It needs `system`, the launch
     # options `users` and `adopts`, and mounts as `direct_mounts.py` describes. The namespaces are "uts" and "cgroup".
     set_id: int
+    exec_root: int  # with `pid_1`: exec requests may choose their user, and root gets the capabilities of this mask
     namespaces: Sequence[Literal["network", "uts", "cgroup"]]  # beside those for mounts, processes and IPC
     hostname: str  # with a "uts" namespace
     system: bool  # a production container: private mounts, and its own masked proc, sysfs and devpts

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from manor.lithos.formats.container import Hook
 from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.state import Life, Record
 from manor.lithos.validation.results import Instance, ResolvedProbe
@@ -89,6 +90,15 @@ class ProbeDone:
 
 
 @dataclass(frozen=True, slots=True)
+class HookDone:
+    """The result of RunHook."""
+
+    id: str
+    run: str
+    failure: str | None
+
+
+@dataclass(frozen=True, slots=True)
 class Notified:
     """A process of the container wrote to its NOTIFY_SOCKET."""
 
@@ -131,6 +141,7 @@ Event = (
     | Ended
     | Removed
     | ProbeDone
+    | HookDone
     | Notified
     | InternalError
     | Drained
@@ -187,6 +198,15 @@ class RunProbe:
 
 
 @dataclass(frozen=True, slots=True)
+class RunHook:
+    """Run a hook, unless the container has had a run of this name. Send HookDone in either case."""
+
+    record: Record
+    run: str
+    hook: Hook
+
+
+@dataclass(frozen=True, slots=True)
 class Log:
     """A line for the master's log."""
 
@@ -211,4 +231,4 @@ class Count:
     by: int = 1
 
 
-Action = Launch | WriteRecord | WriteFinalExits | SendSignal | Remove | RunProbe | Log | WriteOutput | Count
+Action = Launch | WriteRecord | WriteFinalExits | SendSignal | Remove | RunProbe | RunHook | Log | WriteOutput | Count

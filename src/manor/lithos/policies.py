@@ -42,6 +42,10 @@ def is_probe_program_due(settled: ResolvedProbe, uptime_s: float) -> bool:
     return probe.timing == "docker" and not uptime_s < probe.start_period < _ENDLESS_START_PERIOD_S
 
 
+def longest_stop_s(record: Record) -> float:
+    return record.pre_stop_delay + record.hooks.pre_stop_timeout + record.kill_timeout
+
+
 def is_restarted(config: ContainerConfig, record: Record, ending: Ending, restarts: int) -> bool:
     """Whether a container that has exited by itself starts again, after that many restarts."""
     if config.restart == "auto":

@@ -96,10 +96,21 @@ class Slot:
     exit_status: int | None = None
     final_exit: FinalExit | None = None  # it stays stopped
     waits_for: str | None = None  # a service in `depends-on`
+    hook_run: str | None = None  # the last one requested in this phase
 
     @property
     def alive(self) -> bool:
         return self.phase in ALIVE
+
+    @property
+    def awaits_hooks(self) -> bool:
+        return self.phase is Phase.STARTING and self.record is not None and bool(self.record.hooks.post_start)
+
+    @property
+    def is_ready_unprobed(self) -> bool:
+        """Whether it is starting, and has neither a hook nor a probe to wait for."""
+        has_probe = self.instance is not None and self.instance.readiness is not None
+        return self.phase is Phase.STARTING and not has_probe and not self.awaits_hooks
 
     def is_as_in(self, wanted: DesiredState) -> bool:
         name = str(self.name)
@@ -112,7 +123,7 @@ class Slot:
     @property
     def active_probe(self) -> ResolvedProbe | None:
         """The probe that runs now: readiness while starting, health while ready. An older container has none."""
-        if self.instance is None or self.upgrading:
+        if self.instance is None or self.upgrading or self.awaits_hooks:
             return None
         if self.phase is Phase.STARTING:
             return self.instance.readiness
@@ -125,6 +136,7 @@ class Slot:
             self.since = now
         self.phase = TRANSITIONS[self.phase][step]
         self.probe = None
+        self.hook_run = None
 
     def addresses(self, now: float, *, stopping: bool) -> Iterator[Address]:
         """The shared sockets of its container, and of an upgrade or a start that is under way."""
@@ -148,6 +160,7 @@ class Slot:
         hosts = {address.host for address in ports}
         waits = self.phase is Phase.WAITING and self.not_before > now and not (self.final_exit or self.waits_for)
         check_cannot_run = self.phase is Phase.STARTING and self.probe is not None and self.probe.cannot_run
+        hook_failure = record.hooks.failure if record is not None and self.awaits_hooks else None
         return InstanceStatus(
             name=str(self.name),
             image=shown.image,
@@ -160,12 +173,13 @@ class Slot:
             address=hosts.pop() if len(hosts) == 1 and hosts.isdisjoint(ALL_ADDRESSES) else None,
             output=None if log in (None, JOURNAL) else log,
             next_start=round((self.not_before + to_epoch_s) * 1000) if waits else None,
-            error=self.final_exit.error if self.final_exit else self.error,
+            error=self.final_exit.error if self.final_exit else hook_failure or self.error,
             oom_kills=self.oom_kills,
             exit_status=self.exit_status,
             pending=self.pending,
             waits_for=self.waits_for,
             check_cannot_run=check_cannot_run or UNSET,
+            hook_failed=bool(hook_failure) or UNSET,
         )
 
     @property

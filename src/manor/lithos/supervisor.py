@@ -21,13 +21,14 @@ from typing import Final
 import msgspec
 
 from manor.lithos import events as e
+from manor.lithos import hooks
 from manor.lithos.agenda import Agenda
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.output import log_of
-from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Record
+from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, PendingHooks, Record
 from manor.lithos.policies import FIRST_PROBES_S as FIRST_PROBES_S
-from manor.lithos.policies import first_probe_in_s, is_probe_program_due, is_restarted, probe_interval_s
+from manor.lithos.policies import first_probe_in_s, is_probe_program_due, is_restarted, longest_stop_s, probe_interval_s
 from manor.lithos.slots import STOPPING_PHASES, Phase, ProbeState, Slot, Step, counts_as_failure
 from manor.lithos.validation.results import Address, DesiredState, Instance, start_line
 
@@ -201,6 +202,9 @@ class Supervisor:
                 return self._ended(slot, event.life, now)
             case e.ProbeDone():
                 return self._probe_done(slot, event, now)
+            case e.HookDone():
+                actions = hooks.finish(slot, event, now)
+                return actions + (self._became_ready(slot, now) if slot.is_ready_unprobed else [])
             case e.Notified():
                 return self._notified(slot, event.notice, now)
             case e.Drained() if slot.phase is Phase.DRAINING and (record := slot.record) and record.drain:
@@ -280,6 +284,8 @@ class Supervisor:
             yield record.kill_at or 0.0
         elif slot.stop_asked_at is not None:
             yield slot.stop_asked_at
+        elif slot.awaits_hooks:
+            yield record.hooks.retry_at
         elif (settled := slot.active_probe) is not None:
             if slot.probe is None or not slot.probe.in_flight:  # otherwise ProbeDone will arrive
                 yield slot.probe.next_at if slot.probe else slot.since
@@ -298,12 +304,12 @@ class Supervisor:
                 return []
             if (word := self._replaced(slot, record)) is not None:
                 return [e.Log("warn", f'{word} "{slot.name}"'), *self._begin_stop(slot, now)]
-            return self._probe_due(slot, now)
+            return hooks.run_next(slot, now) or self._probe_due(slot, now)
         if slot.phase is Phase.DRAINING and now >= (record.term_at or 0.0):
             return self._send_stop_signal(slot, now)
         if slot.phase is Phase.STOPPING and now >= (record.kill_at or 0.0):
             return self._kill(slot, now)
-        return []
+        return hooks.run_next(slot, now)
 
     def _replaced(self, slot: Slot, record: Record) -> str | None:
         """Return why a running container must stop (its entry changed or was removed), or None."""
@@ -352,7 +358,7 @@ class Supervisor:
             actions.append(e.WriteRecord(slot.record))
         if slot.instance is not None and slot.pending is not None:
             actions.append(e.Log("warn", f'"{slot.name}": {slot.pending}'))
-        if slot.phase is Phase.STARTING and (slot.instance is None or slot.instance.readiness is None):
+        if slot.is_ready_unprobed:
             actions += self._became_ready(slot, now)
         if slot.phase is Phase.STARTING and not heard:
             slot.record = _changed(slot.record, unheard=True)  # a reload may follow
@@ -432,6 +438,7 @@ class Supervisor:
             restart_process_only=config.restart_process_only,
             kill_timeout=config.kill_timeout,
             pre_stop_delay=config.pre_stop_delay,
+            hooks=PendingHooks.of(config),
             stop_signal=config.stop_signal,
             kill_if_unhandled=config.kill_if_unhandled,
             normal_exit_codes=config.normal_exit_codes,
@@ -448,7 +455,7 @@ class Supervisor:
         self._count_start(slot)
         pid = record.main_pid or record.init_pid
         actions: Actions = [e.Log("warn", f'Started "{slot.name}" (pid {pid})'), e.Count(slot.name.entry, "starts")]
-        if slot.instance is None or slot.instance.readiness is None:
+        if slot.is_ready_unprobed:
             actions += self._became_ready(slot, now)
         else:
             actions.append(e.WriteRecord(slot.record))
@@ -576,7 +583,7 @@ class Supervisor:
             return []
         self.stopping = True
         alive = [slot for slot in self._slots.values() if slot.alive and slot.record is not None]
-        longest_s = max((s.record.kill_timeout + s.record.pre_stop_delay for s in alive if s.record), default=0)
+        longest_s = max((longest_stop_s(slot.record) for slot in alive if slot.record), default=0)
         for slot in alive:
             if slot.phase not in STOPPING_PHASES:  # dependents first; when they take too long, all the rest at once
                 slot.stop_asked_at = now + longest_s
@@ -598,6 +605,8 @@ class Supervisor:
         return [e.WriteRecord(slot.record)]
 
     def _send_stop_signal(self, slot: Slot, now: float) -> Actions:
+        if postponed := hooks.begin_pre_stop(slot, now):
+            return postponed
         record = slot.record
         assert record is not None
         slot.step(Step.TERM, now)
@@ -639,7 +648,7 @@ class Supervisor:
             if slot.instance is not None:
                 words = (slot.instance.container.executable, *slot.instance.arguments)
                 actions.append(e.WriteOutput(slot.record, start_line(str(slot.name), words)))
-            if slot.phase is Phase.STARTING and (slot.instance is None or slot.instance.readiness is None):
+            if slot.is_ready_unprobed:
                 return [*actions, *self._became_ready(slot, now)]
         return [*actions, e.WriteRecord(slot.record)]
 

@@ -103,7 +103,7 @@ def describe_roles(
         roles[instance.role].ready += instance.state == "ready"
         if instance.exited and instance.state == "ready":
             roles[instance.role].completed += 1
-        elif instance.exited:
+        elif instance.exited or _has_failed_hook(instance, nodes):
             roles[instance.role].given_up[instance.daemon] = instance.error or "has failed"
     for host, node in nodes.items():
         if node.report is None:
@@ -115,6 +115,12 @@ def describe_roles(
             roles[name].orphaned.append(host)
     _add_job_runs(roles, nodes)
     return roles
+
+
+def _has_failed_hook(instance: InstanceInfo, nodes: Mapping[str, NodeInfo]) -> bool:
+    report = nodes[instance.node].report if instance.error and instance.node in nodes else None
+    reported = (report.instances or {}).get(instance.name) if report is not None else None
+    return reported is not None and reported.hook_failed is True
 
 
 def _scheduled_role(part: Mapping[str, Any]) -> RoleInfo:

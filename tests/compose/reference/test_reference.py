@@ -42,6 +42,7 @@ NOT_OBSERVABLE = {
     *("deploy.placement", "deploy.update_config"),  # Swarm only
     *("build.additional_contexts", "build.secrets", "build.ssh"),  # see tests/vagga/dockerfiles
     *("pull_refresh_after", "build.pull", "build.no_cache"),  # see tests/compose/test_image_pins.py
+    *("post_start", "pre_stop"),  # see tests/compose/test_hooks.py
 }
 
 

@@ -422,24 +422,6 @@ def test_the_fix_of_a_database_that_never_started_is_not_complete_while_the_old_
     assert settle(play).ready == {"site/db": 1}
 
 
-@pytest.mark.parametrize(("after_started", "expected"), [(["db"], 2), ([], 1)])
-def test_a_dependency_that_only_has_to_be_started_is_not_awaited_for_ever(after_started, expected):
-    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")
-
-    def never_ready(document):
-        for node in document["nodes"].values():
-            for instance in node["report"]["instances"].values():
-                instance["state"] = "starting"
-
-    edit_input(play, never_ready)
-    daemons = {"web": {"image": "web.1", "after_started": after_started}, "db": {"image": "db.1"}}
-    play.runtime["site"] = {"v1": {"daemons": daemons, "role": {"daemons": {"web": {"after": ["db"]}}}}}
-    after(play, 0.5)
-    assert len(running(play)) == 1
-    after(play, 2)
-    assert len(running(play)) == expected
-
-
 def test_the_deployment_after_a_setup_release_is_a_first_one(play):
     first = play.runtime["site"]["v1"]
     first["setup_services"] = ["db"]

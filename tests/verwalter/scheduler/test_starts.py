@@ -77,6 +77,31 @@ def test_a_job_that_fails_for_good_rolls_back_without_waiting(play, states):
     assert role(after(play, 0.5))["failed_versions"]["v2"]["reason"].startswith("seed on n")
 
 
+@pytest.mark.parametrize("after_started", [["app"], []])
+def test_a_dependency_that_only_has_to_be_started_is_not_awaited_for_ever(play, states, after_started):
+    states["app"] = "starting"
+    declaration = {"update": {"up-timeout": "600s"}, "daemons": {"app": {}, "proxy": {"after": ["app"]}}}
+    daemons = {"app": {"image": "app"}, "proxy": {"image": "proxy", "after_started": after_started}}
+    play.runtime["site"]["v2"] = release(**daemons) | {"role": declaration}
+    answer_to(play, role="site", action="start_update", version="v2")
+    after(play, 0.5)
+    assert images(play) == {"web", "app"}
+    after(play, 2)
+    assert ("proxy" in images(play)) == bool(after_started)
+
+
+def test_a_failed_hook_rolls_back_without_waiting(play):
+    def fail_hook(document):
+        for node in document["nodes"].values():
+            for instance in node["report"]["instances"].values():
+                if instance["image"] == "hooked":
+                    instance.update(state="starting", hook_failed=True, error="the hook failed")
+
+    edit_input(play, fail_hook)
+    update(play, "v2", app={"image": "hooked"})
+    assert role(after(play, 0.5))["failed_versions"]["v2"]["reason"].endswith(": the hook failed")
+
+
 def test_a_first_start_on_a_new_volume_is_never_rolled_back(play, states):
     database = {"image": "slow", "named_volumes": ["data"], "patient": True}
     update(play, "v2", db=database)

@@ -272,6 +272,7 @@ export type Instance = {
   error?: string | null
   exit_status?: number | null
   check_cannot_run?: boolean
+  hook_failed?: boolean
 }
 
 export type InstanceInfo = {

@@ -21,12 +21,13 @@ from manor.compose.build_access import build_credentials
 from manor.compose.compiler import SERVICES_MAX
 from manor.compose.container import extension_command, image_overrides
 from manor.compose.current_tags import CurrentTags
+from manor.compose.hooks import pre_stop_timeout_s, read_hooks
 from manor.compose.image_choice import KnownImages, choose_images
 from manor.compose.images import base_containers, project_root
 from manor.compose.keys import Treatment, keys_treated
 from manor.compose.local.background import BackgroundRun, LocalService
 from manor.compose.local.network import assign_addresses, plan_network, publish_ports, resolver_files, with_network
-from manor.compose.local.supervisor import COMPLETED, HEALTHY, HealthCheck, Process, Supervisor
+from manor.compose.local.supervisor import COMPLETED, HEALTHY, HealthCheck, Hooks, Process, Supervisor
 from manor.compose.local.volumes import LocalMounts, volume_directory
 from manor.compose.network_mode import network_owner
 from manor.compose.parser.model import Diagnostics, Project
@@ -38,7 +39,7 @@ from manor.compose.yaml_output import Tagged, dump
 from manor.config.dialect import VAGGA
 from manor.config.errors import ManorError
 from manor.config.loader import load
-from manor.container.plan import capability_mask
+from manor.container.plan import USUAL_CAPABILITIES, capability_mask
 from manor.kernel.files import remove_tree
 from manor.kernel.sysctls import sysctl_path
 from manor.vagga.build.build_order import BuildOptions, build
@@ -79,6 +80,7 @@ def run_project(
     known = KnownImages(built=_last_built(project), refresh=pull, pull_problem=tags.pull_problem)
     project = choose_images(project, known, diagnostics)
     services = _select(project, names, diagnostics)
+    hooks = {service.name: _hooks(service) for service in services}
     with _exclusive(project.name), tempfile.TemporaryDirectory(prefix="manor-up-") as temporary:
         scratch = Path(temporary)
         images, containers = _load_images(project, services, None if pull or keep_tags else tags)
@@ -93,7 +95,12 @@ def run_project(
         addresses, processes = assign_addresses(services), list[Process]()
         for service, its_mounts in zip(services, mounts, strict=True):
             processes += _plan(
-                service, images, built[containers[service.name]], its_mounts, {one.name for one in services}
+                service,
+                images,
+                built[containers[service.name]],
+                its_mounts,
+                {one.name for one in services},
+                hooks[service.name],
             )
         diagnostics.raise_errors()
         listing = {process.name: LocalService(service=process.name) for process in processes}
@@ -207,7 +214,9 @@ def _load_images(
     return images, {service.name: str(names[service.name]) for service in services}
 
 
-def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, selected: set[str]) -> Iterator[Process]:
+def _plan(
+    service: Service, images: Images, image: Image, mounts: LocalMounts, selected: set[str], hooks: Hooks
+) -> Iterator[Process]:
     """Yield the service's process, after that of its `before-deploy` command."""
     state = image.meta().state
     step = dump(Tagged("ImageConfig", image_overrides(service)))
@@ -234,6 +243,8 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
         planned["container"].update({"pid_1": True, "sysctls": parameters})
         if planned["container"]["capabilities"]:
             planned["container"]["capabilities"] |= capability_mask(["NET_RAW"])  # its network is its own
+        if any(hook.user for hook in (*hooks.post_start, *hooks.pre_stop)):
+            planned["container"]["exec_root"] = USUAL_CAPABILITIES
         for path in planned["in_use"]:
             lock_in_use(path)
         return planned
@@ -270,7 +281,13 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
         grace_s=Process.grace_s if grace_s is None else grace_s,
         init=bool(service.spec.init),
         kill_if_unhandled=grace_s is None,
+        hooks=hooks,
+        root=image.root,
     )
+
+
+def _hooks(service: Service) -> Hooks:
+    return Hooks(read_hooks(service, "post_start"), read_hooks(service, "pre_stop"), pre_stop_timeout_s(service))
 
 
 def _health_check(service: Service, config: RuntimeConfig) -> HealthCheck | None:

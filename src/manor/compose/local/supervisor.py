@@ -21,10 +21,13 @@ from typing import TYPE_CHECKING, Final
 
 from manor.compose.local.background import BackgroundRun, State
 from manor.compose.local.network import Namespaces
+from manor.container.accounts import UnknownAccount
 from manor.container.launch import WITH_INIT, LaunchFailed, LaunchOptions
 from manor.container.pid_one import discards_signal
 from manor.kernel.process import children
+from manor.lithos.formats.container import Hook
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
+from manor.lithos.instance.hook_exec import describe_result, may_be_cut_short, start_hook
 from manor.vagga.run.supervisor import NOT_STARTED, Child, ForegroundSupervisor
 from manor.vagga.warm_start import runner
 
@@ -34,6 +37,7 @@ if TYPE_CHECKING:
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
 UNMET: Final = {STARTED: "did not start", HEALTHY: "is not healthy", COMPLETED: "did not complete successfully"}
 RESTART_DELAY_MAX_S: Final = 10.0
+EXITS_WITHIN_S: Final = 1.0
 LINE_BYTES_MAX: Final = 1 << 16
 
 
@@ -48,6 +52,22 @@ class HealthCheck:
     start_period_s: float = 0.0  # in which failures do not count
     start_interval_s: float = 5.0
     failures: int = 3
+
+
+@dataclass(frozen=True)
+class _HookFailure:
+    hook: Hook
+    result: bytes | Exception
+
+    def __str__(self) -> str:
+        return str(describe_result(self.hook, self.result))
+
+
+@dataclass(frozen=True)
+class Hooks:
+    post_start: Sequence[Hook] = ()
+    pre_stop: Sequence[Hook] = ()
+    pre_stop_timeout_s: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,6 +88,8 @@ class Process:
     grace_s: float = 10.0
     init: bool = False  # with `pid_1` in its plan: run the command below a minimal init
     kill_if_unhandled: bool = False  # do not wait for a PID 1 that discards its stop signal
+    hooks: Hooks = Hooks()
+    root: Path = Path()  # of its image, which has the users of its hooks
 
     def restarts(self, status: int, count: int) -> bool:
         """Apply the restart policy to an exit, after `count` earlier restarts."""
@@ -95,6 +117,7 @@ class Supervisor(ForegroundSupervisor):
         self._background = background
         self._width = max(map(len, self._processes))
         self._conditions: dict[tuple[str, str], asyncio.Future[bool]] = {}
+        self._hook_tasks: list[asyncio.Task[object]] = []  # they may last until their container exits
 
     async def run(self) -> int:
         """Return 0, 1 if a service failed, or 128 + N after signal N."""
@@ -169,10 +192,50 @@ class Supervisor(ForegroundSupervisor):
                 options = LaunchOptions(joins=self._namespaces.user, network=network, control=control)
                 child = Child(name=name, plan=plan, container=container, options=options, prefix=prefix)
                 exited = held.enter_context(self.start(child))
+            if process.hooks.post_start and not await self._post_start(process, exited):
+                return await exited
             self._settle(name, STARTED, met=True)
             self._record(name, "running" if process.health_check is None else "starting")
             held.callback(asyncio.create_task(self._check_health(process)).cancel)
             return await exited
+
+    async def _post_start(self, process: Process, exited: asyncio.Task[int]) -> bool:
+        """Whether the service has started. As in Compose, a hook that fails ends `up`."""
+        self._record(process.name, "starting")
+        failure = await self._run_hooks(process, process.hooks.post_start)
+        if failure is None:
+            return True
+        if may_be_cut_short(failure.result):
+            await asyncio.wait([exited], timeout=EXITS_WITHIN_S)
+            if exited.done():
+                return True
+        self.stop(1, f"{process.name}: post_start hook {failure}")
+        return False
+
+    async def _pre_stop(self, process: Process) -> None:
+        hooks = asyncio.create_task(self._run_hooks(process, process.hooks.pre_stop))
+        self._hook_tasks.append(hooks)
+        await asyncio.wait([hooks], timeout=process.hooks.pre_stop_timeout_s)
+        failure = hooks.result() if hooks.done() else f"still runs after {process.hooks.pre_stop_timeout_s:g} s"
+        if failure is not None:
+            _report(f"{process.name}: pre_stop hook {failure}")
+
+    async def _run_hooks(self, process: Process, hooks: Sequence[Hook]) -> _HookFailure | None:
+        """Run them in order, and return the first failure."""
+        reading, writing = os.pipe()
+        relay = asyncio.create_task(self._relay(reading, f"{process.name:{self._width}} | "))
+        relay.add_done_callback(lambda _: os.close(reading))
+        self._hook_tasks = [*(task for task in self._hook_tasks if not task.done()), relay]
+        with open(writing, "wb"):
+            for hook in hooks:
+                try:
+                    with start_hook(hook, self._scratch / f"{process.name}.run", process.root, writing) as connection:
+                        response = await asyncio.get_running_loop().sock_recv(connection, ANSWER_BYTES_MAX)
+                except (OSError, UnknownAccount) as error:
+                    return _HookFailure(hook, error)
+                if describe_result(hook, response):
+                    return _HookFailure(hook, response)
+        return None
 
     def _listen(self, name: str, stack: contextlib.ExitStack) -> int:
         """Create the socket on which the container's init accepts exec requests."""
@@ -223,6 +286,8 @@ class Supervisor(ForegroundSupervisor):
             if dependents & other.depends_on.keys():
                 dependents.add(other.name)
                 await asyncio.wait([self.tasks[other.name]])
+        if process.hooks.pre_stop and process.name in self.running:
+            await self._pre_stop(process)
         if (container := self.running.get(process.name)) is None:
             return
         if not (process.kill_if_unhandled and _is_deaf(container.pid, process.stop_signal)):

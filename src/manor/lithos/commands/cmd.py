@@ -18,6 +18,7 @@ import msgspec
 from manor.container import terminal
 from manor.container.launch import Container, LaunchFailed
 from manor.kernel import process
+from manor.lithos.commands.command_hooks import HookThread
 from manor.lithos.commands.detach import fork_to_background
 from manor.lithos.commands.options import add_log_options, parser, require_sandbox, run_reporting_errors
 from manor.lithos.commands.overrides import Overrides, add_override_options, find_program, one_off_instance
@@ -27,7 +28,7 @@ from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_pr
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
 from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.processes import entry_of_instance
-from manor.lithos.formats.state import Ending, Life, Record, RecordStore, read_life
+from manor.lithos.formats.state import Ending, Life, PendingHooks, Record, RecordStore, read_life
 from manor.lithos.instance.container_exec import MAIN_ENVIRON, allow_reopening, run_inside
 from manor.lithos.instance.foreground import hold_signals, wait_in_foreground
 from manor.lithos.instance.host import Host, prepare, require_root
@@ -182,7 +183,11 @@ def _run_container(options: argparse.Namespace, config: MasterConfig, places: Pl
             detach()
         if options.attached:
             stop_on_hangup(places, started.record)
-        return _wait(instance.limits, started, shared, host)
+        hooks = HookThread("post-start", record.hooks.post_start, started.record, places.files_of(record.id))
+        hooks.start()
+        status = _wait(instance.limits, started, shared, host)
+        hooks.join()
+        return status or int(hooks.has_failed)
     except (StartRefused, LaunchFailed) as error:
         log.error('Cannot start "%s": %s', instance.name, error)
         raise Fatal(f"cannot start {instance.name}: {error}") from error
@@ -265,6 +270,7 @@ def _record(instance: Instance, host: Host, *, interactive: bool) -> Record:
     return msgspec.structs.replace(
         command_record(instance, host),
         kill_timeout=instance.container.kill_timeout,
+        hooks=PendingHooks.of(instance.container),
         stop_signal=instance.container.stop_signal,
         kill_if_unhandled=instance.container.kill_if_unhandled,
         normal_exit_codes=instance.container.normal_exit_codes,

@@ -117,6 +117,7 @@ def one_off_instance(
     copy_to = vars(options).get("copy_to")  # callers from before these options do not set them
     if copied := copy_to or vars(options).get("copy_from"):
         require_stored(config, copied)
+        config = msgspec.structs.replace(config, post_start=())
     if copy_to:
         config = with_only_stored_writes(config, entry.config)
     config = msgspec.structs.replace(
@@ -174,6 +175,7 @@ def _as_command(config: ContainerConfig) -> ContainerConfig:
         health=None,
         restart_process_only=False,
         depends_on=(),
+        pre_stop=(),
     )
 
 

@@ -15,6 +15,7 @@ from typing import Final
 from manor.container.launch import send_signal
 from manor.container.pid_one import discards_signal
 from manor.kernel.process import is_alive
+from manor.lithos.commands.command_hooks import HookThread
 from manor.lithos.errors import Fatal
 from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.running_commands import command_records
@@ -73,8 +74,11 @@ def _stop(places: Places, record: Record, number: int | None) -> None:
     is_first = _mark(places, record)  # many programs take a second stop signal as an order to abort
     if number is None:
         if is_first:
+            hooks = HookThread("pre-stop", record.hooks.pre_stop, record, places.files_of(record.id))
+            hooks.start()
+            hooks.join(record.hooks.pre_stop_timeout)
             _send(record, _stop_signal(record))
-        deadline = time.monotonic() + record.kill_timeout
+        deadline = time.monotonic() + record.kill_timeout + (0 if is_first else record.hooks.pre_stop_timeout)
         while is_alive(record.init_pid, record.init_start_time) and time.monotonic() < deadline:
             time.sleep(POLL_S)
     _send(record, signal.SIGKILL)

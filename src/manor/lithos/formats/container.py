@@ -311,10 +311,25 @@ class Ulimit(msgspec.Struct, frozen=True, kw_only=True):
             yield ("soft",), f"the soft limit is above the hard one; write at most {self.hard}"
 
 
+PRE_STOP_TIMEOUT_S: Final = 60.0
+HOOKS_BYTES_MAX: Final = 2**17  # they are copied into each record, whose size is limited
 SUPPLEMENTARY_GROUPS_MAX: Final = 62  # manor-init takes 64 ids, including the user and primary group
 
 EnvironmentName = Annotated[str, Check(_variable_problem)]
 SecretEnviron = dict[EnvironmentName, Secret]
+
+
+class Hook(msgspec.Struct, frozen=True, kw_only=True):
+    """A program that runs in the container, by default with the main process's user, directory and environment."""
+
+    exec: tuple[Text, ...]
+    user: Text = ""  # USER[:GROUP], names or numbers in the container
+    workdir: AbsolutePath | None = None
+    environ: tuple[Annotated[str, Pattern(r"[^=\0]+=[^\0]*|<secret:[^\0]+>", "write `NAME=VALUE`")], ...] = ()
+
+    def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
+        if not self.exec:
+            yield ("exec",), "the command is empty; name a program"
 
 
 class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -372,6 +387,9 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     stop_signal: Literal["TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH", "ABRT", "ALRM", "KILL", "PWR"] = "TERM"
     kill_if_unhandled: bool = False
     pre_stop_delay: Timeout = 0.0
+    post_start: tuple[Hook, ...] = ()
+    pre_stop: tuple[Hook, ...] = ()
+    pre_stop_timeout: Timeout = PRE_STOP_TIMEOUT_S
     readiness: Probe | None = None
     health: Probe | None = None
     normal_exit_codes: tuple[Annotated[int, Range(0, 255)], ...] = ()
@@ -390,6 +408,11 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
             yield ("pid_1",), "PID 1 cannot be restarted in the same container; remove `restart-process-only`"
         if self.restart != "always" and self.restart_process_only:
             yield ("restart",), "`restart-process-only` restarts always; remove one of the two"
+        if self.post_start and (self.restart_process_only or self.wants_notify_socket):
+            yield ("post_start",), "`post-start` cannot be used with `restart-process-only` or `notify`; remove one"
+        for option, hooks in (("post_start", self.post_start), ("pre_stop", self.pre_stop)):
+            if len(msgspec.json.encode(hooks)) > HOOKS_BYTES_MAX:
+                yield (option,), f"the hooks exceed {HOOKS_BYTES_MAX >> 10} KiB; move them into a script"
         if self.init and not self.pid_1:
             yield ("init",), "without `pid-1` the process already has an init; remove `init`, or add `pid-1: true`"
         if self.internal and not self.networks:

@@ -15,6 +15,7 @@ import msgspec
 
 from manor.kernel.files import write_whole
 from manor.lithos.errors import RecordError
+from manor.lithos.formats.container import ContainerConfig, Hook
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.processes import entry_of_instance
 
@@ -30,6 +31,23 @@ class Drain(msgspec.Struct, frozen=True, kw_only=True):
     since: float
     ports: tuple[int, ...] = ()
     request_ports: tuple[int, ...] = ()
+
+
+class PendingHooks(msgspec.Struct, frozen=True, kw_only=True):
+    """The hooks that a container has yet to run. Its config may be gone by the time that it stops."""
+
+    post_start: tuple[Hook, ...] = ()
+    pre_stop: tuple[Hook, ...] = ()
+    pre_stop_timeout: float = 0.0
+    is_stopping: bool = False  # `pre_stop` has begun
+    runs: int = 0  # finished so far
+    failure: str | None = None  # of the first of `post_start`
+    retry_at: float = 0.0
+
+    @classmethod
+    def of(cls, config: ContainerConfig) -> PendingHooks:
+        timeout_s = config.pre_stop_timeout if config.pre_stop else 0.0
+        return cls(post_start=config.post_start, pre_stop=config.pre_stop, pre_stop_timeout=timeout_s)
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,6 +101,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     stop_signal: str = "TERM"
     kill_if_unhandled: bool = False
     stop_reason: str | None = None
+    hooks: PendingHooks = PendingHooks()
     ports: dict[str, int] = {}
     address: str | None = None
     link_group: int | None = None  # with `network: routed`: identifies its access rights to nftables
@@ -261,6 +280,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         pending: a configuration change that the running container has not picked up.
         waits_for: the service in `depends-on` that holds up its first start.
         check_cannot_run: present while the program of its readiness check is missing or not executable.
+        hook_failed: present while the last attempt of a `post-start` hook has failed.
     """
 
     name: str
@@ -282,6 +302,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     pending: str | None = None
     waits_for: str | None = None
     check_cannot_run: bool | msgspec.UnsetType = msgspec.UNSET
+    hook_failed: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -94,6 +94,8 @@ def container_plan(instance: Instance, prepared: Prepared) -> Plan:
         plan["hostname"] = hostname
     if instance.set_id:
         plan["set_id"] = capability_mask(instance.capabilities_of(0))
+    elif config.pid_1 and any(hook.user for hook in (*config.post_start, *config.pre_stop)):
+        plan["exec_root"] = capability_mask(instance.capabilities_of(0))
     return plan
 
 

@@ -51,6 +51,7 @@ from manor.lithos.instance.start import (
 from manor.lithos.log import LEVELS, log
 from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS
 from manor.lithos.master.file_watcher import FileWatcher
+from manor.lithos.master.hook_runner import run_hook
 from manor.lithos.master.notify_reader import NotifyReader
 from manor.lithos.master.preparation import ImagePreparer
 from manor.lithos.master.publish import WRITE_AGAIN_S, Metrics, StatusPublisher
@@ -370,6 +371,8 @@ class Master:
                 self._notify_reader.end(record.id)
             case e.RunProbe():
                 self._spawn(action.record.id, self._probe(action))
+            case e.RunHook():
+                self._spawn(action.record.id, self._run_hook(action))
             case e.Log(level, text):
                 log.log(LEVELS[level], text)
             case e.WriteOutput(record, text):
@@ -634,6 +637,9 @@ class Master:
                 pass
 
     # --- readiness and health -----------------------------------------------------------------------------------------
+
+    async def _run_hook(self, request: e.RunHook) -> None:
+        self._feed(await run_hook(request, self._host.places.files_of(request.record.id)))
 
     async def _probe(self, asked: e.RunProbe) -> None:
         done = e.ProbeDone(asked.record.id, "the probe itself failed")

@@ -191,6 +191,10 @@ def _limit_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[
     for option in ("writable_root", "pid_1"):
         if getattr(config, option) and not limits.own_ids:
             yield container(option, f"`{option.replace('_', '-')}` needs `own-ids: true` in the sandbox; add it there")
+    may_choose_user = limits.own_ids and not (limits.allow_users or limits.allow_groups)
+    for option, hooks in (("post_start", config.post_start), ("pre_stop", config.pre_stop)):
+        if not may_choose_user and any(hook.user for hook in hooks):
+            yield container(option, "a hook's `user` needs a sandbox with `own-ids` that allows all ids; remove it")
     if config.host_network and limits.network != "host":
         yield container("host_network", "the sandbox does not allow this; set `allow-host-network: true` there")
     if config.shared_network and limits.network == "bridged":

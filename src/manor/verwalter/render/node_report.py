@@ -315,6 +315,7 @@ class Reporter:
                     error=one.error or one.pending,
                     exit_status=one.exit_status,
                     check_cannot_run=one.check_cannot_run,
+                    hook_failed=one.hook_failed,
                 )
                 for one in (status.instances if status is not None else ())
             },

@@ -48,6 +48,7 @@ class Instance(msgspec.Struct, kw_only=True):
     error: str | None = None
     exit_status: int | None = None  # of its last exit; 128 + N after signal N
     check_cannot_run: bool | msgspec.UnsetType = msgspec.UNSET  # so it will never be ready
+    hook_failed: bool | msgspec.UnsetType = msgspec.UNSET  # one of `post-start`
 
 
 class Job(msgspec.Struct, kw_only=True):

@@ -20,6 +20,8 @@ def final_failure(this: RoleRound, slot: str) -> str | None:
         for host, instance in _instances(this, daemon, slot):
             if instance["state"] == "failed":
                 return f"{daemon} on {host} {instance.get('error') or 'has failed'}"
+            if instance.get("hook_failed"):
+                return f"{daemon} on {host}: {instance.get('error')}"
             if instance.get("check_cannot_run"):
                 return f"the health check of {daemon} cannot be executed on {host}: {instance.get('error')}"
     return None
