@@ -10,7 +10,6 @@ import pytest
 
 from manor.demo.wait import wait_until
 from tests.compose.deployment import DOMAIN, bare_nodes, django_project, set_version
-from tests.compose.installation import install_forum
 from tests.demo.snapshot import installed_tree
 from tests.docs.previews import follow_preview_guide
 from tests.vagga.oci_images import busybox_layer, write_layout
@@ -222,6 +221,9 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
 
 
 def test_installation_steps_precede_the_first_deployment_and_end_with_down(user, tmp_path):
+    pytest.register_assert_rewrite("tests.compose.installation")
+    from tests.compose.installation import install_forum
+
     install_forum(user, tmp_path, curl)
 
 

@@ -427,9 +427,9 @@ def test_the_deployment_after_a_setup_release_is_a_first_one(play):
     first["setup_services"] = ["db"]
     first["role"] = {"daemons": DECLARATION["daemons"] | {"web": {"instances": 0}}}
     assert role(after(play, 1))["setup_only"]
-    (before,) = database(play)
-    assert deploy(play, "v2", web="broken")["ok"]
+    ((name, process),) = running(play).items()
+    assert deploy(play, "v2", DECLARATION | {"commands": {"migrate": {"before-deploy": True}}}, web="broken")["ok"]
     last = role(after(play, 3))
     assert (last["version"], last["rollback_to"], last.get("setup_only")) == ("v2", None, None)
-    assert list(database(play)) == [before]
+    assert running(play)[name] is process
     assert "made for `manor run`" in answer_to(play, role="site", action="start_update", version="v1")["error"]

@@ -324,9 +324,15 @@ def prepare_first(this: RoleRound) -> bool:
 
 
 def needed_first(this: RoleRound) -> list[str]:
-    """The daemons that start before a first version's migrations, because those depend on them."""
+    """The daemons that start before a first version's migrations, because those depend on them.
+
+    One that is ready already, because `manor run` has started it, keeps running too.
+    """
     commands = _first_commands(this)[: this.state.preparing + 1]
-    return this.role.with_dependencies(daemon for name in commands for daemon in this.role.commands[name].after)
+    needed = [daemon for name in commands for daemon in this.role.commands[name].after]
+    slot = this.state.slot
+    ready = [name for name in this.role.daemons if this.ready(name, slot, this.placed(name, slot), any_age=True)]
+    return this.role.with_dependencies([*needed, *ready])
 
 
 def _clock(moment_ms: int) -> str:
