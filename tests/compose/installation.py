@@ -72,7 +72,10 @@ def install_forum(user, project, curl):
     assert services()["app"]["ready"] == 0
     assert manor("exec", "db", "busybox", "cat", "/rows/log", "/dev/shm/hook") == "started\nas 999\n"
 
-    _interrupt_run(user, project)
+    assert _interrupt_run(user, project, signal.SIGINT) == (130, b"bye\n")
+    assert "7002" not in sleepers()
+    _interrupt_run(user, project, signal.SIGKILL)
+    wait_until("the end of the abandoned container", lambda: "7002" not in sleepers(), within_s=90)
     stopped = manor("run", "-d", "db", "busybox", "sleep", "7003").strip()
     manor("run", "-d", "db", "busybox", "sleep", "7004")
     wait_until("the listing", lambda: stopped in manor("ps") and services()["report"].get("runs"), within_s=90)
@@ -82,8 +85,8 @@ def install_forum(user, project, curl):
     assert not sleepers()
 
 
-def _interrupt_run(user, project):
-    script = "trap 'echo bye > /rows/last; exit' TERM; busybox sleep 7002 & echo started; wait"
+def _interrupt_run(user, project, number):
+    script = "trap 'echo bye; exit' TERM; busybox sleep 7002 & echo started; wait"
     client = subprocess.Popen(
         [Path(sys.executable).with_name("manor"), "run", "db", "sh", "-c", script],
         cwd=project,
@@ -95,6 +98,5 @@ def _interrupt_run(user, project):
     )
     with client.stdout:
         assert client.stdout.readline() == b"started\n"
-        os.killpg(client.pid, signal.SIGINT)
-        assert client.wait(120) == 130
-    assert user.manor(project, "exec", "db", "busybox", "cat", "/rows/last") == "bye\n"
+        os.killpg(client.pid, number)
+        return client.wait(120), client.stdout.read()

@@ -86,7 +86,7 @@ def _one_off(context: Context, service: _StoppedService, flag: str) -> tuple[str
     plan = plan_one_off(service.view, service.project, service.name, service.setup, allowed)
     if not tracks_runs(service.view, plan.node):
         raise ManorError(f"`{service.name}` does not run; start it, or upgrade {plan.node} with `manor setup`")
-    script = 'exec lithos_cmd --one-off --attached --entrypoint= "$@"'
+    script = 'exec lithos_cmd --one-off --entrypoint= "$@"'
     start = ["sh", flag, *plan.words]
     return plan.node, lambda words: script_command(context, hosts[plan.node], script, [*start, *words], terminal=False)
 

@@ -20,7 +20,7 @@ from manor.verwalter.scheduler.roles.state import Setup
 _LITHOS_CMD: Final = 'exec lithos_cmd "$@"'
 _INTERRUPTIONS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _REPORTED_WITHIN_S: Final = 5.0
-_OUTPUT_WITHIN_S: Final = 2.0
+_OUTPUT_WITHIN_S: Final = 10.0
 
 
 def tracks_runs(view: ClusterView, node: str) -> bool:

@@ -11,7 +11,7 @@ from tests.lithos.machine import BIN, shell, wait_until
 pytestmark = pytest.mark.system
 
 ONE_OFF = ("--one-off", "--image", "first", "/config/web.yaml", "shop", "web")
-GRACEFUL = "trap 'echo bye; exit 0' USR1; echo started; while :; do sleep 0.1; done"
+GRACEFUL = "trap 'echo bye >&2; exit 0' USR1; echo started; while :; do sleep 0.1; done"
 
 
 def prepare(machine, config):
@@ -47,9 +47,9 @@ def test_a_stopped_container_gets_its_signal_and_has_not_succeeded(machine, how)
         if how == "stop":
             assert cmd("--stop", "it").returncode == 0
         else:
-            client.stderr.close()
+            client.stdout.close()
         assert client.wait(60) == 143
-        assert client.stdout.read() == b"bye\n"
+        assert client.stderr.read() == b"bye\n"
 
 
 def test_a_copy_can_write_only_what_the_service_will_see(machine):

@@ -92,7 +92,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     made.add_argument("--resume", metavar="ID", help="start nothing, but wait for a run whose lithos_cmd was killed")
     made.add_argument("--name", metavar="LABEL", help="a second name for the container, for --stop")
     mode = made.add_mutually_exclusive_group()
-    mode.add_argument("--attached", action="store_true", help="stop the container if the reader of stderr goes away")
+    mode.add_argument("--attached", action="store_true", help="stop the container once nobody reads its output")
     mode.add_argument("--detach", action="store_true", help="like --batch, but return once the container runs")
     mode.add_argument("--stop", nargs="+", metavar="NAME", help="stop these commands' containers, and wait for that")
     text = "with --stop: send this signal instead, and wait only after SIGKILL"

@@ -39,10 +39,11 @@ def was_stopped(places: Places, record: Record) -> bool:
 
 
 def stop_on_hangup(places: Places, record: Record) -> None:
-    """Stop the container once nobody reads our standard error. Without a terminal, sshd sends no signal."""
+    """Stop the container once nobody reads our output. Without a terminal, sshd sends no signal."""
 
     def watch() -> None:
         hangup = select.poll()
+        hangup.register(1, 0)  # on a shared connection, sshd closes only this one
         hangup.register(2, 0)
         hangup.poll()
         _stop(places, record, None)

@@ -45,4 +45,4 @@ def describe_result(hook: Hook, result: bytes | Exception) -> str | None:
 
 def may_be_cut_short(result: bytes | Exception) -> bool:
     """Whether the exit of its container could have given a hook this result."""
-    return isinstance(result, OSError) or result in (b"", b"137")
+    return isinstance(result, Exception) or result in (b"", b"137")
