@@ -323,3 +323,9 @@ volumes:
     assert (role.no_backup, role.backups["rows"].keep) == (("cache",), 3)
     with pytest.raises(ConfigError, match=r"compose.yaml:13:\d+: `` is not a boolean"):
         meaning('"${UNSET}"')
+
+
+def test_a_dependency_with_a_hook_is_awaited_until_it_is_ready(directory):
+    hooked = "{build: ., post_start: [{command: seed}]}"
+    text = f"services: {{db: {hooked}, cache: {{build: .}}, web: {{build: ., depends_on: [db, cache]}}}}"
+    assert Compiled(directory, text).native.release["daemons"]["web"]["after_started"] == ["cache"]

@@ -10,11 +10,15 @@ from manor.cli.runner import Context
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay, QuietDisplay
-from manor.deployment.dependencies import dependency_graph, needed_services
+from manor.deployment.dependencies import dependency_graph, needed_services, start_stopped
 from manor.deployment.release import Release
-from manor.deployment.services import ClusterView
+from manor.deployment.services import ClusterView, manual_counts
 from manor.deployment.setup_release import restrict_release, started_services, wait_for_jobs
 from manor.verwalter.schedule import found_at
+
+
+class _DeployedMeanwhile(Exception):
+    """While this command built the project, or waited for its turn."""
 
 
 def deploy_for_run(context: Context, view: ClusterView, local: Project, service: str) -> None:
@@ -34,6 +38,11 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
     what = f"only {', '.join(sorted(started))}" if started else "no service"
     context.warn(f"{local.name} is not deployed on `{context.cluster.name}` yet; building it, and starting {what}")
 
+    counts = manual_counts(view.schedule, local.name)
+    stopped = [name for name in earlier if name in needed and name in counts and counts[name].count == 0]
+    if not context.options.no_deps:
+        start_stopped(context.agent, local.name, stopped, context.warn)  # the release's jobs may wait for them
+
     options = deploy.main.parser().parse_args(["--no-follow", "--remove-orphans"])
     options.file = context.project.files
     options.env_file = context.project.env_files
@@ -42,9 +51,15 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
     releases = []
 
     def restrict(release: Release) -> None:
+        latest = ClusterView.fetch(context.agent)
+        if local.name in latest.projects and not latest.is_setup_only(local.name):
+            raise _DeployedMeanwhile
         restrict_release(release.metadata, started)
         releases.append(release)
 
     with contextlib.redirect_stdout(sys.stderr), contextlib.ExitStack() as lock:  # standard output is the container's
-        deploy.deploy_compose(options, context.options.cluster, QuietDisplay(LinesDisplay()), lock, restrict)
+        try:
+            deploy.deploy_compose(options, context.options.cluster, QuietDisplay(LinesDisplay()), lock, restrict)
+        except _DeployedMeanwhile:
+            return
     wait_for_jobs(context.agent, local.name, releases[0].version or None, context.warn)

@@ -83,7 +83,8 @@ def _run(context: Context) -> int:
     words = [*flags, *plan.words, *options.words]
     if not tracks_runs(view, plan.node):
         return _run_on_old_node(context, plan.node, f'{REQUIRE_NEW_NODE}exec lithos_cmd --one-off "$@"', ["sh", *words])
-    status = _run_container(context, project, service, plan.node, ["--one-off", *words])
+    attached = [] if options.detach else ["--attached"]  # a declared command, such as a migration, outlives its reader
+    status = _run_container(context, project, service, plan.node, [*attached, "--one-off", *words])
     if deployed is not None and status == 0:
         pin_written_volumes(context, view, project, setup, plan.node)
     return status
@@ -92,7 +93,7 @@ def _run(context: Context) -> int:
 def _run_container(context: Context, project: str, service: str, node: str, words: Sequence[str]) -> int:
     options = context.options
     name = run_name(service, secrets.randbits(32))
-    words = ["sh", f"--name={name}", "--detach" if options.detach else "--attached", *words]
+    words = ["sh", f"--name={name}", *["--detach"] * options.detach, *words]
     terminal = not (options.no_tty or options.detach)
     command = script_command(context, reachable_hosts(context)[node], 'exec lithos_cmd "$@"', words, terminal=terminal)
     if not options.detach:

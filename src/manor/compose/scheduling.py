@@ -65,9 +65,10 @@ def awaited_daemons(service: Service, services: Mapping[str, Service]) -> list[s
 
 
 def only_started_daemons(service: Service, services: Mapping[str, Service]) -> list[str]:
-    """Those of `awaited_daemons` that need not become healthy."""
+    """Those of `awaited_daemons` that need not become healthy. Only readiness tells that `post_start` is done."""
     dependencies = service.spec.depends_on
-    return [name for name in awaited_daemons(service, services) if dependencies[name].condition == "service_started"]
+    without_hooks = (name for name in awaited_daemons(service, services) if not services[name].spec.post_start)
+    return [name for name in without_hooks if dependencies[name].condition == "service_started"]
 
 
 def declare_update(services: Iterable[Service], commands: list[str]) -> Data:

@@ -51,7 +51,7 @@ def dependency_graph(view: ClusterView, project: str, local: Project | None) -> 
                 how.required,
                 how.condition == "service_healthy",
                 tuple(specs[other].profiles),
-                only_started=how.condition == "service_started",
+                only_started=how.condition == "service_started" and not specs[other].post_start,
             )
             for other, how in spec.depends_on.items()
             if other in specs
@@ -90,11 +90,15 @@ def plan_dependencies(graph: Graph, services: Mapping[str, ServiceStatus], servi
     return plan
 
 
-def start_dependencies(agent: Client, project: str, plan: DependencyPlan, say: Callable[[str], None]) -> None:
-    """Carry out a plan. Raises ManorError if a dependency that must be healthy does not get there."""
-    for name in plan.stopped:
+def start_stopped(agent: Client, project: str, names: Collection[str], say: Callable[[str], None]) -> None:
+    for name in names:
         say(f"starting {name}, which was stopped; it keeps running afterwards")
         send_action(agent, project, action="scale", daemon=name, count="auto")
+
+
+def start_dependencies(agent: Client, project: str, plan: DependencyPlan, say: Callable[[str], None]) -> None:
+    """Carry out a plan. Raises ManorError if a dependency that must be healthy does not get there."""
+    start_stopped(agent, project, plan.stopped, say)
     left = {dependency.service for dependency in plan.awaited}
     essential = {one.service for one in plan.awaited if one.is_required and one.must_be_healthy}
     lenient = left - {dependency.service for dependency in plan.awaited if not dependency.only_started}

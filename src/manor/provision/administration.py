@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from manor.config.errors import ManorError
-from manor.http.client import ClientError, Refused
+from manor.http.client import ClientError, NotAuthorised
 from manor.provision import credentials, local_copy
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
@@ -21,7 +21,7 @@ from manor.trust.tokens import TokenEntry
 
 Say = Callable[[str], None]
 
-RELOAD_PAUSES_S: Final = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0)  # fewer attempts than would lock the token out
+RELOAD_PAUSES_S: Final = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0)  # fewer attempts than would lock the token out
 
 
 def log_in(cluster: Cluster, login: str, name: str | None, warn: Say) -> None:
@@ -112,7 +112,7 @@ def _wait_for_token(cluster: Cluster, host: Host) -> None:
         try:
             cluster.agent(host).get("/v1/status")
         except ClientError as error:
-            if isinstance(error, Refused) and error.status == 401:
+            if isinstance(error, NotAuthorised):
                 time.sleep(pause_s)
                 continue
         return

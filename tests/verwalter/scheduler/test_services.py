@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from manor.lithos import process_config as lithos
+from manor.verwalter.ingress.routes import scheduled_routes
 from manor.verwalter.scheduler.services import DRAINING_MS, service_map
 
 DB = {"shop": {"services": {"db": {"listen": [5432, "5432/tcp", "53/udp"]}}}}
@@ -137,3 +138,11 @@ def test_starting_instances_get_traffic_only_until_one_has_been_ready():
         parents = [derive(roles, {"x": node(**{slot: state})}, slots=slot, parents=parents)]
         found.append(parents[0]["services"]["shop/db"].get("never_ready", False))
     assert found == [True, True, False, False, False]
+
+
+def test_compress_is_stored_where_an_older_node_does_not_stumble_over_it():
+    routes = [{"domain": "a.test", "path": "/plain", "port": 80}, {"domain": "b.test", "port": 80, "compress": True}]
+    network = derive({"shop": {"services": {"db": {"listen": [80], "routes": routes}}}}, {"x": node(a="ready")})
+    assert "compress" not in str(network["extended_ingress"])
+    found = {route.domain: route.options.compress for route in scheduled_routes({"network": network})}
+    assert found == {"a.test": False, "b.test": True}

@@ -160,7 +160,7 @@ def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Re
 
 def _running(service: Service, here: Backend, records: Iterable[Record]) -> list[Record]:
     entries = {f"{service.sandbox}/{entry}" for entry in here.entries}
-    running = (record for record in records if record.state == "running")
+    running = (record for record in records if record.state == "running" and not record.hooks.post_start)
     return [record for record in running if InstanceName.parse(record.name).entry in entries]
 
 

@@ -166,10 +166,18 @@ def split_routes(routes: Sequence[Route]) -> tuple[list[Route], list[Route]]:
 def scheduled_routes(data: object) -> list[Route]:
     """The routes that a schedule has granted."""
     routes: list[Route] = []
-    for key in ("ingress", "extended_ingress"):
-        with contextlib.suppress(msgspec.ValidationError):  # a custom scheduler's own `network`
-            routes += msgspec.convert(found_at(data, "network", key) or [], list[Route])
+    with contextlib.suppress(msgspec.ValidationError):  # a custom scheduler's own `network`
+        routes += msgspec.convert(found_at(data, "network", "ingress") or [], list[Route])
+    with contextlib.suppress(msgspec.ValidationError):
+        extended = msgspec.convert(found_at(data, "network", "extended_ingress") or [], list[Route])
+        compressed = msgspec.convert(found_at(data, "network", "compressed_ingress") or [], set[int])
+        routes += [_with_compress(route) if index in compressed else route for index, route in enumerate(extended)]
     return routes
+
+
+def _with_compress(route: Route) -> Route:
+    options = route.options and msgspec.structs.replace(route.options, compress=True)
+    return msgspec.structs.replace(route, options=options)
 
 
 def served_domains(data: Mapping[str, Any]) -> dict[str, str]:

@@ -145,7 +145,9 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     routes, refused = grant((route for name in services for route in declared[name].routes), held)
     errors |= {route.service: reason for route, reason in refused.items()}
     plain, extended = (msgspec.json.decode(msgspec.json.encode(part)) for part in split_routes(routes))
-    extra = {"ingress": plain, "extended_ingress": extended, "errors": errors}
+    # An older node would drop all of them for an option that it does not know.
+    compressed = [index for index, route in enumerate(extended) if (route.get("options") or {}).pop("compress", False)]
+    extra = {"ingress": plain, "extended_ingress": extended, "compressed_ingress": compressed, "errors": errors}
     return {**msgspec.json.decode(msgspec.json.encode(result)), **{key: one for key, one in extra.items() if one}}
 
 
