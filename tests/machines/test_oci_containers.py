@@ -50,6 +50,7 @@ def test_a_delivered_image_runs_with_its_owners_a_writable_root_and_a_volume(ful
             f"volume {run} root 1", str(64 << 20), "No space", "listens", "1 65536",
         ]  # fmt: skip
     run_layer_on_it(node)
+    run_set_id_program(node)
 
 
 def run_layer_on_it(node):
@@ -62,3 +63,20 @@ def run_layer_on_it(node):
     node.write(f"{top}/.manor-layer", "manor-layer 1\nbelow db.1\ndeleted data\ndeleted tmp")
     node.write("/etc/lithos/processes/db.yaml", "job: {kind: Command, image: db.2, config: /config/image.yaml}")
     assert node.run("lithos_cmd --tee db job").splitlines() == ["640 0:42", "600 7:8", "new"]
+
+
+def run_set_id_program(node):
+    """Such a container is started without bubblewrap."""
+    script = "/usr/bin/id -ru; /usr/bin/id -u; stat -c %h /usr/bin/id; cat /sys/fs/cgroup/memory.max"
+    config = {"kind": "Command", "executable": "/bin/sh", "arguments": ["-ec", script], "writable-root": True}
+    config |= {"set-id": True, "pid-1": True, "user-id": 9, "group-id": 9, "memory-limit": "64Mi"}
+    top = "/var/lib/lithos/containers/db/db.3"
+    node.write(f"{top}/config/image.yaml", json.dumps(config))
+    node.write(f"{top}/.manor-layer", "manor-layer 1\nbelow db.1")
+    node.write(f"{top}/.manor-privileges", "4000 0 0 0 usr/bin/id")
+    node.run(
+        f"cp -L --parents /usr/bin/id $(ldd /usr/bin/id | grep -o '/[^ ]*') {top}; ln {top}/usr/bin/id {top}/equal"
+    )
+    node.run(f"chown -R verwalter: {top}")
+    node.write("/etc/lithos/processes/db.yaml", "job: {kind: Command, image: db.3, config: /config/image.yaml}")
+    assert node.run("lithos_cmd --tee db job").splitlines() == ["9", "0", "1", str(64 << 20)]
