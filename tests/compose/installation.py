@@ -27,6 +27,7 @@ services:
     command: sh -c 'echo started >> /rows/log; exec busybox httpd -f -h /rows'
     healthcheck: {test: "busybox wget -O /dev/null http://127.0.0.1/log", interval: 1s, retries: 60}
     post_start: [{command: "sh -c 'echo $$WORD $$(busybox id -u) > /dev/shm/hook'", user: app, environment: {WORD: as}}]
+    environment: {EDITED: before, KEPT: same}
     volumes: [rows:/rows]
   seed: {image: oci:busybox, command: "sh -c 'echo seeded > /rows/seed'", volumes: [rows:/rows]}
   report: {image: oci:busybox, command: busybox sleep 7001, x-manor: {schedule: every 5s}}
@@ -72,6 +73,12 @@ def install_forum(user, project, curl):
     assert services()["app"]["ready"] == 0
     assert manor("exec", "db", "busybox", "cat", "/rows/log", "/dev/shm/hook") == "started\nas 999\n"
 
+    (project / "compose.yaml").write_text(COMPOSE.replace("EDITED: before", "EDITED: after"))
+    words = ["db", "sh", "-c", "busybox sleep 1; echo $EDITED; exit 3"]
+    assert "without your local EDITED; " in manor("run", *words, status=3)
+    assert manor("run", "--build", "db", "sh", "-c", "busybox sleep 1; echo $EDITED") == "after\n"
+    (project / "compose.yaml").write_text(COMPOSE)
+
     assert _interrupt_run(user, project, signal.SIGINT) == (130, b"bye\n")
     assert "7002" not in sleepers()
     _interrupt_run(user, project, signal.SIGKILL)
@@ -79,6 +86,8 @@ def install_forum(user, project, curl):
     stopped = manor("run", "-d", "db", "busybox", "sleep", "7003").strip()
     manor("run", "-d", "db", "busybox", "sleep", "7004")
     wait_until("the listing", lambda: stopped in manor("ps") and services()["report"].get("runs"), within_s=90)
+    other = min(set(user.cluster.names) - {services()["db"]["instances"][0]["node"]})
+    assert "`manor stop -p forum db-run-" in manor("volumes", "move", "rows", other, status=1)
     assert manor("stop", stopped) == f"forum/{stopped}: stopped\n"
     assert sleepers() == {"7001", "7004"}
     manor("down", "-v", "--yes")

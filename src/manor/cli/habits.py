@@ -91,7 +91,7 @@ _OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         "-v --volume": "add the volume to the service in the file, or pipe the data through standard input",
         "-P --publish --service-ports": "a one-off container publishes no ports; deploy it as a service",
         "--name -l --label --use-aliases": "a one-off container has no name that others can reach; leave it out",
-        "--build --pull": "it runs the deployed image; run `manor deploy` first",
+        "--pull": "run `manor deploy --pull` first, or name another tag in the file and pass --build",
         "--cap-add --cap-drop": "set `cap_add` or `cap_drop` in the file",
         "--env-from-file": "pass each variable with -e, or set `env_file` in the file",
         "--remove-orphans": "use `manor deploy --remove-orphans`",

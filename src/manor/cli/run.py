@@ -13,6 +13,7 @@ from typing import Final
 from manor.cli.containers import REQUIRE_NEW_NODE, add_process_options, process_flags, reachable_hosts, script_command
 from manor.cli.run_containers import pin_written_volumes, run_attached, tracks_runs, wait_until_listed
 from manor.cli.runner import Command, Context, Parser
+from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.deployment.dependencies import dependency_graph, plan_dependencies, start_dependencies
 from manor.deployment.one_off import deployed_setup, per_node_volumes, plan_one_off
@@ -37,6 +38,7 @@ def _arguments(parser: Parser) -> None:
     add_process_options(parser)
     add("--entrypoint", metavar="COMMAND", help="replace the image's entrypoint")
     add("-d", "--detach", action="store_true", help="print the container's name and leave it running; see `manor logs`")
+    add("--build", action="store_true", help="build the service as it is here, instead of using the deployed one")
     add("--rm", action="store_true", help="no effect: the container is always removed")
     add("--no-deps", action="store_true", help="do not start or wait for the services that it depends on")
 
@@ -61,10 +63,14 @@ def _run(context: Context) -> int:
     if _names_a_role(context, view):
         if flags:
             context.usage_error(f"with -e, -u, -w or --entrypoint, write {options.service}/{options.words[0]}")
+        if options.build:
+            context.usage_error(f"with --build, write {options.service}/{options.words[0]}")
         command, *arguments = options.words
         return _run_declared_command(context, view, options.service, [command, *_without_separator(arguments)])
     project, service = context.project.service(options.service)
     local = context.project.compose if context.project.compose_name == project else None
+    if options.build and local is None:
+        context.usage_error(f"--build needs the Compose file of `{project}`; name it with -f")
     if local is not None and (project not in view.projects or view.is_setup_only(project)):
         from manor.cli.first_run import deploy_for_run
 
@@ -73,7 +79,12 @@ def _run(context: Context) -> int:
     graph = {} if options.no_deps else dependency_graph(view, project, local)
     dependencies = plan_dependencies(graph, view.services(project), service)
     deployed = deployed_setup(view, project, service)
-    setup = deployed or _deliver_undeployed(context, view, project, service)
+    if deployed is None or (options.build and not view.is_setup_only(project)):
+        setup = _deliver_undeployed(context, view, project, service)
+    else:
+        setup = deployed
+        if local is not None and service in local.spec.services:
+            _warn_of_local_changes(context, view, local, service)
     if dependencies.awaited:
         start_dependencies(context.agent, project, dependencies, context.warn)
         view = ClusterView.fetch(context.agent)
@@ -88,6 +99,15 @@ def _run(context: Context) -> int:
     if deployed is not None and status == 0:
         pin_written_volumes(context, view, project, setup, plan.node)
     return status
+
+
+def _warn_of_local_changes(context: Context, view: ClusterView, local: Project, service: str) -> None:
+    from manor.deployment.local_changes import undeployed_settings
+
+    version = view.project(local.name).version
+    if changed := undeployed_settings(context.agent, local.name, version, service, local.spec.services[service]):
+        problem = f"`{service}` runs as deployed, without your local {', '.join(changed[:5])}"
+        context.warn(f"warning: {problem}; to use the file as it is here, pass --build")
 
 
 def _run_container(context: Context, project: str, service: str, node: str, words: Sequence[str]) -> int:

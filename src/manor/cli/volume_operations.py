@@ -14,6 +14,8 @@ from manor.backup.model import STORED
 from manor.cli.clusters import act
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
+from manor.deployment.one_off import runs_on_volumes
+from manor.deployment.services import ClusterView
 from manor.http.client import Client, ClientError
 from manor.provision.remote import Remote
 from manor.transfer.order import Content, Order, Peer
@@ -23,6 +25,7 @@ from manor.volumes.operation import Operation, Phase, read_operations, running_o
 
 _START: Final = "exec /usr/lib/manor/bin/python3 -Im manor.transfer.launcher start"
 _POLL_S: Final = 0.25
+_RUN_REPORTED_WITHIN_S: Final = 10.0
 _VISIBLE_WITHIN_S: Final = 60.0
 _ACTIVITIES: Final[dict[int, str]] = {
     Phase.PREPARING: "copying the data while the services run",
@@ -85,7 +88,18 @@ class Operations:
         if (id := running_on(volumes, operations)) is not None:
             raise ManorError(operations[id].busy_message)
 
+    def _require_no_runs(self, operation: Operation) -> None:
+        """The operation would stop the services, and then fail. A run that has just ended is still reported."""
+        deadline = time.monotonic() + _RUN_REPORTED_WITHIN_S
+        while runs := runs_on_volumes(ClusterView.fetch(self.agent), operation.volumes):
+            if time.monotonic() > deadline:
+                project, _, name = runs[0].partition("/")
+                remedy = f"wait for it, or run `manor stop -p {project} {name}`"
+                raise ManorError(f"the one-off container {name} uses the data, so nothing was changed; {remedy}")
+            time.sleep(_POLL_S)
+
     def run(self, operation: Operation, contents: Mapping[str, Content]) -> Operation:
+        self._require_no_runs(operation)
         id = secrets.token_hex(8)
         key = secrets.token_bytes(KEY_BYTES)
         snapshots = filter(None, (content.snapshot for content in contents.values()))

@@ -24,11 +24,14 @@ class Encryptor(msgspec.Struct, kw_only=True):
     known: dict[str, str] = {}
     used: dict[str, str] = {}
 
+    def fingerprint(self, name: str, value: bytes) -> str:
+        message = f"{self.public_key}\0{name}\0".encode() + value
+        return hmac.new(self.fingerprint_key.encode(), message, "sha256").hexdigest()[:32]
+
     def encrypt(self, name: str, value: bytes) -> str:
         if self.public_key is None:
             return NOT_ENCRYPTED_YET
-        message = f"{self.public_key}\0{name}\0".encode() + value
-        fingerprint = hmac.new(self.fingerprint_key.encode(), message, "sha256").hexdigest()[:32]
+        fingerprint = self.fingerprint(name, value)
         if fingerprint not in self.used:
             self.used[fingerprint] = self.known.get(fingerprint) or encrypt_secret(self.public_key, self.role, value)
         return self.used[fingerprint]

@@ -43,9 +43,26 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
         where = f"{required}, which has its volume" if required else "a live node"
         raise ManorError(f"`{service}` must run on {where}; see `manor status`, or name it with --cluster USER@HOST")
     node = usable[0]
-    if node in entries:  # its entry also has the variables and ports that the scheduler gives
+    deployed = deployed_setup(view, project, service) or setup
+    if node in entries and setup.image == deployed.image:  # its entry has the scheduler's variables and ports too
         return OneOff(node, [sandbox, entries[node]])
     return OneOff(node, ["--image", setup.image, setup.config, sandbox, service])
+
+
+def runs_on_volumes(view: ClusterView, volumes: Collection[str]) -> list[str]:
+    """The containers of `manor run` that mount one of these SANDBOX/NAME, as PROJECT/NAME."""
+    found = []
+    for project, role in view.projects.items():
+        if not any(volume.startswith(f"{role.sandbox}/") for volume in volumes):
+            continue
+        for run in view.runs(project):
+            setup = deployed_setup(view, project, run.service)
+            report = view.nodes[run.node].report
+            is_by_hand = report and report.commands and report.commands[run.instance].label and not run.is_job
+            mounted = (*setup.volumes, *setup.shipped_volumes) if setup and is_by_hand else ()
+            if any(f"{role.sandbox}/{name}" in volumes for name in mounted):
+                found.append(f"{project}/{run.name}")
+    return found
 
 
 def per_node_volumes(view: ClusterView, project: str) -> set[str]:
