@@ -78,6 +78,11 @@ def install_forum(user, project, curl):
     assert "without your local EDITED; " in manor("run", *words, status=3)
     assert manor("run", "--build", "db", "sh", "-c", "busybox sleep 1; echo $EDITED") == "after\n"
     (project / "compose.yaml").write_text(COMPOSE)
+    assert "your local" not in manor("run", "app", "sh", "-c", "exit 3", status=3)
+    (project / "site/shipped").write_text("edited")
+    assert "without your local ./site; " in manor("run", "app", "sh", "-c", "exit 3", status=3)
+    manor("cp", "-u", "app", "copied", "db:/dev/shm")
+    assert manor("exec", "db", "busybox", "stat", "-c", "%u", "/dev/shm/copied") == "999\n"
 
     assert _interrupt_run(user, project, signal.SIGINT) == (130, b"bye\n")
     assert "7002" not in sleepers()

@@ -40,7 +40,12 @@ class _StoppedService:
 def _arguments(parser: Parser) -> None:
     parser.add_argument("source", metavar="SOURCE", help="SERVICE:PATH, or a local file or directory")
     parser.add_argument("target", metavar="TARGET", help="a local path, or SERVICE:PATH")
+    parser.add_argument("-u", "--user", metavar="USER[:GROUP]", help="read or write as this user of the container")
     add_instance_options(parser)
+
+
+def _user_flags(context: Context) -> list[str]:
+    return [f"--user={context.options.user}"] if context.options.user else []
 
 
 def _split(text: str) -> tuple[str | None, str]:
@@ -58,7 +63,8 @@ def _run(context: Context) -> None:
     service = from_service or to_service or ""
     stopped = _find_stopped(context, service)
     if stopped is None:
-        (download if from_service else upload)(instance_command(context, service, terminal=False), source, target)
+        inside = instance_command(context, service, _user_flags(context), terminal=False)
+        (download if from_service else upload)(inside, source, target)
     elif from_service:
         download(_one_off(context, stopped, f"--copy-from={source}")[1], source, target)
     else:
@@ -87,7 +93,7 @@ def _one_off(context: Context, service: _StoppedService, flag: str) -> tuple[str
     if not tracks_runs(service.view, plan.node):
         raise ManorError(f"`{service.name}` does not run; start it, or upgrade {plan.node} with `manor setup`")
     script = 'exec lithos_cmd --one-off --entrypoint= "$@"'
-    start = ["sh", flag, *plan.words]
+    start = ["sh", flag, *_user_flags(context), *plan.words]
     return plan.node, lambda words: script_command(context, hosts[plan.node], script, [*start, *words], terminal=False)
 
 
@@ -168,7 +174,8 @@ def _merge(source: Path, target: Path) -> None:
 
 def _check(status: int) -> None:
     if status != 0:
-        raise CopyFailed("the copy failed; it needs `sh` and `tar` in the image, and access for the service's user")
+        needs = "`sh` and `tar` in the image, and access for the service's user or that of -u"
+        raise CopyFailed(f"the copy failed; it needs {needs}")
 
 
 main = Command(

@@ -83,8 +83,8 @@ def _run(context: Context) -> int:
         setup = _deliver_undeployed(context, view, project, service)
     else:
         setup = deployed
-        if local is not None and service in local.spec.services:
-            _warn_of_local_changes(context, view, local, service)
+        if local is not None and service in local.spec.services and not view.is_setup_only(project):
+            _warn_of_local_changes(context, view, local, service, setup.image)
     if dependencies.awaited:
         start_dependencies(context.agent, project, dependencies, context.warn)
         view = ClusterView.fetch(context.agent)
@@ -101,13 +101,14 @@ def _run(context: Context) -> int:
     return status
 
 
-def _warn_of_local_changes(context: Context, view: ClusterView, local: Project, service: str) -> None:
-    from manor.deployment.local_changes import undeployed_settings
+def _warn_of_local_changes(context: Context, view: ClusterView, local: Project, service: str, image: str) -> None:
+    from manor.deployment.local_changes import edited_mounts, undeployed_settings
 
     version = view.project(local.name).version
-    if changed := undeployed_settings(context.agent, local.name, version, service, local.spec.services[service]):
+    settings = undeployed_settings(context.agent, local.name, version, service, local.spec.services[service])
+    if changed := [*settings, *edited_mounts(local, service, image)]:
         problem = f"`{service}` runs as deployed, without your local {', '.join(changed[:5])}"
-        context.warn(f"warning: {problem}; to use the file as it is here, pass --build")
+        context.warn(f"warning: {problem}; to use this checkout, pass --build")
 
 
 def _run_container(context: Context, project: str, service: str, node: str, words: Sequence[str]) -> int:
