@@ -5,7 +5,7 @@ SEEDS ?= full
 # Without byte code, every pytest process would compile the source and the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups test-benchmarks nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock
+.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups test-benchmarks test-examples nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock
 setup:
 	@scripts/setup demo
 
@@ -27,7 +27,12 @@ test-quick: venv
 
 test-slow:
 	@scripts/setup demo test slow
-	.venv/bin/python -m pytest -n 3 --whole-files -m "slow and not benchmark" $(ARGS)
+	.venv/bin/python -m pytest -n 3 --whole-files -m "slow and not (benchmark or example)" $(ARGS)
+
+# vagga's examples, the podman guide, and every page of the demo in a browser
+test-examples:
+	@scripts/setup demo test slow
+	.venv/bin/python -m pytest -n 3 --whole-files -m example $(ARGS)
 
 # Every benchmark at a small size, to see that it still runs
 test-benchmarks:
@@ -35,7 +40,7 @@ test-benchmarks:
 	.venv/bin/python -m pytest -m benchmark $(ARGS)
 
 # What takes too long for .ci/run. Every target runs, also after a failure.
-NIGHTLY = test-benchmarks simulate fuzz test-install test-targets test-backups test-machines sequences chaos bench
+NIGHTLY = test-chaos test-examples test-benchmarks simulate fuzz test-install test-targets test-backups test-machines sequences chaos bench
 nightly:
 	@scripts/run-stages $(NIGHTLY:%="make %")
 

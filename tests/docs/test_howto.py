@@ -52,6 +52,7 @@ def install_podman(cluster: Cluster, directory: Path) -> None:
 
 @pytest.mark.system
 @pytest.mark.slow
+@pytest.mark.example
 @pytest.mark.longest
 @pytest.mark.timeout(900)
 def test_podman_instead_of_lithos(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 pytestmark = [
     pytest.mark.system,
     pytest.mark.slow,
+    pytest.mark.example,
     pytest.mark.longest,
     pytest.mark.alone("debian"),
     pytest.mark.timeout(1200),

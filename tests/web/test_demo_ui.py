@@ -43,6 +43,7 @@ def demo(tmp_path: Path) -> Iterator[str]:
 
 @pytest.mark.system
 @pytest.mark.slow
+@pytest.mark.example
 @pytest.mark.longest
 @pytest.mark.timeout(3000)
 @pytest.mark.alone("demo")
