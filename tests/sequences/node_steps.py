@@ -93,7 +93,7 @@ def drain(run, step):
     model.drained.add(step.node)
     run.may_stop |= {(step.node, f"{name}/web") for name in model.projects}
     pinned = {service for key in model.volumes_on(step.node) for service in model.database_of(key)}
-    left = {instance.service for instance in run.bed.instances([step.node])} - pinned
+    left = {instance.service for instance in run.bed.instances([step.node])} - pinned - {bystander.SERVICE}
     run.require(not left, f"{step.node} still runs {left}")
 
 

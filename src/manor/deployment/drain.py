@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from manor.verwalter.projects.services import ClusterServices, role_state
+from manor.deployment.one_off import declared_daemons
+from manor.deployment.services import ClusterView, role_state
+from manor.verwalter.scheduler.roles.declaration import PerNode
 
 
-def services_to_move(view: ClusterServices, node: str) -> Iterator[str]:
-    """Yield each `PROJECT/SERVICE` that still runs on the node, although no volume keeps it there."""
+def services_to_move(view: ClusterView, node: str) -> Iterator[str]:
+    """Yield each `PROJECT/SERVICE` that still runs on the node, and has no volume there. Global ones stay too."""
     for project in view.projects:
         state = role_state(view.schedule, project)
         setups = [pair for slot in (state.slots.values() if state else ()) for pair in slot.daemons.items()]
@@ -18,6 +20,8 @@ def services_to_move(view: ClusterServices, node: str) -> Iterator[str]:
             for volume in (*setup.volumes, *setup.shipped_volumes)
             if (pin := view.volume_pin(project, volume)) is not None and pin.host == node
         }
+        daemons = declared_daemons(view, project)
+        pinned |= {service for service, daemon in daemons.items() if isinstance(daemon.instances, PerNode)}
         scheduled = {
             instance.daemon for instance in view.instances if (instance.role, instance.node) == (project, node)
         }

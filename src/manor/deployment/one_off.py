@@ -68,14 +68,14 @@ def runs_on_volumes(view: ClusterView, volumes: Collection[str]) -> list[str]:
 def per_node_volumes(view: ClusterView, project: str) -> set[str]:
     """The volumes that only services on every node mount. They are never pinned."""
     per_node, counted = set[str](), set[str]()
-    for name, daemon in _declared_daemons(view, project).items():
+    for name, daemon in declared_daemons(view, project).items():
         if (setup := deployed_setup(view, project, name)) is not None:
             users = per_node if isinstance(daemon.instances, PerNode) else counted
             users.update(setup.volumes, setup.shipped_volumes)
     return per_node - counted
 
 
-def _declared_daemons(view: ClusterView, project: str) -> dict[str, Daemon]:
+def declared_daemons(view: ClusterView, project: str) -> dict[str, Daemon]:
     state = role_state(view.schedule, project)
     slot = state.slots.get(state.slot) if state is not None else None
     return declared_role(slot.declaration, slot.daemons, slot.commands).daemons if slot and slot.declaration else {}
@@ -83,7 +83,7 @@ def _declared_daemons(view: ClusterView, project: str) -> dict[str, Daemon]:
 
 def _other_nodes(view: ClusterView, project: str, service: str) -> list[str]:
     """Those where the service may run come first, because a write to a shipped volume ties it to the node."""
-    rules = _declared_daemons(view, project).get(service, Daemon()).placement.require
+    rules = declared_daemons(view, project).get(service, Daemon()).placement.require
 
     def is_excluded(host: str) -> bool:
         node = view.nodes[host]
