@@ -69,7 +69,7 @@ def violated_by(run, defect, step, **options):
 def plant_defects(run):
     model = run.model
     os.kill(next(iter(run.sessions.values())).pid, signal.SIGHUP)
-    found = wait_until("the signal's effect", lambda: dict(bystander.disturbances(run)), within_s=60)
+    found, _ = wait_until("the signal's effect", lambda: dict(bystander.disturbances(run)), within_s=60)
     assert "got SIGHUP" in found[Invariant.UNDISTURBED]
 
     found = violated_by(run, defects.login_restarts_the_containers, Step("login", "ann", "node1"))
