@@ -23,6 +23,7 @@ from manor.vagga.image_store.layer_holes import dig_holes
 from manor.vagga.image_store.oci_layout import host_architecture
 from manor.vagga.image_store.sparse import write_sparse
 from manor.vagga.inputs.image_digests import DIGEST_FILE
+from manor.vagga.inputs.image_references import short_name
 from manor.vagga.redaction import Redactor
 
 LAST_LINES: Final = 50
@@ -67,7 +68,7 @@ def has_image(name: str) -> bool:
 
 def _repository(name: str) -> str:
     """An image's name without tag and digest, in the short form that Docker prints."""
-    return re.sub(r"^((index\.)?docker\.io/)?(library/)?|:[^/]*$", "", name.partition("@")[0])
+    return short_name(re.sub(":[^/]*$", "", name.partition("@")[0]))
 
 
 def exports_layouts() -> bool:

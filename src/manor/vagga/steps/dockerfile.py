@@ -115,7 +115,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             **({"built": built} if built else {}),
             **({"rebuild": self.rebuild} if self.rebuild else {}),
             "images": [image_cache_inputs(self._reference(image), files) for image in self._pulled(parsed)],
-            "files": content_fields(files, self._select_context(files)),
+            "files": content_fields(files, self._select_context(files, parsed)),
             **{f"context {name}": content_fields(files, found) for name, found in self._select_others(files).items()},
         }
 
@@ -169,14 +169,13 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             print("vagga: building with docker", file=sys.stderr, flush=True)
         job, inputs = fetcher.own_directory(), self.counts(files)
         (job / "inputs.json").write_bytes(msgspec.json.encode(inputs))
-        context = self._select_context(files)
+        context = self._select_context(files, parsed)
         copy_context(files, context, parsed, job / "project")
         (job / "Dockerfile").write_text(self.text or files.text(self.file))
         (job / "Dockerfile.dockerignore").write_text("# The copy is already filtered.\n")
         options = [f"--platform=linux/{self.architecture or host_architecture()}", f"--file={job}/Dockerfile"]
-        options += [f"--target={self.target}"] * bool(self.target) + ["--no-cache"] * bool(
-            fetcher.force or self.rebuild
-        )
+        options += [f"--target={self.target}"] * bool(self.target)
+        options += ["--no-cache"] * bool(fetcher.force or self.rebuild)
         options += ["--pull"] * (fetcher.refresh_before > 0)
         options += [f"--build-arg={name}={value}" for name, value in self.args.items()]
         options += [f"--build-context={name}={job / path}" for name, path in self._copy_others(files, job).items()]
@@ -245,7 +244,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         version = _buildah_version()
         guest.tell("vagga: building with buildah")
         job = guest.own_directory(guest.cache("buildah"))
-        context = self._select_context(guest.files)
+        context = self._select_context(guest.files, parsed)
         copy_context(guest.files, context, parsed, job / "project")
         others = self._copy_others(guest.files, job)
         self._check_unchanged(guest, counted, self.counts(ProjectFiles(guest.files.root)))
@@ -273,9 +272,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         # buildah would set TARGETARCH and its kin from each stage's own platform.
         declared = {name: value for name, value in parsed.given_args.items() if name in self.args or name in text}
         options += [f"--build-arg={name}={value}" for name, value in declared.items()]
-        options += [f"--arch={self.architecture}"] * bool(self.architecture) + ["--no-cache"] * bool(
-            guest.force or self.rebuild
-        )
+        options += [f"--arch={self.architecture}"] * bool(self.architecture)
+        options += ["--no-cache"] * bool(guest.force or self.rebuild)
         commands += [
             # Only Docker's format has HEALTHCHECK and SHELL.
             ["buildah", "build", "--layers", "--format=docker", "--pull-never", "--network=host", *options,
@@ -300,7 +298,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         if inputs == counted:
             return
         parsed = self._parse(guest.files)
-        require_same_inputs(counted, inputs, ContextReads(parsed, self._select_context(guest.files)))
+        require_same_inputs(counted, inputs, ContextReads(parsed, self._select_context(guest.files, parsed)))
         for image, step in self._built(parsed).items():
             step._check_unchanged(guest, counted["built"][image.name], inputs["built"][image.name])
 
@@ -344,9 +342,9 @@ class Dockerfile(Step, frozen=True, kw_only=True):
                 pins[image.name] = pin
         return pins
 
-    def _select_context(self, files: ProjectFiles) -> list[SelectedFile]:
+    def _select_context(self, files: ProjectFiles, parsed: ParsedDockerfile) -> list[SelectedFile]:
         directory = self.context or os.path.dirname(self.file)
-        return select_context(files, directory, f"{self.file}.dockerignore", parsed=self._parse(files))
+        return select_context(files, directory, f"{self.file}.dockerignore", parsed=parsed)
 
     def _select_others(self, files: ProjectFiles) -> dict[str, list[SelectedFile]]:
         return {name: select_context(files, path) for name, path in self.contexts.items()}
