@@ -27,7 +27,7 @@ from manor.container.pid_one import discards_signal
 from manor.kernel.process import children
 from manor.lithos.formats.container import Hook
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
-from manor.lithos.instance.hook_exec import describe_result, may_be_cut_short, start_hook
+from manor.lithos.instance.hook_exec import EXITS_WITHIN_S, describe_result, may_be_cut_short, start_hook
 from manor.vagga.run.supervisor import NOT_STARTED, Child, ForegroundSupervisor
 from manor.vagga.warm_start import runner
 
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
 UNMET: Final = {STARTED: "did not start", HEALTHY: "is not healthy", COMPLETED: "did not complete successfully"}
 RESTART_DELAY_MAX_S: Final = 10.0
-EXITS_WITHIN_S: Final = 1.0
 LINE_BYTES_MAX: Final = 1 << 16
 
 

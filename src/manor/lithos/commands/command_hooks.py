@@ -14,9 +14,14 @@ from manor.kernel.process import is_alive
 from manor.lithos.formats.container import Hook
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX
-from manor.lithos.instance.hook_exec import describe_result, may_be_cut_short, start_hook, start_logged_hook
+from manor.lithos.instance.hook_exec import (
+    EXITS_WITHIN_S,
+    describe_result,
+    may_be_cut_short,
+    start_hook,
+    start_logged_hook,
+)
 
-EXITS_WITHIN_S: Final = 1.0
 POLL_S: Final = 0.02
 
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 import socket
 from pathlib import Path
+from typing import Final
 
 from manor.container.accounts import find_account
 from manor.lithos.formats.container import Hook
 from manor.lithos.instance.container_exec import EXEC_OPTIONS, MAIN_ENVIRON, request_exec
+
+EXITS_WITHIN_S: Final = 1.0  # how long to wait for the container's exit after a result that `may_be_cut_short`
 
 
 def start_hook(hook: Hook, files: Path, root: Path, output: int) -> socket.socket:
