@@ -5,13 +5,18 @@ from pathlib import Path
 
 import pytest
 
+from manor.delivery.errors import NameTaken
+from manor.delivery.releases import Releases, encode_release, read_release
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release_diff import differs
 from manor.deployment.safeguard import OnHazard, Safeguard
 from manor.deployment.volume_notices import adopted_volumes
+from manor.http.client import Refused
 from manor.vagga.steps.image_config import image_volume_name
 from manor.verwalter.default_sandbox import DefaultSandbox
+from manor.verwalter.projects.compose import ImageSource, ProjectRelease
 from tests.cli.test_safeguard import Cluster
 from tests.vagga.oci_images import layer, write_layout
 
@@ -102,3 +107,28 @@ def test_an_adopted_volume_does_not_start_empty(cluster, tmp_path, running, star
     release.adopted, cluster.said = adopted_volumes(release, running), []
     Safeguard(cluster, tmp_path, OnHazard.WARN, cluster).check_releases([release])
     assert bool(cluster.said) == starts_empty
+
+
+def test_the_release_names_its_project_and_that_alone_is_no_change(cluster, tmp_path):
+    prepare(cluster, {})
+    document = read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")
+    assert document["project"] == {"name": "shop", "kind": "compose"}
+    assert (document["encrypted"], document["daemons"]["pulled"]["hostname"]) == ({}, {})  # as older clients write
+    assert ProjectRelease.read(document).daemons["built"].source == ImageSource(build=".")
+
+    earlier = {key: value for key, value in document.items() if key != "project"}
+    stored = Releases(tmp_path / "runtime")
+    stored.put("shop", "v1", encode_release(document))
+    assert stored.holds("shop", "v1", encode_release(earlier))
+    with pytest.raises(NameTaken):
+        stored.holds("shop", "v1", encode_release(earlier | {"project": "a user's own key"}))
+
+    class OlderNode:
+        def send(self, method, path, body):
+            if body != encode_release(earlier):
+                raise Refused("exists with other metadata", 409, {})
+
+    release = Release("shop", ProjectRole(image="image"), tmp_path, "image", document)
+    assert not differs(OlderNode(), release, {"version": "v1"})
+    document["external_volumes"] = ["named"]
+    assert differs(OlderNode(), release, {"version": "v1"})

@@ -15,6 +15,7 @@ from manor.config.loader import load_data
 from manor.delivery.errors import BadUsage, NameTaken
 from manor.delivery.names import check_role_version
 from manor.delivery.origin import Origin, origin_of, without_origin
+from manor.delivery.project_section import without_project_section
 from manor.kernel.files import write_whole
 
 METADATA_BYTES_MAX: Final = 16 * 1024 * 1024  # verwalter's limit for runtime files
@@ -81,7 +82,7 @@ class Releases:
         if stored is None:
             return False
         existing = check_metadata(stored, f"{self._directory}/{role}/{version}.yaml")
-        if without_origin(existing) != without_origin(document):
+        if _content(existing) != _content(document):
             raise NameTaken(f"{role}/{version} exists with other metadata; versions are never replaced, make a new one")
         return True
 
@@ -108,6 +109,10 @@ class Releases:
 
     def has(self, role: str, version: str) -> bool:
         return (self._directory / role / f"{version}.yaml").exists()
+
+
+def _content(release: Mapping[str, Any]) -> Mapping[str, Any]:
+    return without_project_section(without_origin(release))
 
 
 @lru_cache(RELEASES_CACHED)

@@ -16,11 +16,12 @@ from typing import Any, Final
 import msgspec
 
 from manor.compose.build_access import build_credentials
-from manor.compose.compiler import EMPTY_MOUNTS_KEY, NativeProject, compile_project, explain_finding
+from manor.compose.compiler import NativeProject, compile_project, explain_finding
 from manor.compose.current_tags import CurrentTags
 from manor.compose.encryption import Encryptor
 from manor.compose.image_choice import choose_images
 from manor.compose.images import project_root
+from manor.compose.mounts import external_volumes
 from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
 from manor.compose.parser.config_json import format_config
 from manor.compose.parser.loader import Selection, load_project
@@ -28,26 +29,28 @@ from manor.compose.parser.model import Diagnostics
 from manor.compose.service import RouteCheck, Service, Target
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
+from manor.delivery.project_section import ProjectSection
 from manor.deployment import architectures
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.directory_lock import make_directories
-from manor.deployment.external_volumes import record_external_volumes
 from manor.deployment.file_times import mounted_paths
-from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_current_nodes
-from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, record_hostnames
+from manor.deployment.formats import describe_new_behavior, require_current_nodes
+from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, hostname_record
 from manor.deployment.image_pins import ImagePins
-from manor.deployment.image_sources import known_images, record_image_sources
+from manor.deployment.image_sources import image_source, known_images
 from manor.deployment.image_volumes import find_image_volumes
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import is_in_roles_file, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
 from manor.deployment.shipped_notices import review_shipped_files
 from manor.deployment.start_times import extend_up_timeout, limit_patience, record_base_images
+from manor.deployment.stored_release import fetch_release_file
 from manor.deployment.volume_notices import adopted_volumes, preview_volumes, review_volumes, takes_over_volumes
-from manor.http.client import Client, Refused
+from manor.http.client import Client
 from manor.kernel.files import write_whole
 from manor.verwalter.allowances import Allowances
 from manor.verwalter.models import NodeInfo
+from manor.verwalter.projects.compose import ProjectRelease, ServiceRecord
 from manor.verwalter.scheduler.reports import CONTAINER_FORMAT
 
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -116,6 +119,7 @@ class ComposeDeployment:
         """Compile for the cluster as it was last seen."""
         facts, encryptor = self._facts, self._facts.encryptor
         encryptor.known, encryptor.used = encryptor.used | encryptor.known, {}
+        running = ProjectRelease.read(facts.current)
         target = Target(
             encrypt=encryptor.encrypt,
             architecture=facts.architecture,
@@ -124,10 +128,7 @@ class ComposeDeployment:
             volumes=facts.volumes,
             kept_hostnames=facts.kept_hostnames,
             check_routes=check_routes,
-            empty_mounts={
-                name: (daemon or {}).get(EMPTY_MOUNTS_KEY, ())
-                for name, daemon in (facts.current.get("daemons") or {}).items()
-            },
+            empty_mounts={name: daemon.empty_mounts for name, daemon in running.daemons.items()},
             run_id=str(time.time_ns()),
         )
         known = replace(known_images(facts.current or self._removed), refresh=self._pull)
@@ -140,17 +141,32 @@ class ComposeDeployment:
             self._print_warnings()
         for process, container in native.images.items():
             self._mounted[process] = mounted_paths(native.containers[container]["setup"], self.root)
-        native.release["encrypted"] = encryptor.used
-        native.release[FORMAT_KEY] = CONTAINER_FORMAT
-        record_hostnames(native.release, self.project.spec, facts.kept_hostnames)
-        record_image_sources(native.release, self.project)
-        record_external_volumes(native.release, self.project)
-        if facts.restricted_to:
-            architectures.record_architecture(native.release, facts.restricted_to)
+        self._describe(native).write_to(native.release)
         self._orphans = find_orphans(native.release, facts.current)
         if not self._remove_orphans:
             keep_orphans(native.release, facts.current, self._orphans)
         return native
+
+    def _describe(self, native: NativeProject) -> ProjectRelease:
+        """What later deployments, other commands and the web UI need to know without the Compose file."""
+        facts = self._facts
+
+        def record(name: str) -> ServiceRecord:
+            is_daemon = name in native.release["daemons"]
+            return ServiceRecord(
+                source=image_source(self.project, name),
+                hostname=hostname_record(self.project.spec, name, facts.kept_hostnames) if is_daemon else None,
+                architecture=facts.restricted_to,
+            )
+
+        return ProjectRelease(
+            project=ProjectSection(name=str(self.name), kind="compose"),
+            container_format=CONTAINER_FORMAT,
+            encrypted=facts.encryptor.used,
+            external_volumes=[str(volume) for volume in external_volumes(self.project)],
+            daemons={str(name): record(name) for name in native.release["daemons"]},
+            commands={str(name): record(name) for name in native.release["commands"]},
+        )
 
     def prepare(
         self, agent: Client | CachedReads, present: Mapping[str, Any], version: str | None, display: Display
@@ -236,14 +252,7 @@ class ComposeDeployment:
 
     def _removed_release(self, agent: Client | CachedReads, present: Mapping[str, Any]) -> dict[str, Any]:
         """The newest release of a project that does not run, whose volumes may have outlived it."""
-        if not (versions := present.get("versions")):
-            return {}
-        try:
-            return dict(agent.get(f"/v1/delivery/base/{self.name}/{versions[0]}")["release"])
-        except Refused as error:
-            if error.status != 404:
-                raise
-            return {}
+        return fetch_release_file(agent, self.name, next(iter(present.get("versions") or ()), None))
 
     def _announce_volumes(self, native: NativeProject, display: Display) -> None:
         """Say what the volumes will mean, and add the images' new ones to those that the safeguard checks."""
@@ -281,7 +290,7 @@ class ComposeDeployment:
             self.compile()  # errors in the file come first
             raise DeployFailed(f"this cluster does not accept Compose projects yet; an administrator runs `{ENABLE}`")
         base = agent.get(f"/v1/delivery/base/{self.name}" + (f"/{version}" if version else ""))
-        known = self._facts.encryptor.used | (base["release"].get("encrypted") or {})
+        known = self._facts.encryptor.used | (ProjectRelease.read(base["release"]).encrypted or {})
         self._facts = _ClusterFacts(
             encryptor=Encryptor(
                 role=self.name, public_key=default.public_key, fingerprint_key=base["fingerprint_key"], known=known

@@ -7,23 +7,19 @@ from typing import Any, Final
 
 from manor.compose.mounts import external_volumes
 from manor.compose.parser.model import Project
-from manor.http.client import Client, Refused
+from manor.deployment.stored_release import fetch_release
+from manor.http.client import Client
 
 EXTERNAL_KEY: Final = "external_volumes"  # in a release
 
 
 def record_external_volumes(release: dict[str, Any], project: Project) -> None:
+    """Kept for existing callers."""
     if names := external_volumes(project):
         release[EXTERNAL_KEY] = names
 
 
 def fetch_external_volumes(agent: Client, name: str, role: Mapping[str, Any]) -> list[str]:
     """Those of the serving release, or of a removed project's newest. Releases of older clients record none."""
-    if (version := role.get("version") or next(iter(role.get("versions") or ()), None)) is None:
-        return []
-    try:
-        return list(agent.get(f"/v1/delivery/base/{name}/{version}")["release"].get(EXTERNAL_KEY, ()))
-    except Refused as error:
-        if error.status != 404:
-            raise
-        return []
+    version = role.get("version") or next(iter(role.get("versions") or ()), None)
+    return fetch_release(agent, name, version).external_volumes

@@ -14,15 +14,12 @@ import msgspec
 from manor.compose.process import HOSTNAME
 from manor.compose.spec import ProjectSpec
 from manor.deployment.cached_reads import CachedReads
-from manor.http.client import Client, Refused
+from manor.deployment.stored_release import fetch_release
+from manor.http.client import Client
 from manor.verwalter.models import InstanceInfo
+from manor.verwalter.projects.compose import HostnameRecord, ProjectRelease, ServiceRecord
 
 HOSTNAME_KEY: Final = "hostname"  # of a daemon in a release
-
-
-class HostnameRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    stated: str = ""  # in the Compose file
-    kept: str | None = None
 
 
 def find_kept_hostnames(
@@ -30,15 +27,14 @@ def find_kept_hostnames(
 ) -> dict[str, str]:
     """Return the name that each service keeps. `role` is the project in `/v1/roles`, and `running` its release."""
     volumes = role.get("volumes") or {}
-    daemons = running.get("daemons") or _removed_daemons(agent, name, role)
+    daemons = ProjectRelease.read(running).daemons or _removed_daemons(agent, name, role)
     kept = {}
     for service in daemons.keys() & project.services.keys():
         daemon = daemons[service]
-        nodes = {volumes[volume] for volume in daemon.get("named_volumes", ()) if volume in volumes}
+        nodes = {volumes[volume] for volume in daemon.named_volumes if volume in volumes}
         if not running.get("daemons") and not nodes:
             continue  # its data was removed too
-        if HOSTNAME_KEY in daemon:
-            record = msgspec.convert(daemon[HOSTNAME_KEY], HostnameRecord)
+        if (record := daemon.hostname) is not None:
             hostname = record.kept if record.stated == (project.services[service].hostname or "") else None
         else:  # without a named volume, its image may still have a VOLUME
             nodes = nodes or _nodes_of(agent, name, service)
@@ -48,10 +44,14 @@ def find_kept_hostnames(
     return kept
 
 
+def hostname_record(project: ProjectSpec, service: str, kept: Mapping[str, str]) -> HostnameRecord:
+    return HostnameRecord(stated=str(project.services[service].hostname or ""), kept=kept.get(service))
+
+
 def record_hostnames(release: dict[str, Any], project: ProjectSpec, kept: Mapping[str, str]) -> None:
+    """Kept for existing callers."""
     for name, daemon in release["daemons"].items():
-        record = HostnameRecord(stated=str(project.services[name].hostname or ""), kept=kept.get(name))
-        daemon[HOSTNAME_KEY] = msgspec.to_builtins(record)
+        daemon[HOSTNAME_KEY] = msgspec.to_builtins(hostname_record(project, name, kept))
 
 
 def describe_kept_hostnames(release: Mapping[str, Any], running: Mapping[str, Any]) -> Iterator[str]:
@@ -68,13 +68,8 @@ def _nodes_of(agent: Client | CachedReads, role: str, daemon: str) -> set[str]:
     return {instance.node for instance in instances if (instance.role, instance.daemon) == (role, daemon)}
 
 
-def _removed_daemons(agent: Client | CachedReads, name: str, role: Mapping[str, Any]) -> Mapping[str, Any]:
+def _removed_daemons(agent: Client | CachedReads, name: str, role: Mapping[str, Any]) -> dict[str, ServiceRecord]:
     """The daemons of a project that was removed and has left volumes."""
     if not role.get("volumes") or not role.get("versions"):
         return {}
-    try:
-        return agent.get(f"/v1/delivery/base/{name}/{role['versions'][0]}")["release"].get("daemons") or {}
-    except Refused as error:
-        if error.status != 404:
-            raise
-        return {}
+    return fetch_release(agent, name, role["versions"][0]).daemons

@@ -10,22 +10,29 @@ import msgspec
 
 from manor.compose.image_choice import KnownImages
 from manor.compose.parser.model import Project
-from manor.verwalter.projects.compose import SOURCE_KEY, ImageSource
+from manor.verwalter.projects.compose import SOURCE_KEY, ImageSource, ProjectRelease
+
+
+def image_source(project: Project, process: str) -> ImageSource | None:
+    """None for a `before-deploy` command. Paths are relative, so that every checkout makes the same release."""
+    if (service := project.spec.services.get(process)) is None:
+        return None
+    context = None if service.build is None else os.path.relpath(service.build.context, project.directory)
+    return ImageSource(image=str(service.image) or None, build=context)
 
 
 def record_image_sources(release: dict[str, Any], project: Project) -> None:
-    """Paths are relative, so that every checkout makes the same release."""
+    """Kept for existing callers."""
     for name, process in (release["daemons"] | release["commands"]).items():
-        if (service := project.spec.services.get(name)) is not None:
-            context = None if service.build is None else os.path.relpath(service.build.context, project.directory)
-            process[SOURCE_KEY] = msgspec.to_builtins(ImageSource(image=str(service.image) or None, build=context))
+        if (source := image_source(project, name)) is not None:
+            process[SOURCE_KEY] = msgspec.to_builtins(source)
 
 
 def known_images(release: Mapping[str, Any]) -> KnownImages:
     """A release without these records has built whatever had a `build`."""
     built, pulled = set(), set()
-    for name, process in ((release.get("daemons") or {}) | (release.get("commands") or {})).items():
-        source = msgspec.convert((process or {}).get(SOURCE_KEY, {}), ImageSource)
+    for name, record in ProjectRelease.read(release).services.items():
+        source = record.source or ImageSource()
         if source.image and source.build is None:
             pulled.add(name)
         else:

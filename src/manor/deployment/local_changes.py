@@ -13,7 +13,7 @@ from manor.compose.parser.model import Project
 from manor.compose.spec import ServiceSpec
 from manor.deployment.release import fetch_default_sandbox
 from manor.http.client import Client, ClientError
-from manor.verwalter.projects.compose import SOURCE_KEY
+from manor.verwalter.projects.compose import ProjectRelease, ServiceRecord
 
 
 def undeployed_settings(agent: Client, project: str, version: str | None, service: str, spec: ServiceSpec) -> list[str]:
@@ -23,13 +23,13 @@ def undeployed_settings(agent: Client, project: str, version: str | None, servic
         public_key = fetch_default_sandbox(agent).public_key
     except ClientError:
         return []
-    release = base["release"]
-    process = ((release.get("daemons") or {}) | (release.get("commands") or {})).get(service) or {}
-    if SOURCE_KEY not in process:
+    release = ProjectRelease.read(base["release"])
+    source = release.services.get(service, ServiceRecord()).source
+    if source is None:
         return []
     encryptor = Encryptor(role=project, public_key=public_key, fingerprint_key=base["fingerprint_key"])
-    deployed = release.get("encrypted") or {}
-    changed = ["`image`"] if process[SOURCE_KEY].get("image", "") != spec.image else []
+    deployed = release.encrypted or {}
+    changed = ["`image`"] if (source.image or "") != spec.image else []
     for name, value in sorted(spec.variables.items()):
         if encryptor.fingerprint(name, os.fsencode(f"{value}\n")) not in deployed:
             changed.append(name)

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from manor.delivery.project_section import without_project_section
 from manor.delivery.releases import encode_release
 from manor.delivery.retry import retrying
 from manor.deployment.release import Release
@@ -26,13 +27,20 @@ def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool
     if not current:
         return True
     path = f"/v1/delivery/runtime/{release.name}/{current}?compare=1"
+    if _is_stored(agent, path, release.metadata):
+        return False
+    unnamed = without_project_section(release.metadata)  # an older node counts that section as a change
+    return unnamed == release.metadata or not _is_stored(agent, path, unnamed)
+
+
+def _is_stored(agent: Client, path: str, metadata: Mapping[str, Any]) -> bool:
     try:
-        retrying(lambda: agent.send("PUT", path, encode_release(release.metadata)))
+        retrying(lambda: agent.send("PUT", path, encode_release(metadata)))
     except Refused as error:
         if error.status == 409:
-            return True
+            return False
         raise
-    return False
+    return True
 
 
 def undelivered_images(agent: Client, release: Release) -> dict[str, Path]:

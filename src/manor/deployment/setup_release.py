@@ -14,6 +14,7 @@ from manor.compose.orphans import SETUP_KEY
 from manor.config.errors import ManorError
 from manor.deployment.scaling import POLL_S, SETTLES_WITHIN_S, is_stuck
 from manor.deployment.services import ClusterView, role_state
+from manor.deployment.stored_release import fetch_release
 from manor.http.client import Client
 from manor.volumes.pin import State
 
@@ -24,8 +25,8 @@ def started_services(agent: Client, view: ClusterView, project: str) -> list[str
     """The services that earlier runs have started. As under Docker, they keep running."""
     if not view.is_setup_only(project):
         return []
-    release = agent.get(f"/v1/delivery/base/{project}/{view.project(project).version}")["release"]
-    return [name for name in release[SETUP_KEY] if name in release["daemons"]]
+    release = fetch_release(agent, project, view.project(project).version)
+    return [name for name in release.setup_services or () if name in release.daemons]
 
 
 def restrict_release(release: dict[str, Any], started: Collection[str]) -> None:

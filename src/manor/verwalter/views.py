@@ -37,7 +37,7 @@ def describe_nodes(
             node.errors, node.instances = node.report.errors, len(report.get("instances") or ())
         mode = found_at(schedule, "state", "_cluster", "modes", host)
         if isinstance(mode, Mapping):
-            node.mode = _convert({**mode, "since": mode.get("ts"), "until": mode.get("until_ts")}, NodeMode)
+            node.mode = convert_leniently({**mode, "since": mode.get("ts"), "until": mode.get("until_ts")}, NodeMode)
     return nodes
 
 
@@ -126,7 +126,7 @@ def _has_failed_hook(instance: InstanceInfo, nodes: Mapping[str, NodeInfo]) -> b
 def _scheduled_role(part: Mapping[str, Any]) -> RoleInfo:
     info = {key: found_at(part, "info", key) for key in ("title", "error")}
     version = None if part.get("version") is None else str(part["version"])
-    role = _convert({**part, **info, "version": version}, RoleInfo)
+    role = convert_leniently({**part, **info, "version": version}, RoleInfo)
     return msgspec.structs.replace(role, nodes=[], failed={}, orphaned=[], ready=0, wanted=sum(role.unplaced.values()))
 
 
@@ -154,7 +154,7 @@ def _add_job_runs(roles: Mapping[str, RoleInfo], nodes: Mapping[str, NodeInfo]) 
                 )  # fmt: skip
 
 
-def _convert(document: Mapping[str, Any], into: type[S]) -> S:
+def convert_leniently(document: Mapping[str, Any], into: type[S]) -> S:
     """Convert to a struct whose fields all have defaults, leaving out values of the wrong type."""
 
     def fits(part: Mapping[str, Any]) -> bool:

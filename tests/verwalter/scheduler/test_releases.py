@@ -2,6 +2,7 @@
 
 import pytest
 
+from manor.verwalter.projects.compose import is_compose_project
 from manor.verwalter.scheduler.simulation import NewVersion
 from tests.verwalter.scheduler.simulated_cluster import (
     after,
@@ -433,3 +434,11 @@ def test_the_deployment_after_a_setup_release_is_a_first_one(play):
     assert (last["version"], last["rollback_to"], last.get("setup_only")) == ("v2", None, None)
     assert running(play)[name] is process
     assert "made for `manor run`" in answer_to(play, role="site", action="start_update", version="v1")["error"]
+
+
+@pytest.mark.parametrize(("section", "is_compose"), [({"name": "site", "kind": "compose"}, True), ("own", False)])
+def test_a_release_says_that_it_is_a_compose_project(play, section, is_compose):
+    play.runtime["site"]["v1"]["project"] = section
+    part = role(settle(play))
+    assert part["version"] == "v1"
+    assert is_compose_project({"roles": {"site": part}}, "site") == is_compose

@@ -1,4 +1,4 @@
-"""Recognise a Compose project in a schedule, and read what its release says about the Compose file."""
+"""The release of a Compose project as a struct, and how to recognise such a project in a schedule."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.delivery.project_section import PROJECT_KEY, ProjectSection, read_project_section
 from manor.verwalter.schedule import found_at
+from manor.verwalter.views import convert_leniently
 
 SERVICE_CONFIG: Final = "/config/service.yaml"  # in the image of every Compose service
 SOURCE_KEY: Final = "source"  # of a daemon or command in a release
@@ -20,8 +22,63 @@ class ImageSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     build: str | None = None
 
 
+class HostnameRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """See `deployment/hostnames.py`."""
+
+    stated: str = ""  # in the Compose file
+    kept: str | None = None
+
+
+class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A daemon or command of a `ProjectRelease`."""
+
+    source: ImageSource | None = None
+    hostname: HostnameRecord | None = None
+    architecture: str | None = None
+    empty_mounts: list[str] = []  # the mount points whose source was missing
+    named_volumes: list[str] = []
+
+
+class ProjectRelease(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a release records about its project. The defaults describe the releases of older clients.
+
+    The scheduler reads the same file as a `Version`.
+    """
+
+    project: ProjectSection | None = None
+    container_format: int = 1
+    encrypted: dict[str, str] | None = None  # ciphertexts, by fingerprint
+    external_volumes: list[str] = []
+    setup_services: list[str] | None = None  # of a release that `manor run` made: those that it starts
+    daemons: dict[str, ServiceRecord] = {}
+    commands: dict[str, ServiceRecord] = {}
+
+    @classmethod
+    def read(cls, document: Mapping[str, Any]) -> ProjectRelease:
+        """A section of another shape counts as absent: a native release may use these keys for its own data."""
+        return convert_leniently(document, cls)
+
+    @property
+    def services(self) -> dict[str, ServiceRecord]:
+        return self.daemons | self.commands
+
+    def write_to(self, document: dict[str, Any]) -> None:
+        """Add the fields that are set to a release file that lists these services."""
+        sections = msgspec.to_builtins(self)
+        for kind in ("daemons", "commands"):
+            for name, record in sections.pop(kind, {}).items():
+                document[kind][name].update(record)
+        document.update(sections)
+
+
 def is_compose_project(schedule: Mapping[str, Any] | None, role: str) -> bool:
-    """Judged by the names that the compiler generates, which the releases of every manor version have."""
+    """Whether the role's release was compiled from a Compose file."""
+    project = read_project_section(found_at(schedule, "roles", role, "info", PROJECT_KEY))
+    return _has_generated_names(schedule, role) if project is None else project.name == role
+
+
+def _has_generated_names(schedule: Mapping[str, Any] | None, role: str) -> bool:
+    """The guess for a release that an older client made, or an older leader schedules."""
     slots = found_at(schedule, "state", role, "slots")
     return any(
         found_at(setup, "config") == SERVICE_CONFIG and str(found_at(setup, "image")).startswith(f"{role}-{name}.")
@@ -33,12 +90,10 @@ def is_compose_project(schedule: Mapping[str, Any] | None, role: str) -> bool:
 
 def image_sources(release: Mapping[str, Any]) -> dict[str, ImageSource]:
     """By service. Releases of older clients do not record them."""
-    processes = {**_mapping(release.get("daemons")), **_mapping(release.get("commands"))}
-    sources = {name: found_at(process, SOURCE_KEY) for name, process in processes.items()}
-    try:
-        return msgspec.convert({name: source for name, source in sources.items() if source}, dict[str, ImageSource])
-    except msgspec.ValidationError:
-        return {}
+    services = ProjectRelease.read(release).services
+    return {
+        name: record.source for name, record in services.items() if record.source and record.source != ImageSource()
+    }
 
 
 def _mapping(value: object) -> Mapping[str, Any]:

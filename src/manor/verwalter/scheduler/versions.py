@@ -77,6 +77,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     daemons: dict[str, Process] = {}
     commands: dict[str, Process] = {}
     role: Any = None  # the role's declaration, unparsed; see `roles/releases.py`
+    project: Any = None  # unparsed; see `delivery/project_section.py`
     container_format: int = 1  # of its container configs
     setup_services: tuple[str, ...] | None = None  # of a release that `manor run` made: those that it starts
 

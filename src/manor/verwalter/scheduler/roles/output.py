@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.delivery.project_section import PROJECT_KEY, read_project_section
 from manor.verwalter.ingress.routes import hide_from_old_leaders
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.role_errors import RoleError
@@ -58,6 +59,9 @@ def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
     }
     part.setdefault("rollback_to", rollback_target(this))
     part = {key: value for key, value in _details(this, placed).items() if value} | part  # `vars` may use these names
+    release = versions.usable.get(state.version)
+    if release is not None and (project := read_project_section(release.project)):
+        part["info"][PROJECT_KEY] = msgspec.to_builtins(project)
     if state.update is None and state.rejected_setups:
         part["info"]["error"] = RoleError.DECLARATION_ROLLED_BACK.value
     if state.update is not None:
