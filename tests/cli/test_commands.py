@@ -20,6 +20,7 @@ from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import ClusterView
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.verwalter.models import NodeInfo
+from manor.verwalter.projects.releases import ReleaseInfo
 from manor.verwalter.scheduler.reports import CommandContainer
 from manor.verwalter.scheduler.roles.state import Setup
 
@@ -122,8 +123,24 @@ def test_a_deployment_warns_of_a_manual_count():
     assert "db was stopped by ann" in warning and "`manor scale -p shop db=auto`" in warning
 
 
-def test_releases_tell_what_became_of_each(manor):
-    found = [(one["version"], one["result"], one["reason"]) for one in json.loads(manor("releases --json")[1])]
+def test_releases_show_changes_and_evidence(manor):
+    evidence = {"service": "web", "old": {"requests": 90}, "new": {"requests": 40, "errors": 20, "crashes": 1}}
+    verdict = {"version": "v3", "compared_with": "v1", "outcome": "worse", "since": 0, "evidence": [evidence]}
+    release = {"version": "v3", "result": "current", "verdict": verdict, "periods": [{"since": 0}], "follows": "v1"}
+    release["changes"] = [{"service": name, "kind": "updated"} for name in "abcde"]
+    manor.responses["/v1/releases/shop/history"] = msgspec.convert([release], list[ReleaseInfo])
+    listing = manor("releases")[1]
+    assert "worse  updated a, updated b, updated c, 2 more" in listing
+    assert "web: 20 of 40 requests failed (before: 0 of 90), 1 crash (before: 0)" in listing
+    assert "changes since v1:\n  updated a" in manor("releases v3")[1]
+    assert manor("releases v9") == (1, "manor releases: shop has no release v9; `manor releases` lists them\n")
+
+
+def test_releases_tell_what_became_of_each_on_an_older_node(manor):
+    manor.responses["/v1/releases/shop/history"] = None
+    listing, _, warning = manor("releases --json")[1].partition("manor releases: ")
+    assert "too old to tell changes and verdicts" in warning
+    found = [(one["version"], one["result"], one["reason"]) for one in json.loads(listing)]
     assert found == [("v3", "current", None), ("v2", "failed", "crashed"), ("v1", "replaced", None)]
 
 

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from msgspec import UNSET, Struct, UnsetType, field
 
 from manor.verwalter.scheduler.reports import NodeReport
+from manor.verwalter.scheduler.verdict import Verdict
 from manor.verwalter.scheduler.volume_wait import VolumeWait
 
 # Problems
@@ -33,8 +34,10 @@ class Kind(StrEnum):
     DAEMON_MISSING = "daemon_missing"
     RENDER_FAILED = "render_failed"
     UNPLACEABLE = "unplaceable"
+    RELEASE_WORSE = "release_worse"
     CRASH_LOOP = "crash_loop"
     NOT_READY = "not_ready"
+    REQUESTS_FAILING = "requests_failing"
     UPDATE_ROLLED_BACK = "update_rolled_back"
     UPDATE_STUCK = "update_stuck"
     JOB_FAILED = "job_failed"
@@ -254,6 +257,7 @@ class RoleInfo(Struct, kw_only=True):
     volume_waits: dict[str, VolumeWait] = {}  # by daemon
     missing_daemons: dict[str, str] = {}
     update: Update | None = None
+    verdict: Verdict | None = None  # on the latest release that was watched
     jobs: dict[str, JobInfo] = {}
     restart_error: str | None = None  # why the last restart was rolled back
     maintenance_services: list[str] = []  # their routes show the maintenance page

@@ -52,6 +52,7 @@ from manor.verwalter.ingress.publisher import IngressPublisher
 from manor.verwalter.ingress.routes import served_domains
 from manor.verwalter.limits import INCOMING_CONNECTIONS_MAX, OPEN_FILES
 from manor.verwalter.metadata import read_tree, watch
+from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.limits import read_limits
 from manor.verwalter.render.node_report import Reporter
@@ -160,6 +161,7 @@ class Daemon:
         self.deployer.want(applied)
         self.delivered.want(envelope)
         self._changes.adopted(envelope.hash)
+        self.release_log.record(envelope.data)
         self.decisions.record(envelope, self.queries.hostname_of(envelope.origin))
 
     def leadership_begins(self, parents: tuple[Envelope, ...]) -> None:
@@ -246,6 +248,7 @@ class Daemon:
             self.node, self.rounds.reports, self.queries.status, options.cantal_url, self.certificates.describe
         )
         self.decisions = DecisionLog(options.storage_dir / "history", identity.hostname)
+        self.release_log = ReleaseLog(options.storage_dir / "history/releases.jsonl")
         self.service = self._make_service(session)
 
     def _make_service(self, session: aiohttp.ClientSession) -> Service:
@@ -269,6 +272,7 @@ class Daemon:
             peers=self.peers,
             releases=self.delivered.releases,
             changes=self._changes,
+            release_log=self.release_log,
             session=session,
             cantal_url=self.options.cantal_url,
         )
@@ -350,6 +354,7 @@ class Daemon:
         yield "heap", _trim_heap()
         yield "runtime", watch(config_dir / "runtime", self._read_runtime)
         yield "releases", self._read_published()
+        yield "release log", self.release_log.sync(self.node, self.peers)
         yield "machine", watch(config_dir / "machine", self._read_machine)
         yield "templates", watch(config_dir / "templates", self._templates_changed)
         for limits in (config_dir / "sandbox", Path(self.options.settings.lithos.master).parent / "sandboxes"):

@@ -96,6 +96,10 @@ def describe_roles(
     placed = [(name, host) for host, node in (schedule.get("nodes") or {}).items() for name in node.get("roles") or ()]
     names = {*parts, *orphaned, *(name for name, _ in placed)}
     roles = {name: _scheduled_role(parts.get(name) or {}) for name in sorted(names)}
+    for name, role in roles.items():
+        role.verdict = convert_leniently(
+            {"verdict": found_at(schedule, "state", name, "watch", "verdict")}, RoleInfo
+        ).verdict
     for name, host in sorted(placed):
         roles[name].nodes.append(host)
     for instance in instances:

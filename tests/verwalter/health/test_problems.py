@@ -62,6 +62,16 @@ class World:
         self.site["update"] = {"from": "v2", "to": "v3", **shown}
         self.state["site"] = {"update": times}
 
+    def serve(self, *periods, **outcomes):
+        web = {"role": "site", "daemon": "web"}
+        for period in periods or ("earlier", "latest"):
+            samples = [(web | {"outcome": outcome}, count) for outcome, count in outcomes.items()]
+            self.usage.add(f"{period}_requests", samples, [])
+
+    def judge(self):
+        verdict = {"version": "v2", "compared_with": "v1", "outcome": "worse", "since": OLD, "reason": "web failed"}
+        self.state["site"] = {"watch": {"verdict": verdict | {"fallback": "v1", "kept_because": "it ran migrate"}}}
+
     def miss_backup(self):
         """n2 has the volume, and says nothing about it."""
         self.state["_cluster"] = {
@@ -81,6 +91,9 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("minority critical - -", "reaches 1 of 3", lambda w: w.status.update(partition={"total": 3, "majority": False})),
     ("node_dead critical - n2", "n2 is dead", lambda w: w.nodes["n2"].update(state="dead")),
     ("backup_late warning - n2", "the backup of site/data on n2 is late", World.miss_backup),
+    ("release_worse critical site -", "v2 is worse than v1: web failed", World.judge),
+    ("requests_failing critical site -", "web fails 50% of", lambda w: w.serve(ok=20, error=10, repeated=10)),
+    ("requests_failing warning site -", "web fails 50% of", lambda w: w.serve(ok=20, error=1, repeated=19)),
     ("node_silent warning - n2", "n2 does not respond", lambda w: w.nodes["n2"].update(state="suspect")),
     ("node_unmanaged warning - n2", "n2 is up, but", lambda w: w.nodes["n2"].update(state="unmanaged")),
     ("node_forgotten warning - n4", "n4 was removed", lambda w: w.status.update(forgotten_nodes=["n4"])),
@@ -133,6 +146,28 @@ def test_a_cause_gives_exactly_its_problem(expected, message, cause):
     program, *words = shlex.split(problem.command or "none")
     if tool := {"verwalter-ctl": ctl, "cantal": cantal}.get(program):
         tool._parser(names=True).parse_args([*words, "--cluster", "shop"])  # exits if the suggestion is invalid
+
+
+def test_requests_must_keep_failing_outside_maintenance():
+    world = World()
+    world.serve("latest", error=100)
+    assert world.look() == []
+    world.serve("earlier", error=100)
+    assert world.look() == ["requests_failing"]
+    world.serve("latest", ok=100, error=1)
+    assert world.look() == []
+    world.serve(error=100)
+    world.site["maintenance_services"] = ["web"]
+    assert world.look() == []
+
+
+def test_a_worse_release_is_a_problem_until_it_is_rolled_back():
+    world = World()
+    world.judge()
+    world.look()
+    assert world.problems[0].command == "manor rollback -p site v1"
+    world.site["version"] = "v1"
+    assert world.look() == []
 
 
 def test_a_daemon_that_waits_for_a_volume_gets_advice_on_the_volume():

@@ -27,6 +27,8 @@ class Echo(BaseHTTPRequestHandler):
             self.wfile.write(b"HTTP/1.1 101 OK\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n")
             self.wfile.write(self.rfile.readline())
             return
+        if self.path.endswith("crash=1"):
+            return
         size = len(self.rfile.read(int(self.headers["Content-Length"] or 0)))
         self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps({**self.headers, "size": size}).encode())
 
@@ -59,6 +61,22 @@ def test_http_defaults_and_metrics(ingress):
     assert registry.get_sample_value("manor_ingress_requests_total", labels | {"code": "200"}) == 3
     (ingress.directory / "plan.json").unlink()
     assert ingress.process.wait(PATIENCE_S) == 0 and ingress.request("shop.test")[0] == 0
+
+
+def test_a_repeated_failing_query_is_one_error_and_is_not_stored(ingress):
+    assert [ingress.request("shop.test", path)[0] for path in ["/?crash=1", "/"] * 4] == [502, 200] * 4
+    registry = CollectorRegistry()
+    wait_until(lambda: any(path.stat().st_size for path in ingress.directory.glob("histogram*")))
+    MultiProcessCollector(registry, str(ingress.directory))
+
+    def counted(outcome):
+        labels = {"role": "shop", "daemon": "web", "outcome": outcome}
+        return registry.get_sample_value("manor_ingress_outcomes_total", labels)
+
+    wait_until(lambda: list(map(counted, ("ok", "error", "repeated"))) == [4, 1, 3])
+    log = ingress.logs / "shop/web.log"
+    wait_until(lambda: log.exists() and log.read_text().count("\n") == 8)
+    assert "crash" not in log.read_text()
 
 
 def test_a_certificate_enables_https_and_a_websocket_survives_the_reload(ingress):

@@ -9,6 +9,7 @@ export type Responses = {
   "/v1/roles": Record<string, RoleInfo>
   "/v1/projects": Record<string, ProjectSummary>
   "/v1/projects/{project}": Project
+  "/v1/releases/{role}/history": Array<ReleaseInfo>
   "/v1/releases/{role}": Record<string, Origin | null>
   "/v1/volume-sizes/{role}": Record<string, number>
   "/v1/instances": Array<InstanceInfo>
@@ -50,7 +51,7 @@ export type Responses = {
   "/v1/logout": Ok
 }
 
-export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "verwalter_error" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "crash_loop" | "not_ready" | "update_rolled_back" | "update_stuck" | "job_failed" | "backup_late" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
+export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "verwalter_error" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "release_worse" | "crash_loop" | "not_ready" | "requests_failing" | "update_rolled_back" | "update_stuck" | "job_failed" | "backup_late" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
 
 export type ActionQueued = {
   registered: number
@@ -127,6 +128,13 @@ export type CommandContainer = {
   since: number
   label?: string | null
   job?: string | null
+}
+
+export type Counts = {
+  requests?: number
+  errors?: number
+  crashes?: number
+  oom_kills?: number
 }
 
 export type CurrentSchedule = {
@@ -222,6 +230,12 @@ export type Envelope = {
 
 export type ErrorResponse = {
   error: string
+}
+
+export type Evidence = {
+  service: string
+  old: Counts
+  new: Counts
 }
 
 export type ExplainedDaemon = {
@@ -415,6 +429,11 @@ export type Partition = {
   minority_allowed: boolean
 }
 
+export type Period = {
+  since: number
+  until?: number | null
+}
+
 export type Problem = {
   kind: string
   severity: "critical" | "warning"
@@ -464,6 +483,10 @@ export type ReleaseInfo = {
   reason?: string | null
   origin?: Origin | null
   kept?: boolean
+  periods?: Array<Period>
+  verdict?: Verdict | null
+  follows?: string | null
+  changes?: Array<ServiceChange> | null
 }
 
 export type Replay = {
@@ -500,6 +523,7 @@ export type RoleInfo = {
   volume_waits: Record<string, VolumeWait>
   missing_daemons: Record<string, string>
   update: Update | null
+  verdict: Verdict | null
   jobs: Record<string, JobInfo>
   restart_error: string | null
   maintenance_services: Array<string>
@@ -569,6 +593,12 @@ export type SchedulerStatus = {
   failures_in_row: number
   warnings: Array<string>
   shadows: Record<string, ShadowStatus>
+}
+
+export type ServiceChange = {
+  service: string
+  kind: "added" | "reconfigured" | "removed" | "scaled" | "updated"
+  detail?: string | null
 }
 
 export type ServiceStatus = {
@@ -658,6 +688,19 @@ export type Update = {
   percent?: number | null
   rollback?: boolean
   overdue?: string
+}
+
+export type Verdict = {
+  version: string
+  compared_with: string
+  outcome?: "inconclusive" | "passed" | "rolled back" | "superseded" | "watching" | "worse"
+  since: number
+  until?: number | null
+  reason?: string | null
+  service?: string | null
+  fallback?: string | null
+  kept_because?: string | null
+  evidence?: Array<Evidence>
 }
 
 export type VolumeInfo = {

@@ -16,6 +16,7 @@ from manor.verwalter import models
 from manor.verwalter.api.output_page import OutputPage
 from manor.verwalter.default_sandbox import DefaultSandbox
 from manor.verwalter.projects.overview import Project, ProjectSummary
+from manor.verwalter.projects.releases import ReleaseInfo
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.history import Round
 
@@ -39,6 +40,9 @@ OPERATIONS: Final = {
     "/v1/roles": Operation("All roles with versions, rollouts and jobs", dict[str, models.RoleInfo]),
     "/v1/projects": Operation("The deployed Compose projects, with their URLs", dict[str, ProjectSummary]),
     "/v1/projects/{project}": Operation("URLs, services, volumes and releases of a Compose project", Project),
+    "/v1/releases/{role}/history": Operation(
+        "When each release ran, its changes and its verdict", list[ReleaseInfo], "node"
+    ),
     "/v1/releases/{role}": Operation("Where each release of a role came from", dict[str, Origin | None], "node"),
     "/v1/volume-sizes/{role}": Operation("Bytes of its volumes on one node, once measured", dict[str, int], "node"),
     "/v1/instances": Operation("All scheduled instances with their states", list[models.InstanceInfo]),

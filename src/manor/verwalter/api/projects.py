@@ -1,4 +1,4 @@
-"""Handlers of `/v1/projects`."""
+"""Handlers of `/v1/projects`, and of the history of releases."""
 
 from __future__ import annotations
 
@@ -14,9 +14,12 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.verwalter.api.forwarding import Forwarding, call
 from manor.verwalter.models import CertificateInfo, NodeInfo
+from manor.verwalter.projects.events import ReleaseEvent
 from manor.verwalter.projects.overview import Project, ProjectSummary, describe_project, list_projects, project_names
-from manor.verwalter.projects.services import ClusterServices
-from manor.verwalter.views import ScheduleData
+from manor.verwalter.projects.releases import ReleaseInfo, list_releases
+from manor.verwalter.projects.services import ClusterServices, role_state
+from manor.verwalter.release_log import Entry, ReleaseLog
+from manor.verwalter.views import ScheduleData, describe_roles
 
 
 class ProjectHandlers:
@@ -27,7 +30,11 @@ class ProjectHandlers:
         nodes: Callable[[], Mapping[str, NodeInfo]],
         certificates: Callable[[], list[CertificateInfo]],
         releases: Releases | None,
+        log: ReleaseLog | None = None,
+        runtime: Callable[[], Mapping[str, Any]] = dict,
     ) -> None:
+        self._log = log
+        self._runtime = runtime
         self._forwarding, self._schedule, self._nodes = forwarding, schedule, nodes
         self._certificates, self._releases = certificates, releases
 
@@ -53,4 +60,25 @@ class ProjectHandlers:
             origins = self._releases.origins(name)
             with contextlib.suppress(ManorError, OSError):  # a node that has just joined lacks it
                 release = self._releases.metadata(name, cluster.project(name).version or "")
-        return describe_project(name, cluster, certificates, origins, release)
+        return describe_project(name, cluster, certificates, origins, release, self._events(name), self._metadata(name))
+
+    def releases(self, request: Request) -> list[ReleaseInfo]:
+        """Of any role, also a native one. Blocks."""
+        name = request.parameters["role"]
+        schedule = self._schedule()
+        role = describe_roles(schedule, {}, ()).get(name)
+        if role is None:
+            raise HttpProblem(404, f"`{name}` is not deployed")
+        origins = {} if self._releases is None else self._releases.origins(name)
+        return list_releases(role, role_state(schedule, name), origins, self._events(name), self._metadata(name))
+
+    def release_log(self, request: Request) -> list[Entry]:
+        """For a peer; empty if its own log has the same digest."""
+        return [] if self._log is None or request.query.get("unless") == self._log.digest() else self._log.entries()
+
+    def _events(self, name: str) -> list[ReleaseEvent]:
+        return [] if self._log is None else self._log.events(name)
+
+    def _metadata(self, name: str) -> Mapping[str, object]:
+        releases = self._runtime().get(name)
+        return releases if isinstance(releases, Mapping) else {}

@@ -34,6 +34,7 @@ from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.models import Ok
+from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.scheduler.indirect_reports import own_report
 from manor.verwalter.scheduler.reports import REPORT_BYTES_MAX
@@ -55,6 +56,7 @@ class Parts:
     cantal_url: str
     releases: Releases | None = None
     changes: ScheduleChanges = field(default_factory=ScheduleChanges)
+    release_log: ReleaseLog | None = None
 
 
 def routes(
@@ -72,7 +74,15 @@ def routes(
     monitor = monitor or HealthMonitor(node, rounds.reports, queries.status, parts.cantal_url)
     history = HistoryHandlers(node, DecisionLog(storage.directory / "history", node.identity.hostname), forwarding)
     known_certificates = list if certificates is None else certificates.describe
-    projects = ProjectHandlers(forwarding, queries.schedule_or_empty, queries.nodes, known_certificates, parts.releases)
+    projects = ProjectHandlers(
+        forwarding,
+        queries.schedule_or_empty,
+        queries.nodes,
+        known_certificates,
+        parts.releases,
+        parts.release_log,
+        lambda: rounds.runtime.values,
+    )
     sizes = VolumeSizes(node.identity.hostname, queries.schedule_or_empty, deployer.measure_volume)
     deletion = VolumeDeletion(node, deployer.delete_volume)
 
@@ -89,6 +99,8 @@ def routes(
         Route("GET", "/v1/projects", projects.projects),
         Route("GET", "/v1/projects/{project}", projects.project),
         Route("GET", "/v1/releases/{role}", here(blocking(origins))),
+        Route("GET", "/v1/releases/{role}/history", here(blocking(projects.releases))),
+        Route("GET", "/v1/release_log", projects.release_log, "c"),
         Route("GET", "/v1/volume-sizes/{role}", here(sizes.of_role)),
         Route("GET", "/v1/instances", forwarding.with_leader_view(queries.instances)),
         Route("GET", "/v1/election", here(queries.election)),

@@ -12,6 +12,7 @@ from manor.verwalter.health.certificate_checks import check_certificates
 from manor.verwalter.health.node_checks import check_cluster, check_nodes
 from manor.verwalter.health.role_checks import check_roles
 from manor.verwalter.health.snapshot import Snapshot
+from manor.verwalter.health.traffic_checks import check_traffic
 from manor.verwalter.ingress.routes import Route, scheduled_routes
 from manor.verwalter.models import Kind, Problem
 
@@ -25,6 +26,7 @@ def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[
         found += [
             *check_nodes(snapshot),
             *check_roles(snapshot),
+            *check_traffic(snapshot),
             *check_backups(snapshot),
             *check_certificates(snapshot),
         ]

@@ -43,7 +43,7 @@ def _explain_command(snapshot: Snapshot, name: str) -> Sequence[str]:
     return "verwalter-ctl", "explain", name
 
 
-def _logs_command(snapshot: Snapshot, name: str, *services: str) -> Sequence[str]:
+def logs_command(snapshot: Snapshot, name: str, *services: str) -> Sequence[str]:
     if is_compose_project(snapshot.schedule, name):
         return "manor", "logs", "-p", name, *services
     return "manor", "logs", name
@@ -76,7 +76,7 @@ def _releases(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem
             RoleError.DECLARATION_ROLLED_BACK.value,
             role=name,
             remedy="Find the cause in its output.",
-            command=_logs_command(snapshot, name),
+            command=logs_command(snapshot, name),
         )
     elif role.error is not None and not awaits_first_release:
         yield snapshot.problem(
@@ -127,7 +127,7 @@ def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[
             instances=looping,
             since=min(snapshot.history[one.node, one.name].restarted_at[0] for one in looping),
             remedy="Read its last output. If a release caused this, roll back.",
-            command=_logs_command(snapshot, name, daemon),
+            command=logs_command(snapshot, name, daemon),
         )
 
 
@@ -214,7 +214,7 @@ def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Prob
             subject=version,
             since=snapshot.state_time(name, "failed", version, "ts"),
             remedy="Find the cause in its output, then deploy a fixed release.",
-            command=_logs_command(snapshot, name),
+            command=logs_command(snapshot, name),
         )
 
 
@@ -263,7 +263,7 @@ def _overdue(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]
         subject=daemon,
         instances=unready,
         remedy=f"If its output shows an import or a data upgrade, wait. If not, run `manor rollback -p {name}`.",
-        command=_logs_command(snapshot, name, daemon),
+        command=logs_command(snapshot, name, daemon),
     )
 
 
@@ -284,5 +284,5 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
             nodes=[run.node],
             since=run.ended,
             remedy="Find the cause in its output; the next successful run clears this.",
-            command=_logs_command(snapshot, name),
+            command=logs_command(snapshot, name),
         )

@@ -1,4 +1,4 @@
-"""The PromQL queries behind the disk, memory, CPU and clock checks, and their results."""
+"""The PromQL queries behind the disk, memory, CPU, clock and request checks, and their results."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
+
+from manor.verwalter.ingress.outcomes import METRIC
 
 _WRITABLE: Final = 'node_filesystem_readonly{fstype!~"tmpfs|ramfs"} == 0'
 # As in df, reserved blocks are neither used nor available.
@@ -18,6 +20,8 @@ QUERIES: Final = {
     "cpu": 'sum by (instance) (rate(node_cpu_seconds_total{mode!~"idle|iowait"}[5m]))'
     ' / count by (instance) (node_cpu_seconds_total{mode="idle"})',
     "clock": "node_time_seconds",
+    "latest_requests": f'sum by (role, daemon, outcome) (increase({METRIC}{{sandbox=""}}[15s]))',
+    "earlier_requests": f'sum by (role, daemon, outcome) (increase({METRIC}{{sandbox=""}}[1m] offset 30s))',
 }
 
 
@@ -26,6 +30,7 @@ class Reading:
     value: float
     node: str  # cantal's name for it
     mountpoint: str = ""
+    labels: Mapping[str, str] = field(default_factory=dict, compare=False)
 
 
 @dataclass(slots=True)
@@ -39,7 +44,7 @@ class Usage:
 
     def add(self, query: str, samples: Iterable[tuple[Mapping[str, str], float]], missing: Iterable[str]) -> None:
         self.readings[query] = [
-            Reading(value, labels.get("instance", ""), labels.get("mountpoint", ""))
+            Reading(value, labels.get("instance", ""), labels.get("mountpoint", ""), labels)
             for labels, value in samples
             if math.isfinite(value)
         ]

@@ -10,10 +10,11 @@ import functools
 import os
 import select
 import time
-from collections.abc import Mapping
+from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
 from manor.verwalter.ingress.access_log import AccessLog, Batch
+from manor.verwalter.ingress.outcomes import METRIC, OUTCOMES, OutcomeCounter
 
 PIPE_BYTES: Final = 2**20
 BATCH_S: Final = 0.02
@@ -21,11 +22,16 @@ BATCH_S_MAX: Final = 0.1
 BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 
 
-def count_requests(pipe: int, versions: Mapping[str, str] = {}, access_log: AccessLog | None = None) -> None:
+def count_requests(
+    pipe: int,
+    versions: Mapping[str, str] = {},
+    access_log: AccessLog | None = None,
+    in_maintenance: Container[str] = (),
+) -> None:
     """Read lines `ROLE/DAEMON STATUS SECONDS` for ever. Equal lines are counted together, which keeps this cheap.
 
     `versions` maps `ROLE/DAEMON` to its version label, and may be updated by another thread. What follows a
-    tab in a line goes to `access_log`.
+    tab in a line goes to `access_log`. The requests of services that are `in_maintenance` have no outcome.
     """
     pause_s = 0.0
     with contextlib.suppress(OSError):  # the pause needs a pipe that does not fill meanwhile
@@ -38,13 +44,22 @@ def count_requests(pipe: int, versions: Mapping[str, str] = {}, access_log: Acce
     requests = Counter("manor_ingress_requests", "HTTP requests by status code.", [*labels, "code"])
     durations, rest = Histogram(name, "Duration of HTTP requests.", labels, buckets=BUCKETS_S), b""
     counter_of, histogram_of = functools.cache(requests.labels), functools.cache(durations.labels)
+    outcomes = Counter(METRIC, "HTTP requests outside maintenance, by outcome.", ["role", "daemon", "outcome"])
+    outcome_of = functools.cache(outcomes.labels)
+    outcome_counter = OutcomeCounter()
     while block := os.read(pipe, PIPE_BYTES):
-        counts, batch, rest = parse_lines(rest + block)
+        heads, texts, rest = _split_lines(rest + block)
+        counts, batch = _group_lines(heads, texts)
+        by_outcome = outcome_counter.count(heads, texts, versions, time.monotonic())
+        for service in {service for service, _ in by_outcome if service not in in_maintenance}:
+            with contextlib.suppress(ValueError, OSError):
+                for outcome in OUTCOMES:  # all start together, because `increase` misses a series' first sample
+                    outcome_of(*service.split("/"), outcome).inc(by_outcome[service, outcome])
         if access_log is not None:
             access_log.submit(batch)
         for line, count in counts.items():
             with contextlib.suppress(ValueError, OSError):  # nginx would block if this thread ended
-                service, code, seconds = line.decode().split()
+                service, code, seconds = line.decode().split()[:3]
                 values = *service.split("/"), versions.get(service, "")
                 counter_of(*values, code).inc(count)
                 if code != "101":  # the lifetime of a WebSocket is no latency
@@ -58,16 +73,24 @@ def count_requests(pipe: int, versions: Mapping[str, str] = {}, access_log: Acce
 
 def parse_lines(block: bytes) -> tuple[Mapping[bytes, int], Batch, bytes]:
     """Split lines `HEAD<tab>TEXT`. Returns the count of each head, the texts by service, and an unfinished line."""
+    heads, texts, rest = _split_lines(block)
+    return *_group_lines(heads, texts), rest
+
+
+def _split_lines(block: bytes) -> tuple[list[bytes], list[bytes], bytes]:
     end = block.rfind(b"\n") + 1
     lines = block[:end]
     fields = lines.replace(b"\t", b"\n").split(b"\n")[:-1]  # nginx escapes both within a text
     if len(fields) != 2 * lines.count(b"\n"):  # the workers of an older release send no text
         fields = [field for line in lines.splitlines() for field in line.partition(b"\t")[::2]]
-    heads, texts = fields[::2], fields[1::2]
+    return fields[::2], fields[1::2], block[end:]
+
+
+def _group_lines(heads: Sequence[bytes], texts: Sequence[bytes]) -> tuple[Mapping[bytes, int], Batch]:
     counts = collections.Counter(heads)
     by_service: dict[bytes, list[bytes]] = {}
     texts_of = {head: by_service.setdefault(head.partition(b" ")[0], []) for head in counts}
     for head, text in zip(heads, texts, strict=True):
         if text:
             texts_of[head].append(text)
-    return counts, {service: found for service, found in by_service.items() if found}, block[end:]
+    return counts, {service: found for service, found in by_service.items() if found}

@@ -21,3 +21,10 @@ class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
     versions: dict[str, str] = {}  # service -> the `version` label of its metrics
     proxies: TrustedProxies = TrustedProxies()
     thumbprint: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]+\Z")] | None = None
+
+    @property
+    def services_in_maintenance(self) -> set[str]:
+        routes = (route for route in self.routes if route.role in self.maintenance)
+        return {
+            route.service for route in routes if self.maintenance[route.role].covers(route.service.partition("/")[2])
+        }

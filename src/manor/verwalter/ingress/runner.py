@@ -68,7 +68,8 @@ def main() -> int:
     access_log = AccessLog(Path(os.environ["ACCESS_LOG_DIR"])) if "ACCESS_LOG_DIR" in os.environ else None
     if access_log is not None:
         threading.Thread(target=access_log.run, daemon=True).start()
-    threading.Thread(target=count_requests, args=[pipe, versions, access_log], daemon=True).start()
+    in_maintenance = set[str]()
+    threading.Thread(target=count_requests, args=[pipe, versions, access_log, in_maintenance], daemon=True).start()
     applied, retry_at = None, 0.0
     with contextlib.closing(Nginx(directory)) as nginx:
         if sys.argv[3:]:
@@ -83,7 +84,9 @@ def main() -> int:
                     plan = _read_plan(plan_file)
                     versions |= plan.versions
                     labels |= plan.versions.items()
+                    in_maintenance |= plan.services_in_maintenance
                     problems = nginx.apply(plan)
+                    in_maintenance &= plan.services_in_maintenance
                     if len(labels) - len(plan.versions) > RETIRED_VERSIONS_MAX:
                         subprocess.run([sys.executable, "-Im", __spec__.name, *sys.argv[1:3], str(os.getpid())])
                 except (OSError, msgspec.MsgspecError) as error:

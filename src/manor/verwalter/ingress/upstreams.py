@@ -27,6 +27,7 @@ map $upgrade_header $connection_header { default upgrade; "" ""; }
 map $http_host $host_header { default $http_host; "" $host; }
 map $content_type $is_grpc { "~^application/grpc($|[+;])" $http2; }
 map "$request_method $client_scheme://$host$request_uri" $logged_request { "~^([^?#;]{0,600})" $1; }
+map "$status $args" $failed_query { "~^5.. ([^ ]{0,64})" $1; }  # tells repeats apart, and is never stored
 map $http_user_agent $logged_agent { "~^(.{0,200})" $1; }
 """
 _LOG_LINE: Final = '$time_iso8601 $remote_addr "$logged_request" $status $body_bytes_sent $request_time "$logged_agent"'
@@ -85,4 +86,4 @@ class Upstreams:
             for pool in (name, f"{name}-grpc"):  # HTTP/1.1 and HTTP/2 cannot share idle connections
                 yield f"upstream {pool} {{ {servers(self._addresses[service], port)}{_KEEPALIVE} }}"
         for service, name in self._log_formats.items():
-            yield f"log_format {name} '{service} $status $request_time\\t{_LOG_LINE}';"
+            yield f"log_format {name} '{service} $status $request_time $failed_query\\t{_LOG_LINE}';"

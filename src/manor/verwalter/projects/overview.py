@@ -11,6 +11,7 @@ from manor.delivery.origin import Origin
 from manor.verwalter.ingress.routes import scheduled_routes
 from manor.verwalter.models import CertificateInfo, RoleInfo
 from manor.verwalter.projects.compose import ImageSource, image_sources, is_compose_project
+from manor.verwalter.projects.events import ReleaseEvent
 from manor.verwalter.projects.releases import ReleaseInfo, list_releases
 from manor.verwalter.projects.services import ClusterServices, ServiceStatus, role_state
 from manor.verwalter.projects.volumes import VolumeInfo, take_inventory
@@ -88,6 +89,8 @@ def describe_project(
     certificates: Iterable[CertificateInfo],
     origins: Mapping[str, Origin | None],
     release: Mapping[str, Any],
+    events: Iterable[ReleaseEvent] = (),
+    metadata: Mapping[str, object] = {},
 ) -> Project:
     """`name` is one of `project_names`, and `release` the metadata of its current version."""
     role = cluster.project(name)
@@ -100,5 +103,5 @@ def describe_project(
         services=list(cluster.services(name).values()),
         images=image_sources(release),
         volumes=[volumes[key] for key in sorted(volumes) if key.startswith(f"{role.sandbox}/")],
-        releases=list_releases(role, role_state(cluster.schedule, name), origins),
+        releases=list_releases(role, role_state(cluster.schedule, name), origins, events, metadata),
     )

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal
 
 import msgspec
 
 from manor.delivery.origin import Origin
 from manor.verwalter.models import RoleInfo
+from manor.verwalter.projects.changes import ServiceChange, list_changes
+from manor.verwalter.projects.events import Period, ReleaseEvent, events_in, running_periods
 from manor.verwalter.scheduler.roles.state import RoleState
+from manor.verwalter.scheduler.verdict import Verdict
 from manor.verwalter.scheduler.versions import version_key
 
 Result = Literal["current", "deploying", "replaced", "rolled back", "failed", "refused", "inactive"]
@@ -21,16 +24,34 @@ class ReleaseInfo(msgspec.Struct, kw_only=True):
     reason: str | None = None
     origin: Origin | None = None
     kept: bool = True  # the nodes keep its images, so it can be rolled back to
+    periods: list[Period] = []  # when it ran, oldest first
+    verdict: Verdict | None = None  # None: it was not watched
+    follows: str | None = None  # the release that `changes` compares it with
+    changes: list[ServiceChange] | None = None  # None: unknown
 
 
-def list_releases(role: RoleInfo, state: RoleState | None, origins: Mapping[str, Origin | None]) -> list[ReleaseInfo]:
-    """Newest first. Releases of older clients have no time, and come last."""
+def list_releases(
+    role: RoleInfo,
+    state: RoleState | None,
+    origins: Mapping[str, Origin | None],
+    logged: Iterable[ReleaseEvent] = (),
+    metadata: Mapping[str, object] = {},
+) -> list[ReleaseInfo]:
+    """Newest first. Releases of older clients have no time, and come last. `metadata` is by version."""
+    events = sorted([*logged, *(events_in(state) if state else ())], key=lambda event: event.key)
+    endings = {event.version: event for event in events if event.kind in ("current", "failed", "rolled back")}
+    verdicts = {event.version: event.verdict for event in events if event.verdict is not None}
+    verdicts |= {verdict.version: verdict for verdict in (state.verdicts if state else ())}
+    periods = running_periods(events)
     served = {state.previous, *state.earlier} if state is not None else set()
     releases = []
     for version in {*role.versions, *role.failed_versions, *role.bad_versions, *origins}:
         release = ReleaseInfo(
             version=version, result="inactive", origin=origins.get(version), kept=version in role.versions
         )
+        release.periods = periods.get(version, [])
+        release.verdict = verdicts.get(version)
+        ending = endings.get(version)
         if failure := role.failed_versions.get(version):
             release.result, release.reason = ("rolled back", None) if failure.manual else ("failed", failure.reason)
         elif version == role.version:
@@ -39,9 +60,31 @@ def list_releases(role: RoleInfo, state: RoleState | None, origins: Mapping[str,
             release.result = "deploying"
         elif version in role.bad_versions:
             release.result, release.reason = "refused", role.bad_versions[version]
-        elif version in served:
+        elif ending is not None and ending.kind != "current":
+            release.result = "failed" if ending.kind == "failed" else "rolled back"
+            release.reason = ending.reason
+        elif ending is not None or version in served:
             release.result = "replaced"
         releases.append(release)
-    return sorted(
-        releases, key=lambda one: (one.origin.deployed_at if one.origin else 0, version_key(one.version)), reverse=True
-    )
+    releases.sort(key=lambda one: (one.origin.deployed_at if one.origin else 0, version_key(one.version)))
+    _add_changes(releases, events, metadata)
+    return releases[::-1]
+
+
+def _add_changes(
+    releases: Sequence[ReleaseInfo], events: Iterable[ReleaseEvent], metadata: Mapping[str, object]
+) -> None:
+    """Compare each release with the one that ran when it first started; without a record, with the last that served."""
+    predecessors: dict[str, str | None] = {}
+    current = None
+    for event in events:
+        predecessors.setdefault(event.version, current)
+        if event.kind == "current":
+            current = event.version
+    last_served = None
+    for release in releases:
+        release.follows = predecessors.get(release.version) or last_served
+        if release.version in metadata and (release.follows in metadata or release is releases[0]):
+            release.changes = list_changes(metadata.get(release.follows or ""), metadata[release.version])
+        if release.result in ("current", "replaced"):
+            last_served = release.version

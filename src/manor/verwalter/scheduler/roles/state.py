@@ -1,8 +1,8 @@
 """The scheduler's state between rounds, and how the states of several parents are merged after a network partition.
 
-It holds decisions and their times, never measurements, so an idle round repeats the previous schedule. During an
-upgrade, old and new leaders alternate: unknown fields are dropped, and each new field needs a default that keeps the
-older version's decisions valid.
+It holds decisions and their times, and no measurements but a watch's evidence, so an idle round repeats the previous
+schedule. During an upgrade, old and new leaders alternate: unknown fields are dropped, and each new field needs a
+default that keeps the older version's decisions valid.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import msgspec
 
 from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.verdict import Counts, Verdict
 from manor.verwalter.scheduler.versions import version_key
 from manor.volumes.merge import merge_operations, merge_pins
 from manor.volumes.operation import Operation
@@ -101,6 +102,39 @@ class Failure(_Fixed, frozen=True, kw_only=True):
     manual: bool = False  # an operator rolled it back
 
 
+class Fallback(_Fixed, frozen=True, kw_only=True):
+    """A release that a watched one may be rolled back to."""
+
+    version: str
+    changed: list[str] = []  # the daemons that were replaced since
+    risk: str | None = None  # why going back may do harm
+
+
+class Baseline(_State, kw_only=True):
+    """What the old release did before an update, by daemon. It is measured once."""
+
+    since_ts: int
+    until_ts: int
+    counts: dict[str, Counts] | None = None
+    just_before: dict[str, Counts] = {}
+    down: list[str] = []  # as `ROLE/DAEMON`: those that had no ready instance
+
+
+class Watch(_State, kw_only=True):
+    """The comparison of a release with an earlier one; see `watch.py`."""
+
+    verdict: Verdict
+    baseline: Baseline
+    fallback: Fallback
+    earlier: Fallback | None = None  # that of the previous release, if its watch was cut short
+    requests_ts: int | None = None  # since when requests count; None while they do not
+    crashes_ts: int | None = None  # likewise
+    settle_ms: int = 0  # how long after the present interruption counting resumes
+    excused: list[str] = []  # daemons whose crashes do not count, because a changed dependency was down
+    suspected_ts: int | None = None
+    noted_ts: int = 0  # when the verdict's evidence last changed
+
+
 class Override(_Fixed, frozen=True, kw_only=True):
     """An operator's instance count; None means as declared."""
 
@@ -169,6 +203,13 @@ class RoleState(_State, kw_only=True):
     removed: list[str] | None = None  # the versions it had when it was removed; any other one brings it back
     hosts: list[str] = []  # the role's current and former nodes
     renewed_ts: int = 0  # when the last node got a changed template
+    watch: Watch | None = None  # of the latest update
+    previous_watch: Watch | None = None  # it resumes if that update is undone
+
+    @property
+    def verdicts(self) -> list[Verdict]:
+        """Oldest first."""
+        return [watch.verdict for watch in (self.previous_watch, self.watch) if watch is not None]
 
 
 class Mode(_Fixed, frozen=True, kw_only=True):

@@ -1,0 +1,132 @@
+"""The rule that says whether a release is clearly worse than the one before, and the verdict's format. Pure.
+
+`docs/howto/rollback.md` states the rule for users, and `benchmarks/release_verdicts.py` measures how often it errs.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final, Literal
+
+import msgspec
+
+ERRORS_MIN: Final = 10
+CONFIRMING_ERRORS_MIN: Final = 5
+OLD_REQUESTS_MIN: Final = 20
+ERROR_FACTOR: Final = 2
+ERROR_MARGIN: Final = 0.05  # of all requests; a canary's is smaller, as it gets only a part of them
+ERROR_MARGIN_MIN: Final = 0.01
+CRASHES_MIN: Final = 3
+CRASH_FACTOR: Final = 3
+CHANCE_MAX: Final = 0.001
+
+Outcome = Literal["watching", "passed", "inconclusive", "superseded", "rolled back", "worse"]
+
+
+class Counts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a service did in some period. One client's repeats of a failing URL are neither requests nor errors."""
+
+    requests: int = 0
+    errors: int = 0  # responses with a 5xx status
+    crashes: int = 0
+    oom_kills: int = 0  # those of the crashes that the out-of-memory killer caused
+
+    @property
+    def error_share(self) -> float:
+        return self.errors / self.requests if self.requests else 0.0
+
+
+class Evidence(msgspec.Struct, frozen=True, kw_only=True):
+    """One service under the old and the new release."""
+
+    service: str
+    old: Counts
+    new: Counts
+
+    def __str__(self) -> str:
+        old, new = self.old, self.new
+        crashes = f"{_describe_crashes(new)} (before: {old.crashes})"
+        if not old.requests and not new.requests:
+            return f"{self.service}: {crashes}"
+        errors = f"{new.errors} of {new.requests} requests failed (before: {old.errors} of {old.requests})"
+        return f"{self.service}: {errors}, {crashes}"
+
+
+class Verdict(msgspec.Struct, frozen=True, kw_only=True):
+    """How a release compares with an earlier one. `worse`: clearly so, but it was not rolled back."""
+
+    version: str
+    compared_with: str
+    outcome: Outcome = "watching"
+    since: int
+    until: int | None = None  # when the watch ended or will end; None while the update runs
+    reason: str | None = None  # for the outcome; while watching, why nothing is being counted
+    service: str | None = None  # the one that is worse
+    fallback: str | None = None  # the release to roll back to, if this one is worse
+    kept_because: str | None = None  # why a worse release was not rolled back
+    evidence: list[Evidence] = []
+
+
+def has_higher_share(old: Counts, new: Counts, exposure: float = 1.0) -> bool:
+    """Whether the share of errors has risen enough to matter. `exposure`: the share of the instances that are new."""
+    margin = max(ERROR_MARGIN * exposure, ERROR_MARGIN_MIN)
+    return new.error_share >= max(ERROR_FACTOR * old.error_share, old.error_share + margin)
+
+
+def judge_errors(evidence: Evidence, just_before: Counts, exposure: float = 1.0) -> str | None:
+    """Say how the service fails clearly more requests than it did, both on the whole and just before the update."""
+    old, new = evidence.old, evidence.new
+    if new.errors < ERRORS_MIN or old.requests < OLD_REQUESTS_MIN:
+        return None
+    if not has_higher_share(old, new, exposure) or not has_higher_share(just_before, new, exposure):
+        return None
+    if _chance_of_errors(old, new) > CHANCE_MAX:
+        return None
+    return f"{evidence.service} failed {new.errors} of {new.requests} requests (before: {old.errors} of {old.requests})"
+
+
+def confirms_errors(old: Counts, later: Counts, exposure: float = 1.0) -> bool:
+    """Whether the requests that followed a suspicion fail too. They do not after a short burst of errors."""
+    return later.errors >= CONFIRMING_ERRORS_MIN and has_higher_share(old, later, exposure)
+
+
+def judge_crashes(evidence: Evidence, *, old_s: float, new_s: float, instances: int) -> str | None:
+    """Say how the service crashes clearly more often than it did. One event may take down each instance once."""
+    old, new = evidence.old, evidence.new
+    expected = old.crashes * new_s / old_s
+    if new.crashes < max(CRASHES_MIN, instances + 1, CRASH_FACTOR * expected):
+        return None
+    if old.crashes and _chance_of_crashes(old.crashes, new.crashes, new_s / (old_s + new_s)) > CHANCE_MAX:
+        return None
+    return f"{evidence.service} had {_describe_crashes(new)} (before: {old.crashes})"
+
+
+def _describe_crashes(counts: Counts) -> str:
+    text = "1 crash" if counts.crashes == 1 else f"{counts.crashes} crashes"
+    return f"{text}, {counts.oom_kills} out of memory" if counts.oom_kills else text
+
+
+def _chance_of_errors(old: Counts, new: Counts) -> float:
+    """Fisher's exact test: how likely the new release gets so many of the errors if both are equally good."""
+    errors = old.errors + new.errors
+    ways = _log_choose(old.requests + new.requests, errors)
+    chance = 0.0
+    for count in range(new.errors, min(errors, new.requests) + 1):
+        term = math.exp(_log_choose(new.requests, count) + _log_choose(old.requests, errors - count) - ways)
+        chance += term
+        if term <= chance * 1e-6:  # the terms only fall, because the new share is the higher one
+            break
+    return chance
+
+
+def _chance_of_crashes(old: int, new: int, time_share: float) -> float:
+    """The binomial test: how likely so many of the crashes fall into the new release's share of the time."""
+    total = old + new
+    inside = math.log(time_share)
+    outside = math.log1p(-time_share)
+    counts = range(new, total + 1)
+    return sum(math.exp(_log_choose(total, count) + count * inside + (total - count) * outside) for count in counts)
+
+
+def _log_choose(total: int, chosen: int) -> float:
+    return math.lgamma(total + 1) - math.lgamma(chosen + 1) - math.lgamma(total - chosen + 1)

@@ -1,0 +1,42 @@
+"""Which server errors count as one client's repeats."""
+
+from collections import Counter
+
+import pytest
+
+from manor.verwalter.ingress.outcomes import OutcomeCounter
+
+
+def count(counter, requests, version="v1", now=0.0):
+    """`requests` are as `CLIENT URL STATUS`."""
+    heads, texts = [], []
+    for client, url, status in map(str.split, requests):
+        path, _, query = url.partition("?")
+        heads.append(f"shop/web {status} 0.001 {query * status.startswith('5')}".encode())
+        texts.append(f'2027-01-01T00:00:00+00:00 {client} "GET http://shop.test{path}" {status} 5 0.001 "a b"'.encode())
+    found = counter.count(heads, texts, {"shop/web": version}, now)
+    return Counter({outcome: number for (_, outcome), number in found.items()})
+
+
+@pytest.mark.parametrize(
+    ("requests", "ok", "errors", "repeated"),
+    [
+        (["ann /boom 500", "ann / 200"] * 30, 30, 1, 29),
+        ([f"ann /boom?{number} 500" for number in range(30)], 0, 1, 29),
+        (["ann /?q=bad 500", "ann /?q=good 200"] * 30, 30, 1, 29),
+        (["ann /cart 500", "bob /cart 200"] * 30, 30, 1, 29),
+        (["ann / 500", "ann / 200"] * 30, 30, 30, 0),
+        ([f"client{number} /boom 502" for number in range(30)], 0, 30, 0),
+        (["ann /missing 404"] * 100, 100, 0, 0),
+    ],
+)
+def test_repeats(requests, ok, errors, repeated):
+    assert count(OutcomeCounter(), requests) == Counter(ok=ok, error=errors, repeated=repeated)
+
+
+def test_a_url_that_breaks_with_a_release_counts_every_time():
+    counter = OutcomeCounter()
+    count(counter, ["ann / 200", "ann /cart 200"])
+    assert count(counter, ["ann / 500"] * 9, "v2", 1.0) == Counter(error=9)
+    count(counter, ["ann /cart 200"], "v2", 20.0)
+    assert count(counter, ["ann /cart 500"] * 9, "v2", 21.0) == Counter(error=1, repeated=8)
