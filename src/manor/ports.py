@@ -4,3 +4,4 @@ from typing import Final
 
 CANTAL_PORT: Final = 22682
 VERWALTER_PORT: Final = 8379
+RSYNC_PORT: Final = VERWALTER_PORT - 1  # TCP only

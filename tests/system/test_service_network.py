@@ -7,11 +7,13 @@ import contextlib
 import http.client
 import json
 import os
+import re
 import shlex
 import shutil
 import socket
 import subprocess
 import time
+from pathlib import Path
 
 import pytest
 
@@ -172,7 +174,34 @@ def test_services_across_real_nodes(tmp_path):
         os.close(network)
 
 
+def install_wireguard(cluster, node):
+    """The nodes have no package mirror, and the kernel may lack WireGuard."""
+    for path in ("/usr/bin/wg", "/usr/bin/wg-quick", "/usr/bin/wireguard-go", "/lib/systemd/system/wg-quick@.service"):
+        shutil.copy(path, cluster.file(node, path))
+    cluster.run(node, "sh", "-c", "mkdir -p /dev/net; [ -e /dev/net/tun ] || mknod /dev/net/tun c 10 200")
+
+
+def admit_only(cluster, *sources):
+    """Imitate a security group: between the nodes, pass only the ports that the manual lists for these sources."""
+    page = (Path(__file__).parents[2] / "docs/reference/networking.md").read_text()
+    rows = re.findall(r"(?m)^\| ([\d-]+) \| (TCP|UDP|TCP, UDP) \| (.*?) \|", page)
+    rules = [
+        "type filter hook prerouting priority -150",
+        "ct direction reply accept",
+        *(
+            f"meta l4proto {{ {kinds.lower()} }} th dport {ports} accept"
+            for ports, kinds, who in rows
+            if who in sources
+        ),
+        f"iifname eth0 ip saddr {{ {', '.join(map(cluster.address, cluster.names))} }} drop",
+    ]
+    table = "table ip cloud"
+    for node in cluster.names:
+        cluster.run(node, "nft", f"add {table}; delete {table}; {table} {{ chain edge {{ {'; '.join(rules)}; }}; }}")
+
+
 def deploy_and_resolve(user):
+    admit_only(user.cluster, "nodes")
     user.write({"etc/lithos/sandboxes/shop.yaml": SANDBOX, "etc/verwalter/scheduler/v1/roles.yaml": ROLES})
     user.write({"etc/lithos/master.yaml": "drain-delay: 15s\n"})  # enough for a very busy machine
     user.setup(*user.cluster.names, "--etc", "etc")
@@ -223,17 +252,12 @@ def stay_closed(user):
 
 def encrypt(user):
     cluster, url = user.cluster, user.url
-    for node in cluster.names:  # they have no package mirror, and the kernel may lack WireGuard
-        for path in (
-            "/usr/bin/wg",
-            "/usr/bin/wg-quick",
-            "/usr/bin/wireguard-go",
-            "/lib/systemd/system/wg-quick@.service",
-        ):
-            shutil.copy(path, cluster.file(node, path))
-        cluster.run(node, "sh", "-c", "mkdir /dev/net && mknod /dev/net/tun c 10 200")
+    for node in cluster.names:
+        install_wireguard(cluster, node)
+    admit_only(cluster, "nodes", "nodes, with WireGuard")
     assert "is in use" in user.setup("--encrypt-network", "10.215.0.0/16", status=1).stderr
     user.setup("--encrypt")
+    admit_only(cluster, "nodes, with WireGuard")
     mesh = {f"node{number}": f"10.212.0.{number}" for number in (1, 2, 3)}
 
     def addresses(node):

@@ -28,7 +28,7 @@ def _arguments(parser: Parser) -> None:
     add("hosts", metavar="[USER@]HOST", nargs="*", help="machines to add, or any node of an existing cluster")
     add("--etc", metavar="DIR", type=Path, help="copy DIR/{lithos,verwalter,cantal} to /etc of all nodes (remembered)")
     add("--delete", action="store_true", help="also delete files that are not in DIR, except manor's own")
-    add("--listen", metavar="INTERFACE", help="interface for cluster traffic (default: toward the members, or ssh's)")
+    add("--listen", metavar="INTERFACE", help="interface for cluster traffic (remembered; default: try them all)")
     add(
         "--package", metavar="FILE", type=Path, action="append", default=[],
         help="install this package; repeat for each kind of machine (default: build them from this manor)",
@@ -42,6 +42,7 @@ def _arguments(parser: Parser) -> None:
         help="let deployers build on the nodes, and install the tools now (remembered; default: on for new clusters)",
     )  # fmt: skip
     add("--encrypt", action="store_true", help="send all traffic between nodes through WireGuard (remembered)")
+    add("--no-encrypt", action="store_true", help="do not use WireGuard, even without a private network (remembered)")
     add(
         "--encrypt-network", metavar="CIDR", type=wireguard.parse_network,
         help=f"like --encrypt, with these WireGuard addresses (default: {wireguard.DEFAULT_NETWORK})",

@@ -72,6 +72,10 @@ def set_mac(name: str, mac: str) -> None:
     _change_link(Change.UPDATE, name, {_IFLA_ADDRESS: _mac(mac)})
 
 
+def set_mtu(name: str, mtu: int) -> None:
+    _change_link(Change.UPDATE, name, {_IFLA_MTU: mtu})
+
+
 def set_master(name: str, bridge: str | None) -> None:
     """Attach a link to a bridge, or detach it."""
     _change_link(Change.UPDATE, name, {_IFLA_MASTER: 0 if bridge is None else _index(bridge)})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import socket
 from collections.abc import Iterable
@@ -9,9 +10,11 @@ from typing import NamedTuple
 
 from manor.kernel import netlink
 from manor.kernel.netlink_messages import Attributes
-from manor.kernel.rtnetlink import Change, add_link, change_address, change_neighbour, change_route
+from manor.kernel.rtnetlink import Change, add_link, change_address, change_neighbour, change_route, set_mtu
 
 _ID, _LOCAL, _LEARNING, _PORT = 1, 4, 7, 15  # IFLA_VXLAN_* of linux/if_link.h
+_IP_MTU = 14
+_HEADER_BYTES = 50  # IPv4, UDP, VXLAN and Ethernet
 
 
 class Endpoint(NamedTuple):
@@ -40,6 +43,19 @@ def create_link(name: str, local: Endpoint, *, vni: int, port: int, mtu: int) ->
     netlink.disable_ipv6(name)
     change_address(Change.ADD, name, local.inner)
     netlink.set_up(name)
+
+
+def fit_mtu(name: str, local: Endpoint, peers: Iterable[Endpoint], *, at_most: int) -> None:
+    """Set the largest MTU with which the routes to all peers carry the link's packets in one piece."""
+    mtu = at_most
+    with socket.socket(type=socket.SOCK_DGRAM) as lookup:
+        with contextlib.suppress(OSError):  # the address is not up yet
+            lookup.bind((local.outer, 0))
+        for peer in peers:
+            with contextlib.suppress(OSError):  # no route
+                lookup.connect((peer.outer, 1))  # sends nothing
+                mtu = min(mtu, lookup.getsockopt(socket.IPPROTO_IP, _IP_MTU) - _HEADER_BYTES)
+    set_mtu(name, mtu)
 
 
 def add_peers(name: str, peers: Iterable[Endpoint]) -> None:

@@ -42,7 +42,7 @@ def wait_until_joined(cluster: Cluster, hosts: Sequence[Host], display: Display,
     if leader:
         wait_for(
             LEADER_WITHIN_S,
-            f"no leader elected (is TCP and UDP port {VERWALTER_PORT} open?)",
+            f"{hosts[0].login}: the nodes see each other, but {hosts[0].address}:{VERWALTER_PORT} has no leader",
             lambda: _leader(cluster, hosts[0]),
         )
 
@@ -71,7 +71,7 @@ def _wait_joined(cluster: Cluster, everybody: set[str], host: Host) -> None:
         silent = [f"{other.name} at {other.address}" for other in cluster.file.hosts if other.name in missing]
         raise SetupFailed(
             f"{host.login}: {host.address} gets no response from {', '.join(silent[:5])} on port {CANTAL_PORT}; "
-            "allow TCP and UDP there, choose other addresses with --listen, or add --encrypt if they are behind NAT"
+            "see `journalctl -u cantal` there, or run `manor setup` again, which tries their addresses"
         ) from None
 
 

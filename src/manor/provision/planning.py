@@ -16,6 +16,7 @@ from manor.provision.errors import SetupFailed
 from manor.provision.keyring import fingerprint, with_file
 from manor.provision.record import Member, Record, Settings, with_member
 from manor.provision.survey import Survey
+from manor.provision.wireguard import DEFAULT_NETWORK
 from manor.verwalter.ingress.proxies import TrustedProxies
 
 EtcFiles = dict[str, tuple[bytes, bool]]  # by path below /etc: content, and whether it is executable
@@ -33,6 +34,7 @@ class SetupOptions:
     default_sandbox: bool | None = None
     node_builds: bool | None = None
     encrypt: bool = False
+    no_encrypt: bool = False
     encrypt_network: str | None = None
     allow_downgrade: bool = False
     dry_run: bool = False
@@ -86,6 +88,17 @@ def require_all_members_for(survey: Survey, wanted: Settings, *, moves_a_member:
             "\n".join(survey.unreachable.values()) + f"\nnothing was changed; a change of {flags} must reach all "
             f"nodes: start them, or give them up with `manor node forget {' '.join(survey.unreachable)}`"
         )
+
+
+def wireguard_network(survey: Survey, settings: Settings, options: SetupOptions) -> str | None:
+    """The mesh that the cluster has, or that the command line asks for. Raises SetupFailed."""
+    if not options.no_encrypt:
+        return options.encrypt_network or settings.wireguard_network or (DEFAULT_NETWORK if options.encrypt else None)
+    if options.encrypt or options.encrypt_network:
+        raise SetupFailed("--no-encrypt contradicts --encrypt and --encrypt-network; pass only one of them")
+    if survey.record is not None and settings.wireguard_network is not None:
+        raise SetupFailed("this cluster uses WireGuard, which setup cannot turn off; omit --no-encrypt")
+    return None
 
 
 def new_record(name: str, saved: ClusterFile, cluster_key: str, *, default_sandbox: bool) -> Record:

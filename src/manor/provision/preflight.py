@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from manor.delivery.progress import Display
@@ -44,6 +44,8 @@ source_to() { ip -o -4 route get "$1" 2>/dev/null | sed -n 's/.* src \([0-9.]*\)
 device="$(ip -o address show to "${address:-::}" 2>/dev/null | awk '{ print $2; exit }')"
 beside="$(ip -o -4 address show dev "$device" scope global 2>/dev/null | awk '{ sub("/.*", "", $4); print $4; exit }')"
 echo "ipv4_address=${beside:-$(source_to 203.0.113.1)}"  # any outside address finds the default route; nothing is sent
+ip -o -4 address show 2>/dev/null | awk '{ sub("/.*", "", $4); print "interface=" $4, $2 }'
+echo "ufw=$(PATH="$PATH:/usr/sbin" command -v ufw >/dev/null && grep -sx ENABLED=yes /etc/ufw/ufw.conf)"
 for file in /proc/net/tcp /proc/net/tcp6; do
     awk 'NR > 1 && $4 == "0A" { n = split($2, part, ":"); print "listening=" part[n] }' $file 2>/dev/null || true
 done
@@ -70,6 +72,8 @@ class Facts:
     listening: frozenset[int]
     ipv4_address: str = ""  # of the interface that has `address`, or else of the default route
     route_source: str = ""  # from which it reaches `peer` of `gather_facts`
+    interfaces: Mapping[str, str] = field(default_factory=dict, hash=False)  # by IPv4 address
+    has_ufw: bool = False
 
 
 def gather_facts(remote: Remote, interface: str | None, display: Display, peer: str = "") -> Facts:
@@ -97,6 +101,8 @@ def parse_facts(login: str, text: str, now: float) -> Facts:
         address=found["address"],
         ipv4_address=found.get("ipv4_address", ""),
         route_source=found.get("route_source", ""),
+        interfaces=dict(value.split() for name, _, value in lines if name == "interface"),
+        has_ufw=bool(found.get("ufw")),
         listening=frozenset(int(value, 16) for name, _, value in lines if name == "listening"),
     )
 

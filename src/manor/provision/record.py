@@ -63,6 +63,12 @@ class NodeBuilds(msgspec.Struct, frozen=True, kw_only=True):
     serial: int = 0
 
 
+class NetworkChoice(msgspec.Struct, frozen=True, kw_only=True):
+    interface: str = ""  # of the last `--listen`
+    no_encrypt: bool = False
+    serial: int = 0
+
+
 class Token(msgspec.Struct, frozen=True, kw_only=True):
     entry: str  # as JSON in the spelling of tokens.yaml, so that fields of later releases survive
     revoked: bool = False
@@ -86,6 +92,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     backups: BackupSettings = BackupSettings()
     proxies: TrustedProxies = TrustedProxies()  # not in `settings`: an older release that changes those drops it
     node_builds: NodeBuilds = NodeBuilds()  # likewise
+    network: NetworkChoice = NetworkChoice()  # likewise
     receivers: dict[Word, AlertReceiver] = {}  # by an id that is never used again
 
     @property
@@ -119,6 +126,7 @@ def merge_records(first: Record, second: Record) -> Record:
         settings=max(first.settings, second.settings, key=lambda settings: (settings.serial, encode(settings))),
         proxies=max(first.proxies, second.proxies, key=lambda proxies: (proxies.serial, encode(proxies))),
         node_builds=max(first.node_builds, second.node_builds, key=lambda builds: (builds.serial, not builds.enabled)),
+        network=max(first.network, second.network, key=lambda network: (network.serial, encode(network))),
         members=_merge_maps(first.members, second.members, later_member),
         cluster_keys=merge_keyrings(first.cluster_keys, second.cluster_keys),
         secret_keys=_merge_maps(first.secret_keys, second.secret_keys, merge_keyrings),
@@ -150,6 +158,12 @@ def with_node_builds(record: Record, enabled: bool | None) -> Record:
     if enabled is None or enabled == record.node_builds.enabled:
         return record
     return replace(record, node_builds=NodeBuilds(enabled=enabled, serial=record.node_builds.serial + 1))
+
+
+def with_network(record: Record, interface: str | None, *, no_encrypt: bool) -> Record:
+    before = record.network
+    network = replace(before, interface=interface or before.interface, no_encrypt=no_encrypt or before.no_encrypt)
+    return record if network == before else replace(record, network=replace(network, serial=before.serial + 1))
 
 
 def with_member(record: Record, name: str, member: Member) -> Record:

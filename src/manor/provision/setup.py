@@ -1,6 +1,6 @@
 """Install, upgrade and configure the nodes of a cluster over SSH.
 
-    read the cluster from its nodes -> lock -> preflight checks -> install -> write the record and /etc -> wait
+    read the cluster -> lock -> preflight checks -> try the addresses -> install -> write the record and /etc -> wait
 
 Setup is idempotent: a second run, from any computer, changes only what differs.
 """
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -22,6 +23,7 @@ from manor.provision.credentials import is_rotating
 from manor.provision.errors import SetupFailed, refuse_if
 from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.joining import has_leader, in_parallel, wait_until_joined
+from manor.provision.network_plan import NetworkPlan, NetworkPlanner, mesh_failures
 from manor.provision.packages import (
     Package,
     ensure_built,
@@ -40,6 +42,7 @@ from manor.provision.record import (
     Record,
     Settings,
     live_tokens,
+    with_network,
     with_node_builds,
     with_proxies,
     with_settings,
@@ -75,6 +78,7 @@ class _Setup:
 
     record: Record
     facts: list[Facts]
+    network: NetworkPlan
     packages: dict[str, Package]  # by login
     etc: EtcFiles | None  # from this computer
 
@@ -131,13 +135,30 @@ class _Setup:
         self.etc = self._choose_etc(settings)
         file.hosts = planning.known_hosts(self.survey, file)
         file.default_sandbox = settings.default_sandbox if options.default_sandbox is None else options.default_sandbox
-        network = options.encrypt_network or settings.wireguard_network
-        file.wireguard_network = network or (wireguard.DEFAULT_NETWORK if options.encrypt else None)
-        if file.wireguard_network is None:
-            self._check_addresses()
+        file.wireguard_network = planning.wireguard_network(self.survey, settings, options)
         planning.require_all_members_for(self.survey, self._settings(), moves_a_member=self._moves_a_member())
         if file.etc is not None and not any(node.package for node in self.facts):  # no node can validate the files yet
             node_config.validate_locally(Path(file.etc) / "verwalter")
+        self._plan_network()
+
+    def _plan_network(self) -> None:
+        file, options = self.cluster.file, self.options
+        self.record = with_network(self.record, options.listen, no_encrypt=options.no_encrypt)
+        self.network = NetworkPlanner(
+            cluster=self.cluster,
+            survey=self.survey,
+            nodes=self.facts,
+            choice=self.record.network,
+            interface_given=bool(options.listen),
+        ).plan()
+        self.facts = [
+            replace(node, address=self.network.addresses.get(node.login, node.address)) for node in self.facts
+        ]
+        if self.network.adds_wireguard:
+            file.wireguard_network = wireguard.DEFAULT_NETWORK
+            self.display.say("no private network connects the nodes, so they use WireGuard (--no-encrypt declines it)")
+        elif file.wireguard_network is None:
+            self._check_addresses()
 
     def _settings(self) -> Settings:
         file = self.cluster.file
@@ -169,8 +190,9 @@ class _Setup:
             refuse_if(problems)
         for problem in problems:
             self.display.say(f"warning: {problem}")
-        if joining := [f"{node.name} {node.address}" for node in self.facts if node not in members]:
-            self.display.say(f"cluster addresses: {', '.join(joining)}")
+        known = {host.name: host.address for host in self.cluster.file.hosts}
+        if chosen := [f"{node.name} {node.address}" for node in self.facts if node.address != known.get(node.name)]:
+            self.display.say(f"cluster addresses: {', '.join(chosen)}")
 
     def _is_outdated(self, node: Facts) -> bool:
         return bool(node.package) and node.package != self.packages[node.login].version
@@ -235,9 +257,7 @@ class _Setup:
         for login in (*old, *new):
             ensure_built(packages[login], display)
         if old:
-            members = [
-                host for host in cluster.file.hosts if host.name in self.survey.configured and host.login not in new
-            ]
+            members = [host for host in cluster.file.hosts if self._can_rejoin(host) and host.login not in new]
             upgrade(_with_hosts(cluster, members), {login: packages[login] for login in old}, display)
         in_parallel(lambda login: install(cluster.remote(login), login, packages[login], display), new)
         with_ingress = self.logins if cluster.file.default_sandbox else []
@@ -252,17 +272,39 @@ class _Setup:
         )
         return bool(old or new or any(added))
 
+    def _can_rejoin(self, host: Host) -> bool:
+        """Whether a member works with its present configuration, so that an upgrade can wait for it."""
+        state = self.survey.configured.get(host.name)
+        if state is None or (host.address and host.address not in state.addresses):
+            return False
+        moves = self.network.adds_wireguard or self.network.addresses.get(host.login, host.address) != host.address
+        return not moves or host.name in self.survey.seen_running
+
     def _connect(self) -> tuple[list[Host], bool]:
         def node_key(login: str) -> str:
             state = self.states[login]
             return state.node_key if state.node_key and not state.is_blank else self.nodes.create_node_key(login)
 
-        cluster = replace(self.cluster, name=self.record.name)
-        hosts, changed = connect_hosts(cluster, self.facts, self.display, interface_given=bool(self.options.listen))
+        hosts, changed = self._connect_or_fall_back()
         node_keys = dict(zip(self.logins, in_parallel(node_key, self.logins), strict=True))
         self.record = planning.with_hosts(self.record, hosts, node_keys)
         hosts = [msgspec.structs.replace(host, serial=self.record.members[host.name].serial) for host in hosts]
         return hosts, changed
+
+    def _connect_or_fall_back(self) -> tuple[list[Host], bool]:
+        cluster = replace(self.cluster, name=self.record.name)
+        connect = partial(connect_hosts, cluster, self.facts, self.display, interface_given=bool(self.options.listen))
+        try:
+            return connect(plan=self.network)
+        except SetupFailed as error:
+            if not self.network.has_fallback:
+                raise
+            self.display.say(f"{error}\nwarning: WireGuard does not work, so setup continues without encryption")
+        wireguard.remove_mesh(cluster, self.logins)
+        cluster.file.wireguard_network = None
+        self._check_addresses()
+        ufw.allow_cluster_traffic(cluster, self.facts, self.display)
+        return connect()
 
     def _configure(self, hosts: Sequence[Host]) -> bool:
         cluster, file = self.cluster, self.cluster.file
@@ -323,6 +365,8 @@ class _Setup:
         if not changed:
             display.say("nothing had to be changed")
         self._warn_about_absent_members()
+        if not self.record.network.no_encrypt and (warning := addresses.clear_text_warning(hosts)):
+            display.say(f"warning: {warning}")
         if limits := fault_tolerance(len(self.cluster.file.hosts)):
             display.say(f"note: {limits}")
         option = "" if self.cluster.name == DEFAULT else f" --cluster {self.cluster.name}"
@@ -360,13 +404,28 @@ def upgrade(cluster: Cluster, packages: Mapping[str, Package], display: Display)
 
 
 def connect_hosts(
-    cluster: Cluster, facts: Sequence[Facts], display: Display, *, interface_given: bool
+    cluster: Cluster,
+    facts: Sequence[Facts],
+    display: Display,
+    *,
+    interface_given: bool,
+    plan: NetworkPlan | None = None,
 ) -> tuple[list[Host], bool]:
     """Describe all nodes, after joining them with WireGuard if the cluster uses it. The flag says if that changed."""
     known, network = {host.login: host for host in cluster.file.hosts}, cluster.file.wireguard_network
     if network is None:
         return [host_of(one, known.get(one.login), cluster.name, facts) for one in facts], False
-    peers, changed = wireguard.join_mesh(cluster, network, facts, display, interface_given=interface_given)
+    plan = plan or NetworkPlan()
+    within_s = wireguard.HANDSHAKE_BEFORE_FALLBACK_S if plan.has_fallback else wireguard.HANDSHAKE_WITHIN_S
+    peers, changed = wireguard.join_mesh(
+        cluster, network, facts, display, interface_given=interface_given, endpoints=plan.endpoints, within_s=within_s
+    )
+    before = {host.wireguard for host in known.values()}
+    if new := {node.name: peers[node.login] for node in facts if peers[node.login] not in before}:
+        if failures := mesh_failures(cluster, {login: peer.address for login, peer in peers.items()}):
+            raise SetupFailed("\n".join(failures))
+        chosen = (f"{name} {peer.address} (WireGuard at {peer.endpoint})" for name, peer in new.items())
+        display.say(f"cluster addresses: {', '.join(chosen)}")
     facts = [replace(one, address=peers[one.login].address) for one in facts]
     hosts = (host_of(one, known.get(one.login), cluster.name, facts) for one in facts)
     return [msgspec.structs.replace(host, wireguard=peers[host.login]) for host in hosts], changed

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from manor.delivery.progress import Display
-from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.ports import CANTAL_PORT, RSYNC_PORT, VERWALTER_PORT
 from manor.provision import wireguard
 from manor.provision.clusters import Cluster
 from manor.provision.joining import in_parallel
@@ -14,7 +14,6 @@ from manor.provision.preflight import Facts
 
 PROFILE: Final = "manor"
 _AGENT_PORTS: Final = f"{VERWALTER_PORT},{CANTAL_PORT}"
-_IMAGE_PORT: Final = VERWALTER_PORT - 1
 
 # Each argument is a rule, as `ufw show added` prints it. Prints those that it adds.
 _ALLOW: Final = f"""
@@ -25,7 +24,7 @@ cat > /etc/ufw/applications.d/{PROFILE} <<END
 [{PROFILE}]
 title=manor
 description=Traffic between the nodes of a manor cluster
-ports={_IMAGE_PORT},{_AGENT_PORTS}/tcp|{_AGENT_PORTS}/udp
+ports={RSYNC_PORT},{_AGENT_PORTS}/tcp|{_AGENT_PORTS}/udp
 END
 present=$(ufw show added)
 for rule; do

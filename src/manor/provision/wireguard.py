@@ -1,4 +1,4 @@
-"""`manor setup --encrypt`: join the nodes in a WireGuard mesh and move all cluster traffic onto it.
+"""Join the nodes in a WireGuard mesh and move all cluster traffic onto it.
 
 Each node generates its own private key, which never leaves it. The daemons get their WireGuard addresses only after
 every pair of nodes has completed a handshake, so a blocked UDP port leaves a running cluster as it was.
@@ -17,14 +17,16 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from manor.delivery.progress import Display
+from manor.provision.addresses import is_private
 from manor.provision.clusters import Cluster, Host, RemoteFailed, WireguardPeer
 from manor.provision.joining import in_parallel
 from manor.provision.preflight import Facts, SetupFailed
 
 DEFAULT_NETWORK: Final = "10.212.0.0/16"
 PORT: Final = 51821  # WireGuard's usual port stays free for the administrator's own VPN
-MTU: Final = 1380  # fits the 1460 bytes of the smallest common cloud networks
+MTU: Final = 1380  # fits the 1460 bytes of common cloud networks; a node with a narrower route takes less
 HANDSHAKE_WITHIN_S: Final = 60
+HANDSHAKE_BEFORE_FALLBACK_S: Final = 20
 
 # $1: the network. Prints the public key.
 _PREPARE: Final = """
@@ -41,14 +43,29 @@ mkdir -p /etc/wireguard && cd /etc/wireguard
 [ -s manor0.key ] || { wg genkey > manor0.key; sync manor0.key; }
 wg pubkey < manor0.key
 """
-# $1: the node's address; stdin: the configuration after the private key. Prints something if anything changed.
+# $1: the node's address; $2: the largest MTU; stdin: the configuration after the private key.
+# Prints something if anything changed. WireGuard adds 60 bytes to a packet, or 80 over IPv6.
 _CONFIGURE: Final = r"""
 cd /etc/wireguard
-(umask 077; { printf '# Written by manor setup\n[Interface]\nPrivateKey = '; cat manor0.key -; } > manor0.new)
+text="$(cat)"
+mtu="$({
+    ip -o link show
+    echo "$text" | tr -d '[]' | sed -n 's/^Endpoint = \(.*\):.*/route get \1/p' | ip -o -force -batch - 2>/dev/null
+} | awk -v least="$2" '
+    function after(word, i) { for (i = 1; i < NF; i++) if ($i == word) return $(i + 1 + ($(i + 1) == "lock")) }
+    $1 ~ /^[0-9]+:$/ { sub("[@:].*", "", $2); links[$2] = after("mtu"); next }
+    { fits = (after("mtu") ? after("mtu") : links[after("dev")]) - ($1 ~ /:/ ? 80 : 60) }
+    fits > 0 && fits < least { least = fits }
+    END { print least }')"
+(umask 077; {
+    printf '# Written by manor setup\n[Interface]\nPrivateKey = '
+    echo "$text" | sed "s/^MTU = .*/MTU = $mtu/" | cat manor0.key -
+} > manor0.new)
 action=restart
 if ip -4 address show dev manor0 2>/dev/null | grep -qF " $1/"; then
     if cmp -s manor0.new manor0.conf; then rm manor0.new; exit 0; fi
     action=reload
+    ip link set manor0 mtu "$mtu"
 fi
 sync manor0.new && mv manor0.new manor0.conf
 mkdir -p /etc/systemd/system/wg-quick@manor0.service.d
@@ -72,7 +89,7 @@ done
 echo "$silent"
 """
 _REMOVE: Final = """
-systemctl disable --now --quiet wg-quick@manor0
+systemctl disable --now --quiet wg-quick@manor0 || ! ip link show manor0
 rm -rf /etc/wireguard/manor0.key /etc/wireguard/manor0.conf /etc/systemd/system/wg-quick@manor0.service.d
 """
 
@@ -86,11 +103,19 @@ def parse_network(text: str) -> str:
 
 
 def join_mesh(
-    cluster: Cluster, network: str, facts: Sequence[Facts], display: Display, *, interface_given: bool
+    cluster: Cluster,
+    network: str,
+    facts: Sequence[Facts],
+    display: Display,
+    *,
+    interface_given: bool,
+    endpoints: Mapping[str, str] | None = None,
+    within_s: int = HANDSHAKE_WITHIN_S,
 ) -> tuple[dict[str, WireguardPeer], bool]:
     """Connect all machines. Returns their peers by login, and whether anything changed. Raises SetupFailed.
 
-    Saved hosts without `facts` are down, and keep their place in the mesh.
+    Saved hosts without `facts` are down, and keep their place in the mesh. `endpoints` has the addresses, by
+    login, at which machines were reached.
     """
     known = {host.login: host.wireguard for host in cluster.file.hosts if host.wireguard is not None}
     addresses = assign_addresses(network, [one.login for one in facts], known)
@@ -100,7 +125,9 @@ def join_mesh(
         key = cluster.remote(one.login).run(_PREPARE, network).strip()
         if not re.fullmatch("[A-Za-z0-9+/]{43}=", key):  # it is written into the other nodes' configuration
             raise SetupFailed(f"{one.login}: `wg pubkey` printed no key; delete /etc/wireguard/manor0.key there")
-        if one.login in known and not interface_given:
+        if endpoints and one.login in endpoints:
+            endpoint = f"{endpoints[one.login]}:{PORT}"
+        elif one.login in known and not interface_given:
             endpoint = known[one.login].endpoint
         else:
             address = ipaddress.ip_address(one.address if interface_given else _public_address(cluster, one))
@@ -109,17 +136,28 @@ def join_mesh(
 
     def verify(login: str) -> None:
         wanted = " ".join(peer.public_key for peer in present.values())
-        keys = cluster.remote(login).run(_SILENT_PEERS, str(HANDSHAKE_WITHIN_S), wanted).split()
+        keys = cluster.remote(login).run(_SILENT_PEERS, str(within_s), wanted).split()
         if silent := [f"{other} at {peer.endpoint}" for other, peer in present.items() if peer.public_key in keys]:
             raise SetupFailed(
-                f"{login}: no WireGuard handshake with {', '.join(silent)}; "
-                f"open UDP port {PORT}, or choose another interface with --listen"
+                f"{login}: no WireGuard handshake with {', '.join(silent)} in {within_s} s; "
+                f"one of each pair must receive UDP on port {PORT}, or choose another interface with --listen"
             )
 
     present = dict(in_parallel(prepare, facts))
+    owners: dict[str, str] = {}
+    for login, peer in (known | present).items():
+        if (owner := owners.setdefault(peer.public_key, login)) != login:
+            raise SetupFailed(
+                f"{login}: has the WireGuard key of {owner}; delete /etc/wireguard/manor0.key on the copy"
+            )
     changed = in_parallel(lambda login: _configure(cluster, login, network, known | present), present)
     in_parallel(verify, present)
     return present, any(changed)
+
+
+def remove_mesh(cluster: Cluster, logins: Sequence[str]) -> None:
+    """Undo a `join_mesh` that no daemon uses yet."""
+    in_parallel(lambda login: cluster.remote(login).run(_REMOVE), logins)
 
 
 def leave_mesh(cluster: Cluster, removed: Host, display: Display) -> None:
@@ -156,15 +194,21 @@ def _configure(cluster: Cluster, login: str, network: str, peers: Mapping[str, W
         for peer in peers.values()
         if peer is not own
     )
-    return bool(cluster.remote(login).run(_CONFIGURE, own.address, data=text.encode()).strip())
+    return bool(cluster.remote(login).run(_CONFIGURE, own.address, str(MTU), data=text.encode()).strip())
 
 
 def _public_address(cluster: Cluster, one: Facts) -> str:
     """Behind a cloud's one-to-one NAT a machine sees only its private address; ssh knows the public one."""
-    if not ipaddress.ip_address(one.address).is_global:
-        done = subprocess.run([*shlex.split(cluster.file.ssh), "-G", "--", one.login], capture_output=True, text=True)
-        if match := re.search(r"(?m)^hostname (\S+)", done.stdout):
-            with contextlib.suppress(OSError):  # only a jump host can resolve it
-                if ipaddress.ip_address(address := socket.gethostbyname(match[1])).is_global:
-                    return address
+    if is_private(one.address) and not is_private(address := ssh_destination(cluster, one.login)):
+        return address
     return one.address
+
+
+def ssh_destination(cluster: Cluster, login: str) -> str:
+    """The IPv4 address that ssh connects to, or nothing if it is unknown or a local tunnel's."""
+    done = subprocess.run([*shlex.split(cluster.file.ssh), "-G", "--", login], capture_output=True, text=True)
+    if match := re.search(r"(?m)^hostname (\S+)", done.stdout):
+        with contextlib.suppress(OSError):  # only a jump host can resolve it
+            if not ipaddress.ip_address(address := socket.gethostbyname(match[1])).is_loopback:
+                return address
+    return ""

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from manor.cli.clusters import Cluster, Remote
+from manor.cli.doctor.addresses import check_encryption, lost_addresses
 from manor.cli.doctor.backups import check_backups
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.problems import check_problems
@@ -33,7 +34,10 @@ def check_hosts(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding
         facts = [one for one in pool.map(_gather_facts, remotes) if one is not None]
         saved = {host.login: host.address for host in cluster.file.hosts}  # may differ from the one ssh reaches
         facts = [replace(one, address=saved.get(one.login) or one.address) for one in facts]
-        for found in pool.map(lambda remote: list(check_connectivity(remote, facts)), remotes):
+        lost = lost_addresses(cluster, facts)
+        yield from lost.values()
+        targets = [node for node in facts if node.login not in lost]
+        for found in pool.map(lambda remote: list(check_connectivity(remote, targets)), remotes):
             yield from found
     yield from compare_hosts(facts)
 
@@ -110,6 +114,7 @@ def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Find
 CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Finding]], ...]] = (
     check_hosts,
     check_size,
+    check_encryption,
     check_problems,
     check_backups,
 )

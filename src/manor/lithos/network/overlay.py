@@ -19,7 +19,7 @@ from manor.lithos.network.routing import gateway_address, node_subnet
 from manor.lithos.network.ruleset import LINK_PREFIX, TUNNEL_LINK
 
 VNI: Final = 0x4D4E52
-MTU: Final = 1330  # fits into WireGuard's 1380 bytes; the forward chain clamps TCP segments to it
+MTU: Final = 1330  # at most: fits into WireGuard's 1380 bytes; the forward chain clamps TCP segments to it
 
 
 class Overlay(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +62,7 @@ def apply_overlay(config: MasterConfig, old: Overlay | None, new: Overlay | None
         vxlan.remove_peer(TUNNEL_LINK, peer)
     if added := new.peers - present:
         vxlan.add_peers(TUNNEL_LINK, added)
+    vxlan.fit_mtu(TUNNEL_LINK, new.local, new.peers, at_most=MTU)
 
 
 def _create_link(overlay: Overlay) -> None:
