@@ -22,6 +22,7 @@ BENCHMARKS = (
     "cantal_scan",
     "cantal_memory",
     "cantal_history",
+    "cantal_archive",
     "cantal_queries",
     "cantal_alerts",
     "gossip_agents",

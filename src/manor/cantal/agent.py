@@ -89,7 +89,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--bind-localhost", action="store_true", help="listen for HTTP on 127.0.0.1 and ::1 too")
     add("-n", "--node-name", type=_name(253), metavar="NAME", help="the `instance` label (default: the host name)")
     add("-i", "--interval", type=_whole(200, 60_000), default=2_000, metavar="MS", help="scan interval (default: 2000)")
-    add("--keep-history", type=_history, default=3_600_000, metavar="DURATION", help="retention (default: 1h)")
+    add("--keep-history", type=_history, default=3_600_000, metavar="DURATION", help="raw retention (default: 1h)")
     add("--cluster-name", type=_name(64), metavar="NAME", help="enable gossip with agents of this cluster")
     add("--join", type=_target, action="append", default=[], metavar="ADDRESS", help="seed agent to join; repeatable")
     add("--advertise", type=_ip, action="append", default=[], metavar="IP", help="address to announce to peers")

@@ -13,6 +13,7 @@ import msgspec
 
 from manor.cantal.alerting.config import AlertsConfig
 from manor.cantal.alerting.rules import RuleFile, load_rules
+from manor.cantal.archive.archive import BYTES_MAX, KEEP_MS
 from manor.cantal.collector import ScanOptions
 from manor.cantal.gossip.settings import GossipSettings
 from manor.cantal.integrations.runner import KINDS
@@ -54,6 +55,11 @@ class SeriesConfig(msgspec.Struct, frozen=True, kw_only=True):
     max_per_directory: Annotated[int, Range(1, 5_000_000)] = 5_000
 
 
+class ArchiveConfig(msgspec.Struct, frozen=True, kw_only=True):
+    days: Annotated[int, Range(0, 90)] = KEEP_MS // 86_400_000
+    max_megabytes: Annotated[int, Range(10, 100_000)] = BYTES_MAX // 1_000_000
+
+
 class QueryConfig(msgspec.Struct, frozen=True, kw_only=True):
     timeout: Annotated[Duration, Range(0.1, 300)] = 10.0
 
@@ -67,6 +73,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     scan: ScanConfig = ScanConfig()
     series: SeriesConfig = SeriesConfig()
+    archive: ArchiveConfig = ArchiveConfig()
     query: QueryConfig = QueryConfig()
     gossip: GossipSettings = GossipSettings()
     http: HttpConfig = HttpConfig()

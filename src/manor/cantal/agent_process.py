@@ -53,7 +53,7 @@ STOP_WITHIN_S: Final = 4.5
 BODY_BYTES_MAX: Final = 1 << 20
 WATCH_EVERY_S: Final = 1.0
 TRIM_EVERY_TICKS: Final = 10
-AT_START: Final = ("gossip", "scan", "series")  # sections of agent.yaml that need a restart
+AT_START: Final = ("archive", "gossip", "scan", "series")  # sections of agent.yaml that need a restart
 
 EXIT_USAGE: Final = 2
 EXIT_NETWORK: Final = 83
@@ -91,6 +91,8 @@ class AgentProcess:
                 proc_root=options.proc_root,
                 sys_root=options.sys_root,
                 storage_dir=options.storage_dir,
+                archive_keep_ms=self._directory.agent.archive.days * 86_400_000,
+                archive_bytes_max=self._directory.agent.archive.max_megabytes * 1_000_000,
                 scan=self._directory.agent.scan_options(),
                 program_limits=Limits(series.max_per_user, series.max_per_directory),
             )
@@ -122,6 +124,7 @@ class AgentProcess:
             members=self._members,
             keys=self._peer_keys,
             processes=self._processes,
+            archive=self._collector.archive,
         )
         self._exchange = Integrations(self._collector.store, self._options.interval)
         self._cluster.handlers["targets"] = lambda _: self._targets()
@@ -198,6 +201,8 @@ class AgentProcess:
                     notify("WATCHDOG=1")
                 if tick.number // TRIM_EVERY_TICKS != last // TRIM_EVERY_TICKS:
                     footprint.trim()
+                    if self._collector.archive is not None:
+                        self._collector.archive.peers = [member.name for member in self._members() if member.available]
                 last = tick.number
             await asyncio.sleep(WATCH_EVERY_S if last else 0.1)
 
@@ -271,7 +276,9 @@ class AgentProcess:
             query_timeout_s=lambda: self._directory.agent.query.timeout,
             now_ms=lambda: int(time.time() * 1000),
         ).mount(service)
-        StatusApi(self._collector.store, vars(self._options), lambda: self._directory).mount(service)
+        StatusApi(self._collector.store, vars(self._options), lambda: self._directory, self._collector.archive).mount(
+            service
+        )
         AlertsApi(self._start_alerting, self._receivers).mount(service)
         service.pages(single_page_application(APPLICATION))
         return service
@@ -424,6 +431,7 @@ class AgentProcess:
         collector, options = self._collector, self._options
         scanner, storage, tick = collector.scanner, collector.storage, collector.last_tick
         membership = self._membership
+        archive = collector.archive
         return {
             "id": self._machine_id.hex(),
             "name": self._name,
@@ -458,6 +466,7 @@ class AgentProcess:
                 "size": storage.last_save.size if storage is not None else None,
                 "error": storage.error if storage is not None else None,
             },
+            "archive": archive and {"keep": archive.keep_ms, "size": archive.size, "error": archive.error},
             "scrapes": self._exchange.scrapes(),
             "remote_writes": self._exchange.remote_writes(),
         }

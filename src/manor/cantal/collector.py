@@ -1,6 +1,7 @@
 """The collector: a thread that scans all metric sources at every tick and appends to the store.
 
-All methods may be called from any thread. A second thread, `storage`, seals full chunks and writes them to disk.
+All methods may be called from any thread. A second thread, `storage`, seals full chunks, writes them to disk,
+and feeds the archive.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import numpy as np
 import re2
 
 from manor import VERSION
+from manor.cantal.archive.archive import BYTES_MAX, KEEP_MS, Archive
 from manor.cantal.clocks import Clocks, RealClocks, TickClock
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.sources.app_metrics import AppMetrics, Limits
@@ -67,6 +69,8 @@ class CollectorOptions:
     sys_root: Path = Path("/sys")
     program_limits: Limits = field(default_factory=Limits)
     storage_dir: Path | None = None  # created and locked if given
+    archive_keep_ms: int = KEEP_MS  # 0: no archive
+    archive_bytes_max: int = BYTES_MAX
     scan: ScanOptions = field(default_factory=ScanOptions)
 
 
@@ -172,11 +176,20 @@ class Collector:
         self.scanner = Scanner(options)
         self.scanner.own.append(self._own_samples)
         self.storage: StorageDirectory | None = None
+        self.archive: Archive | None = None
         self.last_tick: LastTick | None = None
         self._clocks = clocks or RealClocks()
         if options.storage_dir is not None:
             self.storage = StorageDirectory(options.storage_dir)
             self.storage.load_into(self.store, self._clocks.wall_ms())
+            if options.archive_keep_ms:
+                self.archive = Archive(
+                    options.storage_dir / "archive",
+                    self.store,
+                    options.node_name,
+                    options.archive_keep_ms,
+                    options.archive_bytes_max,
+                )
         self.tick_clock = TickClock(options.interval_ms, self.store.newest_tick)
         self._on_death: Callable[[int, BaseException], None] = lambda _status, _error: None
         self._last_completed = self._clocks.boot_ms()
@@ -207,6 +220,8 @@ class Collector:
         if self.storage is not None:
             self.store.seal_full()
             self.storage.save(self.store, last=True)
+            if not any(thread.is_alive() for thread in self._threads):  # the archive has one writer
+                self._record_archive(last=True)
             self.storage.close()
 
     def scan_age_ms(self) -> int:
@@ -282,6 +297,9 @@ class Collector:
             yield labels_of("cantal_series_refused_total", job, reason=reason), float(count)
         yield labels_of("cantal_store_bytes", job), float(self.store.stored_bytes())
         yield labels_of("cantal_storage_errors_total", job), float(self.storage.errors if self.storage else 0)
+        if self.archive is not None:
+            yield labels_of("cantal_archive_bytes", job), float(self.archive.size)
+            yield labels_of("cantal_archive_errors_total", job), float(self.archive.errors)
         yield labels_of("cantal_containers_skipped", job), float(self.scanner.containers.skipped)
 
     # -- the storage thread --------------------------------------------------------------------------------------------
@@ -294,6 +312,16 @@ class Collector:
             self._ticked.clear()
             sealed = self.store.seal_full()
             now = self._clocks.boot_ms()
-            if self.storage is not None and (sealed or now - saved_at >= saved_every):
+            is_due = self.archive is not None and self.archive.error is None and self.archive.is_due()
+            if self.storage is not None and (sealed or is_due or now - saved_at >= saved_every):
                 self.storage.save(self.store)
+                self._record_archive()  # second: after a crash, the saved samples are the counters' baselines
                 saved_at = now
+
+    def _record_archive(self, *, last: bool = False) -> None:
+        if self.archive is None:
+            return
+        try:
+            self.archive.record(last=last)
+        except Exception as error:  # the agent also detects failed nodes, which matters more than history
+            self.archive.report(error)

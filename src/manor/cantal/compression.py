@@ -124,21 +124,25 @@ def unpack(data: bytes, most: int = UNPACKED_BYTES_MAX) -> tuple[Floats, Mask | 
         numbers = np.zeros((columns, ticks), np.int64)
         numbers[:, 0] = np.frombuffer(plain, "<i8", columns, at)
         at += 8 * columns
-        folded = np.zeros((columns, ticks - 1), np.uint64)
+        width = 2 if kept < 1 << 2 else 4 if kept < 1 << 4 else 8  # bytes; narrow integers are decoded faster
+        folded = np.zeros((columns, ticks - 1), f"u{width}")
         for plane in range(8):
             if kept >> plane & 1:
                 part = np.frombuffer(plain, np.uint8, columns * (ticks - 1), at).reshape(columns, ticks - 1)
-                folded |= part.astype(np.uint64) << np.uint64(8 * plane)
+                folded |= part.astype(folded.dtype) << 8 * plane
                 at += part.size
     except (struct.error, ValueError, IndexError) as error:
         raise CorruptData(f"a block that is cut off or was changed: {error}") from error
     if at != len(plain):
         raise CorruptData(f"a block of {len(plain)} bytes where {at} are expected")
-    numbers[:, 1:] = (folded >> np.uint64(1)).view(np.int64) ^ -(folded & np.uint64(1)).view(np.int64)
+    numbers[:, 1:] = (folded >> 1).view(f"i{width}") ^ -(folded & 1).view(f"i{width}")
     np.cumsum(numbers, axis=1, out=numbers)
     values = numbers.view(np.float64)
     for power in POWERS:
         these = powers == power
+        if these.all():
+            values = numbers / 10.0**power
+            break
         if these.any():
             values[these] = numbers[these] / 10.0**power
     if len(ends):

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import yaml
 
 from manor.cantal.agent_config import ConfigDirectory
+from manor.cantal.archive.archive import Archive
 from manor.cantal.integrations.scrape import ScrapeConfig
 from manor.cantal.prometheus_api import Arguments, add_routes, parse_limit
 from manor.cantal.prometheus_json import go_duration, rfc3339, success
@@ -26,7 +27,14 @@ from manor.http.service import Service
 class StatusApi:
     """The request handlers. `flags` is the parsed command line, and `config` returns the current configuration."""
 
-    def __init__(self, store: Store, flags: Mapping[str, Any], config: Callable[[], ConfigDirectory]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        flags: Mapping[str, Any],
+        config: Callable[[], ConfigDirectory],
+        archive: Archive | None = None,
+    ) -> None:
+        self._retention = go_duration(max(store.keep_history_ms, archive.keep_ms if archive else 0) / 1000)
         self._store = store
         self._flags = flags
         self._config = config
@@ -39,7 +47,8 @@ class StatusApi:
     async def flags(self, _arguments: Arguments, _path: Mapping[str, str]) -> bytes:
         """Return the agent's flags, and Prometheus's names for the settings that clients look up."""
         flags = {name.replace("_", "-"): _flag_text(value) for name, value in self._flags.items()}
-        flags["storage.tsdb.retention.time"] = flags["keep-history"] = go_duration(self._store.keep_history_ms / 1000)
+        flags["storage.tsdb.retention.time"] = self._retention
+        flags["keep-history"] = go_duration(self._store.keep_history_ms / 1000)
         flags["query.timeout"] = go_duration(self._config().agent.query.timeout)
         return success(flags)
 
@@ -67,7 +76,7 @@ class StatusApi:
                 "CWD": os.readlink("/proc/self/cwd"),
                 "reloadConfigSuccess": not self._config().problems,
                 "lastConfigTime": rfc3339(self._config().loaded_at),
-                "storageRetention": go_duration(self._store.keep_history_ms / 1000),
+                "storageRetention": self._retention,
                 "goroutineCount": len(asyncio.all_tasks()) + threading.active_count(),
             }
         )

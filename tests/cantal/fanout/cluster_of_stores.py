@@ -57,24 +57,26 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def cluster_of(stores: dict[str, Store], key: str | None = None) -> AsyncIterator[list[Node]]:
+async def cluster_of(stores: dict[str, Store], key: str | None = None, archives=None) -> AsyncIterator[list[Node]]:
     """All know each other."""
     nodes: list[Node] = []
     async with contextlib.AsyncExitStack() as stack:
         for name, store in stores.items():
-            nodes.append(await _start(name, store, key, stack))
+            nodes.append(await _start(name, store, key, stack, (archives or {}).get(name)))
         for node in nodes:
             node.members += [other.member for other in nodes if other is not node]
         yield nodes
 
 
-async def _start(name: str, store: Store, key: str | None, stack: contextlib.AsyncExitStack) -> Node:
+async def _start(name: str, store: Store, key: str | None, stack: contextlib.AsyncExitStack, archive=None) -> Node:
     keys = ClusterKeys.parse(key, "key").purpose("peer") if key is not None else None
     members: list[Member] = []
     identity = Identity(name.encode().hex().ljust(32, "0"), name, INTERVAL_MS, 3600)
     worker = Worker()
     stack.callback(worker.close)
-    cluster = Cluster(identity, store, worker, members=lambda: members, keys=lambda: keys, processes=dict)
+    cluster = Cluster(
+        identity, store, worker, members=lambda: members, keys=lambda: keys, processes=dict, archive=archive
+    )
     stack.push_async_callback(cluster.close)
     verifier = RequestVerifier(keys, identity.id) if keys is not None else None
     service = Service(name="cantal", version="1", verifier=verifier, manners=FORGIVING, body_bytes_max=1 << 20)

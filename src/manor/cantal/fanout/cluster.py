@@ -16,11 +16,13 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from manor.cantal.archive.archive import Archive
+from manor.cantal.archive.rollup import GAP_MS
 from manor.cantal.compression import CorruptData
 from manor.cantal.fanout import node
 from manor.cantal.fanout.messages import (
@@ -38,7 +40,7 @@ from manor.cantal.fanout.messages import (
     unpack_response,
 )
 from manor.cantal.fanout.peer_client import PeerClient
-from manor.cantal.fanout.split import MergedResults, NoLocalData, Part, Plan, may_match, merge
+from manor.cantal.fanout.split import MergedResults, NoLocalData, Part, Plan, earliest_read, may_match, merge
 from manor.cantal.promql.arrays import Labels, Samples
 from manor.cantal.promql.diagnostics import Annotations, QueryFailed, QueryTimeout
 from manor.cantal.promql.engine import Evaluation, QueryResult, Steps
@@ -104,12 +106,14 @@ class Cluster:
         members: Callable[[], Sequence[Member]],
         keys: Callable[[], PurposeKeys | None],
         processes: Callable[[], Any],
+        archive: Archive | None = None,
     ) -> None:
         self.counts: Counter[str] = Counter()  # node requests by result
         self.handlers: dict[str, Callable[[NodeRequest], Any]] = {}  # request kinds that are served on the event loop
         self.rewrite: Callable[[Expression], Expression] = lambda expression: expression  # for recording rules
         self.identity = identity
         self._store = store
+        self._archive = archive
         self._worker = worker
         self._members = members
         self._keys = keys
@@ -141,17 +145,24 @@ class Cluster:
         expression = self.rewrite(expression)
         members, notes = self._asked(lambda name: may_match(expression, name))
         expression = resolve_at_modifiers(expression, steps.start, steps.end)
+        since = earliest_read(expression, steps.start)
+        reads_archive = self._archive is not None and since < self._archive.horizon
+        if reads_archive:
+            notes.warnings |= dict.fromkeys(self._former_members(expression, since, steps.end))
         if not members:
             answer = await self._worker.run(
                 lambda check: node.evaluate(
                     self._store, expression, steps,
-                    lookback=lookback, subquery_step=self.identity.interval_ms, check=check,
+                    lookback=lookback, subquery_step=self.identity.interval_ms, check=check, archive=self._archive,
                 ),
                 deadline,
-                inline=node.is_cheap(self._store, expression, steps, lookback),
+                inline=not reads_archive and node.is_cheap(self._store, expression, steps, lookback),
             )  # fmt: skip
+            _add_notes(answer.notes, (), notes)
             return ClusterResult(answer)
         question = NodeRequest(kind="steps", lookback=lookback, subquery_step=self.identity.interval_ms)
+        if self._archive is not None and since < self._archive.horizon - GAP_MS:
+            question = msgspec.structs.replace(question, needs_archive=True)
         if isinstance(expression, Selector) and expression.range_ms is not None:
             return await self._raw(expression, steps, question, members, notes, deadline)
         plan = Plan()
@@ -175,6 +186,15 @@ class Cluster:
         answer = await self._worker.run(finish, deadline)
         _add_notes(answer.notes, answers, notes)
         return ClusterResult(answer, missing)
+
+    def _former_members(self, expression: Expression, start: int, end: int) -> list[str]:
+        """Warn of nodes that have a part of this period, but have been gone for too long to count as missing."""
+        assert self._archive is not None
+        keep_s = self.identity.keep_history_s
+        current = {member.name for member in self._members() if member.available or member.state_age_s < keep_s}
+        gone = sorted(self._archive.peers_between(start, end) - current)
+        names = [name for name in gone if may_match(expression, name)]
+        return [f"{name} is down or was removed, so its part of this period is missing" for name in names[:NAMED_MAX]]
 
     async def _raw(
         self,
@@ -265,7 +285,7 @@ class Cluster:
         if question.kind in self.handlers:
             return NodeResponse(data=self.handlers[question.kind](question))
         return await self._worker.run(
-            lambda check: node.execute_request(self._store, question, self._processes, check), deadline
+            lambda check: node.execute_request(self._store, question, self._processes, check, self._archive), deadline
         )
 
     async def _ask_group(
@@ -309,6 +329,10 @@ class Cluster:
             if answer.answer.error is not None and answer.answer.error[0] != "execution":
                 raise CorruptData(answer.answer.error[1])  # a node's timeout is not a query error
             self.counts["success"] += 1
+            if question.needs_archive and not answer.answer.has_archive:
+                text = f"{member.name} has only recent metrics: it runs an older version, or its archive is off"
+                warnings = (*answer.answer.warnings, text)
+                return replace(answer, answer=msgspec.structs.replace(answer.answer, warnings=warnings))
             return answer
         except TimeoutError:
             reason, result = f"no answer in {seconds:.2g} s", "timeout"
@@ -330,6 +354,7 @@ class Cluster:
         deadline = asyncio.get_running_loop().time() + min(question.time_left / 1000, ANSWER_WITHIN_S)
         question, skew = self._by_own_clock(question)
         own = await self._own_answer(msgspec.structs.replace(question, relay=()), deadline)
+        own = msgspec.structs.replace(own, has_archive=self._archive is not None)
         if skew:
             text = f"the clock of {self.identity.name} differs by {skew / 1000:.1f} s"
             own = msgspec.structs.replace(own, warnings=(*own.warnings, text))
@@ -386,6 +411,7 @@ def _joined(question: NodeRequest, found: Sequence[DecodedResponse], missing: Se
         parts=tuple(parts),
         data=data,
         error=error,
+        has_archive=answers[0].has_archive,  # the relay's; it has added warnings for the others
         missing=(*missing, *(one for answer in answers for one in answer.missing)),
         warnings=tuple(dict.fromkeys(text for answer in answers for text in answer.warnings)),
         infos=tuple(dict.fromkeys(text for answer in answers for text in answer.infos)),

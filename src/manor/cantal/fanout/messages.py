@@ -55,6 +55,7 @@ class NodeRequest(msgspec.Struct, frozen=True, kw_only=True):
     # With `series`: only this label's values are needed, or with "" only label names. Older agents return everything.
     label: str | None = None
     payload: bytes = b""  # of `alerts`
+    needs_archive: bool = False  # the query reaches further back than raw samples do
 
 
 class Table(msgspec.Struct, frozen=True):
@@ -85,6 +86,7 @@ class NodeResponse(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     infos: tuple[str, ...] = ()
     error: tuple[str, str] | None = None  # type and text
+    has_archive: bool = False  # older agents have none
 
 
 class TargetStatus(msgspec.Struct, frozen=True):

@@ -7,19 +7,22 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import islice
+from itertools import compress, islice
 from typing import Any, Final, TypeVar
 
 import numpy as np
 
 from manor.cantal import exposition
+from manor.cantal.archive.archive import Archive
+from manor.cantal.archive.evaluation import ArchiveEvaluation
+from manor.cantal.archive.reader import Reader, archived_metric
 from manor.cantal.fanout.messages import NodeRequest, NodeResponse, QueryPart, table_of, tables_of
 from manor.cantal.promql.arrays import Labels, Mask, Vector, empty
-from manor.cantal.promql.diagnostics import QueryFailed, QueryTimeout
+from manor.cantal.promql.diagnostics import Annotations, QueryFailed, QueryTimeout
 from manor.cantal.promql.engine import SUBQUERY_STEPS_MAX, Evaluation, QueryResult, Steps
 from manor.cantal.promql.syntax import Aggregation, BadQuery, Call, Expression, Matching, Selector, parse
 from manor.cantal.store.chunk import CHUNK_TICKS
-from manor.cantal.store.store import Store
+from manor.cantal.store.store import Store, View
 
 T = TypeVar("T")
 
@@ -94,6 +97,14 @@ def is_cheap(store: Store, expression: Expression, steps: Steps, lookback: int |
     return len(store.table.matching(expression.matchers)) * max(ticks, span // steps.step) <= CHEAP_SAMPLES_MAX
 
 
+def _evaluation(
+    view: View, archive: Archive | None, steps: Steps, subquery_step: int, check: Callable[[], None]
+) -> Evaluation:
+    if archive is None:
+        return Evaluation(view, steps, subquery_step_ms=subquery_step, check=check)
+    return ArchiveEvaluation(archive, view, steps, subquery_step_ms=subquery_step, check=check)
+
+
 def evaluate(
     store: Store,
     expression: Expression,
@@ -102,32 +113,37 @@ def evaluate(
     lookback: int | None,
     subquery_step: int,
     check: Callable[[], None],
+    archive: Archive | None = None,
 ) -> QueryResult:
     """Evaluate a query on the local store. Raises QueryFailed."""
-    evaluation = Evaluation(store.view(lookback), steps, subquery_step_ms=subquery_step, check=check)
+    evaluation = _evaluation(store.view(lookback), archive, steps, subquery_step, check)
     return evaluation.answer(expression)
 
 
 def part_value(
-    store: Store, part: QueryPart, question: NodeRequest, check: Callable[[], None]
+    store: Store, part: QueryPart, question: NodeRequest, check: Callable[[], None], archive: Archive | None = None
 ) -> tuple[Vector, Evaluation]:
     """Evaluate a subexpression, leaving metric name removal to the requester."""
     steps = Steps(part.start, part.end, part.step)
     view = store.view(question.lookback)
-    evaluation = Evaluation(view, steps, subquery_step_ms=question.subquery_step, check=check)
+    evaluation = _evaluation(view, archive, steps, question.subquery_step, check)
     value = evaluation.partial(parse(part.text))
     return (value if isinstance(value, Vector) else empty(len(steps.times()))), evaluation
 
 
 def execute_request(
-    store: Store, question: NodeRequest, processes: Callable[[], Any], check: Callable[[], None]
+    store: Store,
+    question: NodeRequest,
+    processes: Callable[[], Any],
+    check: Callable[[], None],
+    archive: Archive | None = None,
 ) -> NodeResponse:
     """Execute a request locally. Query errors are returned in the response."""
     try:
         if question.kind == "steps":
             if not all(part.step > 0 and part.steps <= SUBQUERY_STEPS_MAX + 1 for part in question.parts):
                 raise QueryFailed(f"the request has no steps, or more than {SUBQUERY_STEPS_MAX}")
-            found = [part_value(store, part, question, check) for part in question.parts]
+            found = [part_value(store, part, question, check, archive) for part in question.parts]
             notes = [evaluation.notes for _, evaluation in found]
             return NodeResponse(
                 parts=tuple((table_of(vector),) for vector, _ in found),
@@ -139,14 +155,17 @@ def execute_request(
             steps = Steps(part.start, part.start)
             raw = evaluate(
                 store, parse(part.text), steps,
-                lookback=question.lookback, subquery_step=question.subquery_step, check=check,
+                lookback=question.lookback, subquery_step=question.subquery_step, check=check, archive=archive,
             )  # fmt: skip
             assert isinstance(raw.value, tuple)
-            return NodeResponse(parts=(tables_of(list(raw.value[0]), raw.value[1]),))
+            return NodeResponse(
+                parts=(tables_of(list(raw.value[0]), raw.value[1]),), warnings=tuple(raw.notes.warnings)
+            )
         if question.kind == "series":
+            archived = _archived_series(archive, question, check) if archive is not None else []
             if question.label is not None:
-                return NodeResponse(data=_label_pairs(store, question.parts, question.label))
-            return NodeResponse(data=series_of(store, question.parts, question.limit))
+                return NodeResponse(data=_label_pairs(store, question.parts, question.label) + archived)
+            return NodeResponse(data=series_of(store, question.parts, question.limit) + archived)
         if question.kind == "metadata":
             return NodeResponse(data=metadata(store))
         if question.kind == "processes":
@@ -167,6 +186,21 @@ def series_of(store: Store, parts: Sequence[QueryPart], limit: int = 0) -> list[
         raise QueryFailed(f"more than {SERIES_MAX} series match; narrow the selector or set `limit`")
     labels = store.table.labels(ids.tolist())
     return sorted(labels)[:limit] if limit else labels
+
+
+def _archived_series(archive: Archive, question: NodeRequest, check: Callable[[], None]) -> list[Labels]:
+    """List archived series for the parts that name a metric and a start time. The requester removes duplicates."""
+    found: set[Labels] = set()
+    for part in question.parts:
+        selector = parse(part.text) if part.text and 0 < part.start < archive.horizon else None
+        if not isinstance(selector, Selector) or not (metric := archived_metric(selector.matchers, archive.node)):
+            continue
+        reader = Reader(archive, metric, selector.matchers, Annotations(), check)
+        for piece in reader.pieces("summary", part.start, part.end, lambda name: question.label in (None, "", name)):
+            found.update(compress(piece.labels, ~np.isnan(piece.values).all(axis=1)))
+            if len(found) > SERIES_MAX:
+                raise QueryFailed(f"more than {SERIES_MAX} series match; narrow the selector or the period")
+    return sorted(found)[: question.limit or None]
 
 
 def _label_pairs(store: Store, parts: Sequence[QueryPart], label: str) -> list[Labels]:

@@ -29,6 +29,7 @@ from manor.cantal.promql.syntax import (
     Selector,
     Subquery,
     Text,
+    children,
     kind,
     selectors,
 )
@@ -154,6 +155,14 @@ def merge(part: Part, answers: Sequence[Vector]) -> Vector:
         assert isinstance(expression.parameter, Number)
         return aggregate(expression, everything, np.full(len(part.times), expression.parameter.value))
     return aggregate(msgspec.structs.replace(expression, operation=MERGED_BY[expression.operation]), everything, None)
+
+
+def earliest_read(expression: Expression, start: int) -> int:
+    """Return the start of the oldest window that a query reads if its first step is at `start`."""
+    if isinstance(expression, Selector | Subquery):
+        start = expression.at if isinstance(expression.at, int) else start
+        start -= expression.offset_ms + (expression.range_ms or 0)
+    return min((earliest_read(child, start) for child in children(expression)), default=start)
 
 
 def may_match(expression: Expression, name: str) -> bool:

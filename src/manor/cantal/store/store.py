@@ -27,6 +27,7 @@ from manor.cantal.store.series import Ids, SeriesTable, distinct
 SERIES_MAX: Final = 200_000  # the default
 PERIODS_UNTIL_STALE: Final = 5  # as Prometheus, whose 5 minutes are made for one scrape a minute
 CACHED_BYTES_MAX: Final = 16 << 20
+_PRIVATE_CACHE_BYTES: Final = 1 << 20
 READ_BYTES_MAX: Final = 32 << 20  # unpacked at once for a query
 READ_SINGLY_MAX: Final = 8
 PRUNED_ABOVE_SERIES: Final = 256
@@ -202,14 +203,22 @@ class Store:
 
     def view(self, patience_ms: int | None = None) -> View:
         """Take a snapshot. `patience_ms` overrides the per-series lookback delta."""
+        return self._view(self._cache, patience_ms)[0]
+
+    def private_view(self) -> tuple[View, int]:
+        """Take a snapshot whose reads leave nothing in the shared cache. Also returns its `moved_ms`."""
+        return self._view(BlockCache(_PRIVATE_CACHE_BYTES), None)
+
+    def _view(self, cache: BlockCache, patience_ms: int | None) -> tuple[View, int]:
         with self._lock:
+            moved_ms = self.moved_ms
             if self._snapshot is None:
                 chunks: Sequence[SealedChunk | OpenRows] = (*self._chunks, self._open.reading())
                 times = np.concatenate([chunk.times for chunk in chunks])
                 hidden = int(times.searchsorted(times[-1] - self.keep_history_ms)) if len(times) else 0
                 self._snapshot = _Snapshot(chunks, times, hidden, _starts(chunks))
             chunks, times, hidden, starts = self._snapshot
-        return View(times, self.table, chunks, hidden, self._cache, self.interval_ms, patience_ms, starts)
+        return View(times, self.table, chunks, hidden, cache, self.interval_ms, patience_ms, starts), moved_ms
 
     def stored_bytes(self) -> int:
         """Of sealed chunks."""
@@ -277,6 +286,10 @@ class View:
                 self._read_chunk(chunk, batch, part, values, present)
                 found[batch] = present.any(axis=1)
         return ids[found[ids]]
+
+    def read_between(self, ids: Ids, after: int, until: int) -> Samples:
+        """Return the samples of these (ascending) ids in the period (`after`, `until`]."""
+        return self.read(ids, self._ticks(after, until))
 
     def _ticks(self, after: int, until: int) -> slice:
         times = self._all_times.data
