@@ -7,6 +7,7 @@ from typing import Final
 
 # Old module or package -> current one. A package's entry covers those of its modules that have none of their own.
 MODULES: Final[dict[str, str]] = {
+    "backup.watchdog": "kernel.watchdog",
     "cantal.asker": "cantal.cli_client",
     "cantal.asking": "cantal.fanout",
     "cantal.exchange": "cantal.integrations",

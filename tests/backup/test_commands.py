@@ -46,6 +46,7 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     back_up_roles(transfer, ["shop"])
     assert lines == [f"{KEY}: saved as {node.status(KEY).snapshot[:8]} (live)"]
     assert lacking() == ["none of blog/data"]
+    assert next(check_backups(cluster, [host])).text.endswith("; run `manor backup now`")
 
     configure(node, "old", key="wrong")
     with pytest.raises(ManorError, match=f"nothing was deployed, because the backup of {KEY} failed"):
@@ -54,6 +55,7 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     node.config_file.unlink()
     inventory.volumes["logs/spool"] = VolumeInfo("logs/spool", copies=["a"], users=["logs/agent"])
     assert lacking() == ["none of logs/spool", "none of blog/data, shop/data"]
+    assert "`manor backup enable REPOSITORY`" in list(check_backups(cluster, [host]))[-1].text
 
 
 def test_a_stored_backup_travels_from_the_node_that_has_it(tmp_path, monkeypatch):

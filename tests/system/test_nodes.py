@@ -67,12 +67,25 @@ def operator(tmp_path_factory):
 
 def inspect(operator):
     (report,) = operator.follow("Checking machines")
-    assert re.findall(r"(?m)^ok +(node\d) +all checks passed$", report) == ["node1", "node2", "node3"], report
-    assert re.search(r"(?m)^warning +node3: backups .*shop/data", report), report
+    nodes = ("node1", "node2", "node3")
+    # The nodes share this machine's CPUs, memory and disk.
+    own = re.sub(r"(?m)^(warning +cluster: (cpu_high|memory_low|disk_full) .*|ok +cluster +no problems)\n", "", report)
+    assert sorted(" ".join(line.split()) for line in own.splitlines()) == sorted(
+        [
+            *(f"ok {node} all checks passed" for node in nodes),
+            *(f"ok {node}: self-test a container passed the other checks" for node in nodes),
+            *(
+                f"warning {node}: names outside names are not tested: /etc/resolv.conf has no name server"
+                for node in nodes
+            ),
+            "warning node3: backups none of shop/data; "
+            "run `manor backup enable REPOSITORY` once, then `manor backup now`",
+        ]
+    )
     operator.cluster.run("node2", "mv", "/usr/bin/bwrap", "/usr/bin/bwrap.hidden")
     (report,) = operator.follow("Checking machines", status=1)
     operator.cluster.run("node2", "mv", "/usr/bin/bwrap.hidden", "/usr/bin/bwrap")
-    assert re.search(r"(?m)^lacking +node2: bubblewrap", report), report
+    assert re.findall(r"(?m)^lacking +(\S+ \S+)", report) == ["node2: bubblewrap", "node2: container"], report
     (listing,) = operator.follow("Nodes")
     assert re.search(r"(?m)^node3 +alive.* shop/data$", listing)
 

@@ -14,12 +14,12 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.backup.model import Target
-from manor.backup.watchdog import undoing
 from manor.config.errors import ManorError
 from manor.container.launch import LaunchFailed
 from manor.container.pid_one import discards_signal
 from manor.delivery.layers import missing_layers
 from manor.kernel import namespaces, netlink, process
+from manor.kernel.watchdog import undoing
 from manor.lithos.errors import StartRefused
 from manor.lithos.events import RunProbe
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Volume

@@ -19,10 +19,10 @@ from typing import Final
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, Target
 from manor.backup.volume_mount import mount_privately
-from manor.backup.watchdog import undoing
 from manor.kernel import cgroups
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.kernel.watchdog import undoing
 from manor.verwalter.backup_status import FailureCause
 
 PAUSE_MAX_S: Final = 10.0

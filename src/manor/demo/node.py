@@ -63,8 +63,7 @@ def make_disk(spec: NodeSpec, base: Path, *, hosts: str, authorized_key: str) ->
     (disk / "etc/hostname").write_text(spec.name + "\n")
     (disk / "etc/hosts").write_text(hosts)
     (disk / "etc/dpkg/dpkg.cfg.d/demo").write_text("force-unsafe-io\n")  # it need not survive a crash of the host
-    resolver = Path("/etc/resolv.conf")
-    (disk / "etc/resolv.conf").write_text(resolver.read_text() if resolver.exists() else "")
+    (disk / "etc/resolv.conf").write_text("")  # a node has no route to this machine's name servers
     keys = disk / "root/.ssh"
     keys.mkdir(mode=0o700, exist_ok=True)
     (keys / "authorized_keys").write_text(authorized_key)

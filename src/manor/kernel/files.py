@@ -8,7 +8,7 @@ import fcntl
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -100,6 +100,32 @@ def locked_directory(path: Path, operation: int = fcntl.LOCK_EX) -> Iterator[Non
         yield
     finally:
         os.close(fd)
+
+
+@contextlib.contextmanager
+def locked_transient_directory(path: Path) -> Iterator[Callable[[], bool]]:
+    """Create and lock a private directory that the lock's holder may remove. Yields a test that it has not."""
+
+    def is_present() -> bool:
+        with contextlib.suppress(FileNotFoundError):
+            return os.path.samestat(os.fstat(fd), path.stat())
+        return False
+
+    while True:
+        with contextlib.suppress(FileExistsError):
+            path.mkdir(mode=0o700)
+        try:
+            fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        except FileNotFoundError:
+            continue
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            if is_present():
+                yield is_present
+                return
+        finally:
+            fcntl.flock(fd, fcntl.LOCK_UN)  # a child forked by another thread may share the descriptor
+            os.close(fd)
 
 
 def remove_tree(path: str | Path, *, dir_fd: int | None = None) -> None:

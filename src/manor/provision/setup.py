@@ -37,6 +37,7 @@ from manor.provision.packages import (
 )
 from manor.provision.planning import EtcFiles, SetupOptions
 from manor.provision.preflight import Facts, gather_facts, problems_of
+from manor.provision.proof import prove_nodes
 from manor.provision.readmission import readmit
 from manor.provision.record import (
     Record,
@@ -115,6 +116,7 @@ class _Setup:
         leader = can_elect and (self.cluster.file.default_sandbox or has_scheduler)
         wait_until_joined(present, hosts, self.display, leader=leader)
         readmitted = can_elect and readmit(present, hosts, self.display, expects_leader=leader)
+        prove_nodes(present, hosts, self.display)
         self._report(hosts, changed=installed or allowed or mesh_changed or configured or readmitted)
 
     def _check(self) -> None:

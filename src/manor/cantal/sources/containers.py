@@ -42,6 +42,7 @@ UNITS: Final = (".service", ".scope")
 JOB: Final = "cadvisor"
 TASK_STATES: Final = {"running": "R", "sleeping": "SI", "stopped": "Tt", "uninterruptible": "D"}
 
+_SELF_TEST: Final = "/_self-test:cmd.probe.0.scope"  # lithos' built-in container, which should leave no series
 _LITHOS = re.compile(r"(?P<sandbox>[^:]+):(?P<process>[^:]+)\.(?P<number>\d+)\.scope")
 
 
@@ -142,7 +143,7 @@ class Tree:
                 parents.add(group)
             named = named_by(group, self.foreign)
             if named is not None:
-                if named == group:
+                if named == group and not group.endswith(_SELF_TEST):
                     yield group
             elif group and not below and self._has_processes(path):
                 yield group

@@ -34,5 +34,6 @@ def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Findi
         statuses = response.status.volumes if response.id else {}  # they outlive `manor backup disable`
         saved = {key for key, status in statuses.items() if status.last_good is not None}
         if lacking := sorted({volume.name for volume in volumes if volume.node == node} - saved):
-            remedy = "run `manor backup enable REPOSITORY` once, then `manor backup now`"
+            enable = "" if response.id else "`manor backup enable REPOSITORY` once, then "
+            remedy = f"run {enable}`manor backup now`"
             yield Finding(f"{node}: backups", Verdict.WARNING, f"none of {', '.join(lacking)}; {remedy}")

@@ -14,6 +14,7 @@ from manor.cli.doctor.addresses import check_encryption, lost_addresses
 from manor.cli.doctor.backups import check_backups
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.problems import check_problems
+from manor.cli.doctor.self_test import SKIP_VARIABLE, check_members
 from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
 from manor.provision.fault_tolerance import fault_tolerance
@@ -52,7 +53,8 @@ def _remote_findings(remote: Remote) -> Iterator[Finding]:
     """Run `manor doctor` on a host and return its problems."""
     try:
         answer = remote.run(
-            "command -v manor >/dev/null || { echo null; exit; }\nmanor doctor --json 2>/dev/null || true"
+            "command -v manor >/dev/null || { echo null; exit; }\n"
+            f"{SKIP_VARIABLE}=1 manor doctor --json 2>/dev/null || true"
         )
     except ManorError as error:
         yield Finding(remote.login, Verdict.LACKING, str(error))
@@ -107,12 +109,13 @@ def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Find
         return
     for target in closed:
         address, _, port = target.partition("/")
-        text = f"cannot reach {PORTS[int(port)]} at {address}:{port}; check the service and the firewall"
+        text = f"cannot reach {PORTS[int(port)]} at {address}:{port} over TCP"
         yield Finding(f"{remote.login}: network", Verdict.LACKING, text)
 
 
 CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Finding]], ...]] = (
     check_hosts,
+    check_members,
     check_size,
     check_encryption,
     check_problems,

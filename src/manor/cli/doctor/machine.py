@@ -12,6 +12,7 @@ from typing import Final
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.firewall import firewall
 from manor.cli.doctor.resource_limits import check_cgroups
+from manor.cli.doctor.self_test import check_this_node
 from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem, kernel_version
 
 KERNEL_FOR_WRITABLE_ROOT: Final = (5, 19)  # overlayfs on id-mapped layers
@@ -128,4 +129,5 @@ CHECKS: Final[tuple[Callable[[], Iterator[Finding]], ...]] = (
     machine_id,
     cluster_key,
     firewall,
+    check_this_node,
 )

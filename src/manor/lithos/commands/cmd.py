@@ -75,6 +75,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         "lithos_cmd [OPTION...] SANDBOX NAME [ARGUMENT...]\n"
         "       lithos_cmd [--master FILE] --in SANDBOX/PROCESS.N PROGRAM [ARGUMENT...]\n"
         "       lithos_cmd [--master FILE] --resume ID\n"
+        "       lithos_cmd [--master FILE] --self-test\n"
         "       lithos_cmd [--master FILE] [--signal N] --stop NAME...\n"
         "       lithos_cmd [OPTION...] --one-off SANDBOX NAME [PROGRAM [ARGUMENT...]]"
     )
@@ -95,6 +96,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     mode.add_argument("--attached", action="store_true", help="stop the container once nobody reads its output")
     mode.add_argument("--detach", action="store_true", help="like --batch, but return once the container runs")
     mode.add_argument("--stop", nargs="+", metavar="NAME", help="stop these commands' containers, and wait for that")
+    mode.add_argument("--self-test", action="store_true", help="run the built-in container for `manor doctor`")
     text = "with --stop: send this signal instead, and wait only after SIGKILL"
     made.add_argument("--signal", type=int, choices=range(1, signal.SIGSYS + 1), metavar="N", help=text)
     add_override_options(made)
@@ -106,7 +108,8 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         help="the sandbox, its command, and arguments to append",
     )
     options = made.parse_args(argv)
-    if options.resume is None and not options.stop and len(options.words) < (1 if options.inside else 2):
+    needs_words = options.resume is None and not options.stop and not options.self_test
+    if needs_words and len(options.words) < (1 if options.inside else 2):
         made.error("a program is missing" if options.inside else "SANDBOX and NAME are missing")
     if not options.one_off and (options.image or options.entrypoint is not None):
         made.error("--image and --entrypoint need --one-off")
@@ -129,6 +132,13 @@ def run(options: argparse.Namespace) -> int:
     if options.resume is not None:
         open_log(config, places.logs, level=options.log_level, to_stderr=options.log_stderr, is_master=False)
         return _resume(options.resume, prepare(config, places))
+    if options.self_test:
+        from manor.lithos.self_test.session import serve
+
+        host = prepare(config, places)
+        open_log(config, places.logs, level=options.log_level, to_stderr=options.log_stderr, is_master=False)
+        serve(host)
+        return 0
     if options.stop:
         for name in stop_commands(places, options.stop, options.signal):
             print(name)

@@ -145,6 +145,11 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.runtime / "shipped-updates"
 
     @cached_property
+    def self_test(self) -> Path:
+        """Exists, and is locked, while a self-test runs."""
+        return self.runtime / "self-test"
+
+    @cached_property
     def pid_file(self) -> Path:
         return self.runtime / "master.pid"
 

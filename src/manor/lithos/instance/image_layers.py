@@ -235,6 +235,14 @@ def drop_unused_layers(cache: Path, images_in_use: Iterable[str]) -> None:
                 remove_tree(entry)
 
 
+def drop_layers(cache: Path, image: Path) -> None:
+    """Free the cached layers of an image from which nothing is being started."""
+    with locked_directory(cache, fcntl.LOCK_SH):
+        for entry in cache.glob(f"{_image_key(os.path.realpath(image))}.*"):
+            _unmount(entry / "tmpfs")
+            remove_tree(entry)
+
+
 def _image_key(image: str) -> str:
     return hashlib.blake2b(os.fsencode(image), digest_size=12).hexdigest()
 

@@ -26,8 +26,12 @@ INNER_LINK: Final = "eth0"
 FORWARDING: Final = Path("/proc/sys/net/ipv4/ip_forward")
 
 
+def is_forwarding() -> bool:
+    return FORWARDING.read_text().strip() == "1"
+
+
 def enable_forwarding() -> None:
-    if FORWARDING.read_text().strip() != "1":
+    if not is_forwarding():
         FORWARDING.write_text("1")
 
 
@@ -79,6 +83,11 @@ def create_overlay_namespace(config: MasterConfig, group: int, candidates: Seque
         with contextlib.suppress(OSError):  # the kernel is about to remove it, with an exited container's namespace
             netlink.delete_link(name)
     return _create_at_first(config, group, candidates, "this node's subnet is full; run fewer instances on it")
+
+
+def remove_link(address: str) -> None:
+    """Remove an exited container's link now, rather than when the kernel frees its namespace."""
+    netlink.delete_link(_link_name(address))
 
 
 def _link_name(address: str) -> str:

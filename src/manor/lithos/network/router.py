@@ -8,13 +8,12 @@ restarted supervisor changes only what differs.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import itertools
+import math
 import os
 import shutil
 import socket
 import time
-from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
@@ -24,7 +23,8 @@ import msgspec
 from manor.config.dialect import LITHOS
 from manor.config.loader import ConfigError, load_file
 from manor.kernel import conntrack, netlink, process
-from manor.kernel.files import write_whole
+from manor.kernel.files import locked_transient_directory, write_whole
+from manor.kernel.rtnetlink import SCOPE_LINK, Change, change_route
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.ingress_ports import read_ingress_ports
@@ -44,6 +44,7 @@ from manor.lithos.network.published_ports import plan_published_ports
 from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
 from manor.lithos.network.ruleset import TABLE, Ruleset, build_ruleset, update_commands
 from manor.lithos.network.shared_namespace import MemberIsStarting, open_shared_namespace
+from manor.lithos.network.temporary_services import TemporaryServices, merge_maps, read_temporary
 
 FIRST_LINK_GROUP: Final = 0x4C00_0000  # far from the small numbers that administrators use
 JOIN_WITHIN_S: Final = 30.0  # for the start of the container that creates a shared namespace
@@ -74,6 +75,7 @@ class Router:
         self._directory = places.runtime / "network"
         self._standby = standby_path(Path(config.services_file))
         self._applied_file = self._directory / "applied.json"
+        self._temporary_file = places.self_test / "services.json"
         self._records = RecordStore(places.records)
         self._name_service = NameService(self._directory, config.cgroup_name)
 
@@ -176,7 +178,45 @@ class Router:
     def reconcile(self, *, verify: bool = False) -> Routes:
         """Apply what has changed. With `verify`, first check that the table is still in the kernel."""
         with self._locked():
+            if not self._is_needed() and not any(self._directory.iterdir()):  # a self-test has just undone everything
+                self._directory.rmdir()
+                return Routes(None, [], [])
             return self._reconcile(self._read_applied(), verify=verify)[1]
+
+    def _is_needed(self) -> bool:
+        has_map = self.map_stamp() != "" or self._temporary_file.exists()
+        return has_map or any(record.link_group is not None for record in self._live_records())
+
+    def cluster_map(self) -> ServiceMap | None:
+        """The service map without the temporary services; None if there is none."""
+        if not (stamp := self.map_stamp()):
+            return None
+        with self._locked():
+            return self._cluster_map(stamp)
+
+    def add_temporary(self, temporary: TemporaryServices) -> None:
+        """They take effect when this or another process next reconciles."""
+        with self._locked():
+            write_whole(self._temporary_file, msgspec.json.encode(temporary))
+
+    def remove_temporary(self) -> None:
+        """Undo `add_temporary`, and all that was set up only for those services."""
+        if (temporary := read_temporary(self._temporary_file, max_age_s=math.inf)) is None:
+            return
+        with self._locked():
+            self._temporary_file.unlink()
+            old = self._read_applied()
+            if old.overlay is not None and self._cluster_map(self.map_stamp()).tunnel_port is None:
+                with contextlib.suppress(OSError):  # it was never added
+                    change_route(Change.DELETE, old.overlay.local.subnet, "lo", scope=SCOPE_LINK)
+            if self._is_needed():
+                self._reconcile(old, verify=False)
+                if not any(record.networks for record in self._live_records()):
+                    self._name_service.stop()
+                return
+            if not temporary.was_forwarding and self._config.bridge not in netlink.link_names():
+                links.FORWARDING.write_text("0")
+            self.remove()
 
     def remove(self) -> None:
         """Undo everything, once no container is left."""
@@ -228,6 +268,8 @@ class Router:
         groups = {Access.of(record): record.link_group for record in records if record.link_group is not None}
         routes.host_ports = {group: self._sandbox(access.sandbox).allow_host_ports for access, group in groups.items()}
         ingress_ports = read_ingress_ports(Path(self._config.ingress_ports_file))
+        if temporary := read_temporary(self._temporary_file):
+            ingress_ports = [*temporary.ports, *ingress_ports]
         routes.published = plan_published_ports(self._config, services, routes, ingress_ports, self._sandbox)
         names = {
             access.key: visible_names(self._config, services, access.sandbox, joined, access.networks)
@@ -313,6 +355,11 @@ class Router:
         return _read_sandbox(path, _file_stamp(path))
 
     def _service_map(self, stamp: str) -> ServiceMap:
+        services = self._cluster_map(stamp)
+        temporary = read_temporary(self._temporary_file)
+        return services if temporary is None else merge_maps(services, temporary.services)
+
+    def _cluster_map(self, stamp: str) -> ServiceMap:
         return _read_last_good(self._map_file(), self._directory / "services.json", stamp)
 
     def _read_applied(self) -> _Applied:
@@ -324,16 +371,8 @@ class Router:
     def _hosts_of(self, record: Record) -> Path:
         return self._places.files_of(record.id) / "hosts"
 
-    @contextlib.contextmanager
-    def _locked(self) -> Iterator[None]:
-        self._directory.mkdir(mode=0o700, exist_ok=True)
-        fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX)
-            yield
-        finally:
-            fcntl.flock(fd, fcntl.LOCK_UN)  # a child forked by another thread may share the descriptor
-            os.close(fd)
+    def _locked(self) -> contextlib.AbstractContextManager[object]:
+        return locked_transient_directory(self._directory)
 
 
 def _file_stamp(path: Path) -> str:

@@ -87,8 +87,8 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     parents = _previous_maps(document.get("parents") or ())
     previous = _first_wins(parent.services for parent in parents)
     has_overlay = any(one.networks for one in declared.values())
-    numbers = _allocate(declared, {name: one.number for name, one in previous.items()}, lithos.SERVICE_NUMBERS)
-    node_ports = _allocate(
+    numbers = allocate(declared, {name: one.number for name, one in previous.items()}, lithos.SERVICE_NUMBERS)
+    node_ports = allocate(
         [*[TUNNEL] * has_overlay, *(f"{name}:{port}" for name, one in declared.items() for port in one.ports)],
         _first_wins({TUNNEL: parent.tunnel_port} for parent in parents if parent.tunnel_port)
         | {f"{name}:{port}": number for name, one in previous.items() for port, number in one.ports.items()},
@@ -157,10 +157,10 @@ def _nodes(
     previous = _first_wins(
         {host: node.subnet for host, node in parent.nodes.items() if node.subnet is not None} for parent in parents
     )
-    subnets = _allocate(sorted(nodes), previous, lithos.SUBNET_NUMBERS) if has_overlay else {}
+    subnets = allocate(sorted(nodes), previous, lithos.SUBNET_NUMBERS) if has_overlay else {}
     return {
         host: lithos.ClusterNode(
-            address=_ipv4(node.get("address")), dead=node.get("state") == "dead", subnet=subnets.get(host)
+            address=routable_ipv4(node.get("address")), dead=node.get("state") == "dead", subnet=subnets.get(host)
         )
         for host, node in nodes.items()
     }
@@ -195,7 +195,7 @@ def _host_names(value: object) -> tuple[str, ...]:
     return names
 
 
-def _ipv4(address: object) -> str | None:
+def routable_ipv4(address: object) -> str | None:
     try:
         parsed = ipaddress.IPv4Address(str(address))
     except ValueError:
@@ -219,7 +219,7 @@ def _first_wins(mappings: Iterable[Mapping[str, T]]) -> dict[str, T]:
     return found
 
 
-def _allocate(names: Iterable[str], previous: Mapping[str, int], pool: range) -> dict[str, int]:
+def allocate(names: Iterable[str], previous: Mapping[str, int], pool: range) -> dict[str, int]:
     """Give each name its own value of the pool, its previous one if possible. Omits names once the pool is empty."""
     owners = {value: name for name, value in reversed(list(previous.items()))}
     found = {}
@@ -345,5 +345,5 @@ def _was_never_ready(backends: Mapping[str, lithos.Backend], previous: lithos.Se
 
 def _addresses(instances: Mapping[str, Any], names: Iterable[str], states: tuple[str, ...]) -> tuple[str, ...]:
     reported = (instances.get(name, {}) for name in names)
-    addresses = (_ipv4(one.get("overlay_address")) for one in reported if one.get("state") in states)
+    addresses = (routable_ipv4(one.get("overlay_address")) for one in reported if one.get("state") in states)
     return tuple(sorted(filter(None, addresses)))

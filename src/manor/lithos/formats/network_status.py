@@ -1,0 +1,30 @@
+"""What lithos has observed about this node's network. It is part of status.json, and of the node's report."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class PeerFault(msgspec.Struct, frozen=True, kw_only=True):
+    """Another node is up, but service traffic does not reach it."""
+
+    peer: str
+    text: str
+
+
+class ClosedPort(msgspec.Struct, frozen=True, kw_only=True):
+    """A port such as `80/tcp` that the node's firewall closes. It is deliberate if the rule names the port."""
+
+    port: str
+    cause: str
+    remedy: str
+    is_deliberate: bool = False
+
+
+class NetworkStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The faults that lithos cannot repair. `checked_ports` are those of the ingress that it knows of."""
+
+    error: str | None = None
+    peer_faults: list[PeerFault] = []
+    checked_ports: list[str] = []
+    closed_ports: list[ClosedPort] = []
