@@ -15,7 +15,7 @@ from manor.compose import scheduling
 from manor.compose.container import NO_HEALTH_CHECK, container_config, extension_command, image_overrides
 from manor.compose.hooks import hook_options
 from manor.compose.images import base_containers, project_root
-from manor.compose.mounts import Mounts
+from manor.compose.mounts import Mounts, is_switched_on
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.ports import check_routes, shared_networks
 from manor.compose.secret_arguments import SecretArguments, hide_in_backups
@@ -107,6 +107,8 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     role["update"] = scheduling.declare_update(services.values(), first)
     for name, daemon in native.release["daemons"].items():
         daemon["patient"] = True
+        if not is_switched_on(services[name], "rebalance") or native.mounts[name].writes_to_host:
+            daemon["rebalance"] = False
         daemon |= given({"after_started": scheduling.only_started_daemons(services[name], services)})
         if "min-age" not in role["update"] and scheduling.is_paced_by_readiness(services[name]):
             daemon["min_age_once"] = True

@@ -45,12 +45,17 @@ def external_volumes(project: Project) -> list[str]:
     return sorted(volume_name(project, key) for key, volume in project.spec.volumes.items() if volume.external)
 
 
-def keeps_image_volumes(service: Service) -> bool:
+def is_switched_on(service: Service, key: str) -> bool:
+    """A key of `x-manor` that is true by default."""
     try:
-        return parse_boolean(str(service.extension.get(KEEP_IMAGE_VOLUMES, True)))
+        return parse_boolean(str(service.extension.get(key, True)))
     except ValueError as error:
-        service.error(("x-manor", KEEP_IMAGE_VOLUMES), str(error))
+        service.error(("x-manor", key), str(error))
         return True
+
+
+def keeps_image_volumes(service: Service) -> bool:
+    return is_switched_on(service, KEEP_IMAGE_VOLUMES)
 
 
 def file_uses(service: Service) -> Iterator[tuple[KeyPath, str, FileUse, FileSpec]]:
@@ -88,6 +93,10 @@ class Mounts:
             self._add(text.partition(":")[0], _tmpfs(*tmpfs_options(service, index), _tmpfs_owner(service, index)))
         for key, target, use, declared in file_uses(service):
             self._add(target, self._file(key, use, declared))
+
+    @property
+    def writes_to_host(self) -> bool:
+        return any(volume.tag == "Persistent" for volume in self.volumes.values())
 
     @property
     def has_named_volume(self) -> bool:

@@ -16,7 +16,7 @@ SUPPORTED: Final = frozenset(keys_treated(Treatment.SUPPORTED, Treatment.CLUSTER
 HARMLESS: Final = frozenset(keys_treated(Treatment.HARMLESS))
 WARNED: Final = keys_treated(Treatment.WARNED)
 REMEDIES: Final = keys_treated(Treatment.REFUSED)
-EXTENSIONS: Final = ("autoscale", "before-deploy", "domains", "keep-image-volumes", "routes", "schedule")
+EXTENSIONS: Final = ("autoscale", "before-deploy", "domains", "keep-image-volumes", "rebalance", "routes", "schedule")
 
 _ALREADY_SO: Final = {
     "ipc": ("private", "shareable"),

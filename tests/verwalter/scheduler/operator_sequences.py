@@ -286,6 +286,9 @@ class World:
         now = running(self.play)
         for key, instance in before.items():
             host, project, daemon = describe(key)
+            was_crowded = daemon == "web" and not key[1].endswith(".0")
+            if was_crowded and any(describe(new)[1:] == (project, daemon) for new in now.keys() - before.keys()):
+                continue  # rebalanced
             if now.get(key) is not instance and self.may_restart.isdisjoint({host, project, (project, daemon)}):
                 raise Violation(NEEDLESS_RESTART, f"{key[1]} on {host}")
 

@@ -70,6 +70,7 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
     start_ahead: bool = False  # while new instances wait for `min-age`, further ones start, up to one for each node
     after_started: tuple[str, ...] = ()  # those of its `after` that are not awaited for ever if they run
     patient: bool = False  # no update is rolled back while it starts on a new volume, or with a new `base_image`
+    rebalance: bool = True  # its instances may be moved to spread them evenly
     base_image: str = ""  # a digest of the image without its settings and mounted files; empty if unknown
 
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from manor.verwalter.scheduler.roles import pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
 from manor.verwalter.scheduler.roles.nodes import Node, amounts
-from manor.verwalter.scheduler.roles.placement import Budget, Counts, NodeUsage, Placed, Request, place, place_on
+from manor.verwalter.scheduler.roles.placement import Budget, Counts, Needs, NodeUsage, Placed, Request, place, place_on
 from manor.verwalter.scheduler.roles.ports import PortAllocator
+from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.starts import has_waited_for_start
 from manor.verwalter.scheduler.roles.state import (
@@ -30,6 +32,8 @@ class Allocator:
     budget: Budget
     ports: PortAllocator
     majority: bool
+    rebalancer: Rebalancer | None = None
+    _placed: set[tuple[str, str]] = field(default_factory=set, init=False)  # role and daemon, so far
 
     @cached_property
     def _with_rules(self) -> list[str]:
@@ -47,6 +51,8 @@ class Allocator:
 
     def place(self, this: RoleRound) -> dict[str, Placed]:
         state, daemons = this.state, this.role.daemons
+        if self.rebalancer is not None:
+            self.rebalancer.withdraw(this)
         state.place = {key: slots for key, slots in state.place.items() if key in daemons}
         state.ports = {key: slots for key, slots in state.ports.items() if key in daemons}
         return {key: self._place(this, key, daemon) for key, daemon in daemons.items()}
@@ -106,6 +112,7 @@ class Allocator:
 
     def _place(self, this: RoleRound, key: str, daemon: Daemon) -> Placed:
         state = this.state
+        self._placed.add((this.name, key))
         before = state.place.get(key, {})
         if not before and (dependency := _awaited_dependency(this, key)) is not None:
             this.waits_for = this.why[key] = f"{dependency}, which {key} needs"
@@ -120,6 +127,8 @@ class Allocator:
             request = self._request(this, key, daemon, pacing.counts(this, key))
             moving = {slot: this.placed(key, slot) for slot in before}
             placed = self._place_counted(this, key, request, moving)
+            if self.rebalancer is not None:
+                self.rebalancer.restore(this, request, placed)
         is_held_back = key in state.slots[state.slot].daemons and sum(request.wanted.values()) < this.total(key)
         if is_held_back and state.update is None:  # or it would look complete, with none of none ready
             this.waits_for = this.waits_for or f"the old {key} to stop"
@@ -161,9 +170,30 @@ class Allocator:
         for host, count in sorted(leaving.items()):
             kept[host] = min(count, shrinks - sum(kept.values()))
             self.room.take(host, request.needs[slot], kept[host])
-        placed = place(replace(request, wanted={slot: grows}), {slot: staying}, self.nodes, self.room, self.budget)
+        with self._without_evicting(is_needed=bool(request.needs[slot]) and grows > sum(staying.values())):
+            placed = place(replace(request, wanted={slot: grows}), {slot: staying}, self.nodes, self.room, self.budget)
         placed.slots[slot] |= {host: count for host, count in kept.items() if count}
         return placed
+
+    @contextmanager
+    def _without_evicting(self, *, is_needed: bool) -> Iterator[None]:
+        """Reserve the room of the daemons that are placed later: an instance that still runs has no priority."""
+        reserved = list(self._later_instances()) if is_needed else []
+        for host, needs, count in reserved:
+            self.room.take(host, needs, count)
+        try:
+            yield
+        finally:
+            for host, needs, count in reserved:
+                self.room.take(host, needs, -count)
+
+    def _later_instances(self) -> Iterator[tuple[str, Needs, int]]:
+        for name, this in self.rounds.items():
+            for slot, content in this.state.slots.items():
+                for key, setup in content.daemons.items():
+                    if (name, key) not in self._placed:
+                        needs = amounts(setup.cpu, setup.memory)
+                        yield from ((host, needs, count) for host, count in this.placed(key, slot).items())
 
     def _request(self, this: RoleRound, key: str, daemon: Daemon, wanted: Mapping[str, int]) -> Request:
         setups = {slot: this.state.slots[slot].daemons.get(key) for slot in wanted}

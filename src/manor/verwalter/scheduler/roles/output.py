@@ -116,6 +116,7 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
             for version, one in sorted(state.failed.items())
         },
         "unplaced_reasons": {key: _why_unplaced(one) for key, one in placed.items() if one.unplaced},
+        "per_node": sorted(this.hosts),
         "volume_waits": {
             key: msgspec.to_builtins(one.location.wait)
             for key, one in placed.items()

@@ -1,4 +1,4 @@
-"""Placement: keep the instances that still fit, remove the surplus, and add what is missing. There is no rebalancing.
+"""Placement: keep the instances that still fit, remove the surplus, and add what is missing.
 
 An instance stays while its node is not dead, satisfies `require` and has capacity. Surplus is removed from draining and
 suspect nodes first, then from the fullest. New instances go to the least loaded node, one by one. Ties are broken by a
@@ -12,7 +12,7 @@ import hashlib
 import heapq
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -22,6 +22,7 @@ from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.volume_wait import VolumeWait
 
 NO_IMAGE: Final = "image not there"  # the one exclusion that an update waits out
+_ROUNDING: Final = 1e-9  # of sums of CPU shares
 
 Counts = dict[str, int]  # host name -> instances
 Needs = Mapping[str, float]  # one instance's share of the nodes' capacity
@@ -38,7 +39,7 @@ class NodeUsage:
     def lacks(self, host: str, need: Needs) -> str | None:
         """The resource that does not suffice for one more."""
         for key, amount in need.items():
-            if self._used[host][key] + amount > self._nodes[host].capacity.get(key, math.inf):
+            if self._used[host][key] + amount - _ROUNDING > self._nodes[host].capacity.get(key, math.inf):
                 return key
         return None
 
@@ -233,6 +234,37 @@ def place_on(
                 room.take(host, request.needs[slot])
                 result.slots[slot][host] = result.slots[slot].get(host, 0) + 1
     return result
+
+
+def find_move(
+    request: Request, slot: str, counts: Counts, nodes: Mapping[str, Node], room: NodeUsage, targets: Collection[str]
+) -> tuple[str, str] | None:
+    """A node that has at least two instances more than one of `targets`, and that target. No label's spread worsens."""
+    if "host" not in request.rules.spread or request.locations.get(slot) is not None:
+        return None
+    most = max(counts.values(), default=0)
+    eligible = [
+        host
+        for host in targets
+        if counts.get(host, 0) < min(most - 1, request.most.get(host, most))
+        and exclusion(request, nodes[host], slot) is None
+        and room.lacks(host, request.needs[slot]) is None
+    ]
+    if not eligible:
+        return None
+    tally = _Tally(request.rules.spread, nodes)
+    for host, count in counts.items():
+        tally.add(host, count)
+    ties = _Ties(request.role, request.daemon)
+    fullest = {tally.values(host): host for host in sorted(counts, key=lambda host: (counts[host], ties[host]))}
+    for source in sorted(fullest.values(), key=tally.counts, reverse=True):
+        tally.add(source, -1)
+        emptier = (host for host in eligible if counts.get(host, 0) < counts[source] - 1)
+        target = min(emptier, key=lambda host: (tally.counts(host), room.share(host), ties[host]), default=None)
+        if target is not None and tally.counts(target) < tally.counts(source):
+            return source, target
+        tally.add(source, 1)
+    return None
 
 
 def _removal_order(

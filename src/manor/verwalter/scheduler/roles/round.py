@@ -46,6 +46,7 @@ from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
+from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 from manor.verwalter.scheduler.roles.releases import declaring_versions, takeover_problem
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import (
@@ -110,6 +111,7 @@ class _Round:
         self.majority = bool(document["partition"]["majority"])
         self.rounds: dict[str, RoleRound] = {}
         self.parts: dict[str, Part] = {}
+        self._frozen: set[str] = set()
         self.changes: list[str] = []
         self.answers: dict[str, Any] = {}
         self.next_run = self.now + 86_400_000
@@ -153,6 +155,7 @@ class _Round:
             reason = str(error) if isinstance(error, ManorError) else f"{type(error).__name__}: {error}"
             self.changes[:] = [line for line in self.changes if not line.startswith(f"{name}: ")]
             self.parts[name] = self._as_before(name, reason)
+            self._frozen.add(name)
             for key in self.answers:
                 if found_at(self.document, "actions", key, "role") == name:
                     self.answers[key] = {"ok": False, "error": f"role `{name}` is frozen: {reason}"}
@@ -174,8 +177,10 @@ class _Round:
             this.nodes = self.nodes
         self._note_deaths()
         self.budget = self._budget()
+        room = NodeUsage(self.nodes)
+        self.rebalancer = Rebalancer(self.cluster, self.nodes, room, self.now)
         self.allocator = Allocator(
-            self.rounds, self.nodes, NodeUsage(self.nodes), self.budget, self.ports, self.majority
+            self.rounds, self.nodes, room, self.budget, self.ports, self.majority, self.rebalancer
         )
 
     def _note_deaths(self) -> None:
@@ -341,6 +346,8 @@ class _Round:
         ):
             self._for_each(dependencies_first, phase)
         self._for_each(self.names, self._place)
+        if self.majority:
+            self.rebalancer.plan(self.rounds.keys() - self._frozen, self.wake)
 
     def _for_each(self, names: list[str], phase: Callable[[RoleRound], None]) -> None:
         for name in names:

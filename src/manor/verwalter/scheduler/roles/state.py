@@ -220,6 +220,27 @@ class Mode(_Fixed, frozen=True, kw_only=True):
     drained: bool = False
 
 
+class Move(_Fixed, frozen=True, kw_only=True):
+    """An instance that starts on `target`, so that one on `source` can stop."""
+
+    role: str
+    daemon: str
+    source: str
+    target: str
+    target_count: int  # of the daemon's instances there, with the new one
+    started_ts: int
+
+
+class Rebalancing(_State, kw_only=True):
+    """See `rebalancing.py`."""
+
+    not_before_ts: int
+    not_before: dict[str, int] = {}  # host name -> when it may get an instance, if that is later
+    unusable: list[str] = []  # the nodes that could get none in the last round
+    daemons: list[str] = []  # `ROLE/DAEMON` of those that are spread unevenly
+    move: Move | None = None
+
+
 class ClusterState(_State, kw_only=True):
     """Persistent cluster-wide state."""
 
@@ -233,6 +254,7 @@ class ClusterState(_State, kw_only=True):
     admitted: dict[str, int] = {}  # when a name left `forgotten`, so that merging an older schedule does not undo it
     deleted_volumes: dict[str, int] = {}  # until one is created again: a copy that is left of it is stale
     volume_operations: dict[str, Operation] = {}  # by id
+    rebalancing: Rebalancing | None = None
 
     def volumes_on(self, host: str) -> list[str]:
         return sorted(key for key, pin in self.volumes.items() if pin.host == host)
@@ -420,5 +442,6 @@ def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
         released=released,
         volumes=pins,
         volume_operations=merge_operations(state.volume_operations for state in states),
+        rebalancing=next((state.rebalancing for state in states if state.rebalancing), None),
         returning=sorted({host for state in states for host in state.returning}),
     )

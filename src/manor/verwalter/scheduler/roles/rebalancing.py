@@ -1,0 +1,151 @@
+"""Spread replicas again after a drain or a failure has crowded them: one instance at a time, new before old.
+
+The extra instance of a move is taken out of the books before placement and put back after it. So placement never sees
+a surplus, and a move that is given up loses the new instance, never the old one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from manor.verwalter.scheduler.roles import pacing
+from manor.verwalter.scheduler.roles.nodes import READY, Node
+from manor.verwalter.scheduler.roles.placement import NodeUsage, Placed, Request, find_move
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import ClusterState, Move, Rebalancing
+
+STABLE_MS: Final = 120_000  # how long a node must have been usable before an instance moves to it
+_RETRY_MS: Final = 3_600_000  # after an instance did not become ready on it
+
+
+@dataclass
+class Rebalancer:
+    """Call `withdraw` for each role before its placement, `restore` for each daemon after it, and `plan` at the end."""
+
+    cluster: ClusterState
+    nodes: Mapping[str, Node]
+    room: NodeUsage
+    now: int
+    _crowded: list[tuple[RoleRound, Request]] = field(default_factory=list)
+    _continued: Move | None = None
+
+    def withdraw(self, this: RoleRound) -> None:
+        """Complete the role's move, give it up, or set its extra instance aside."""
+        plan = self.cluster.rebalancing
+        if plan is None or plan.move is None or plan.move.role != this.name:
+            return
+        move = plan.move
+        counts = this.state.place.get(move.daemon, {}).get(this.state.slot, {})
+        has_started = counts.get(move.target) == move.target_count
+        is_valid = (
+            _is_movable(this, move.daemon)
+            and move.source in counts
+            and sum(counts.values()) - int(has_started) == this.wanted[move.daemon]
+            and all(_is_usable(self.nodes.get(host)) for host in (move.source, move.target))
+        )
+        on_target = {move.target: move.target_count}
+        if is_valid and has_started and _all_serve(this, move.daemon, on_target, since=move.started_ts):
+            _remove_one(counts, move.source)
+            this.say(f"{move.daemon}: moved an instance from {move.source} to {move.target}")
+            return
+        if has_started:
+            _remove_one(counts, move.target)
+        deadline = move.started_ts + int(this.role.update.up_timeout * 1000)
+        if is_valid and self.now < deadline:
+            self._continued = move
+            this.wake(deadline)
+        elif is_valid:
+            plan.not_before[move.target] = self.now + _RETRY_MS
+            this.say(f"{move.daemon}: not ready on {move.target} in time, so the instance stays on {move.source}")
+
+    def restore(self, this: RoleRound, request: Request, placed: Placed) -> None:
+        """Add the extra instance of a move that goes on, and note the daemon if it shares a node with itself."""
+        slot = this.state.slot
+        counts = placed.slots.get(slot, {})
+        move = self._continued
+        if move is not None and (move.role, move.daemon) == (this.name, request.daemon):
+            if find_move(request, slot, counts, self.nodes, self.room, [move.target]) is None:
+                self._continued = None
+            else:
+                counts[move.target] = move.target_count
+                self.room.take(move.target, request.needs[slot])
+        if max(counts.values(), default=0) > 1 and not placed.unplaced and _is_movable(this, request.daemon):
+            self._crowded.append((this, request))
+
+    def plan(self, rounds: Container[str], wake: Callable[[int], None]) -> None:
+        """Start the next move, in one of these roles. The state exists only while there is something to move."""
+        usable = {host for host, node in self.nodes.items() if _is_usable(node)}
+        plan = self.cluster.rebalancing or Rebalancing(not_before_ts=self.now + STABLE_MS)
+        plan.move = self._continued
+        for host in usable.intersection(plan.unusable):
+            plan.not_before[host] = max(plan.not_before.get(host, 0), self.now + STABLE_MS)
+        plan.unusable = sorted(self.nodes.keys() - usable)
+        plan.not_before = {host: at for host, at in sorted(plan.not_before.items()) if at > self.now}
+        crowded = [(this, request) for this, request in self._crowded if this.name in rounds]
+        uneven = [(this, request) for this, request in crowded if self._find(this, request, usable)]
+        if not uneven and plan.move is None:
+            self.cluster.rebalancing = None
+            return
+        plan.daemons = [f"{this.name}/{request.daemon}" for this, request in uneven]
+        self.cluster.rebalancing = plan
+        for at in (plan.not_before_ts, *plan.not_before.values()):
+            wake(at)
+        if plan.move is not None or self.now < plan.not_before_ts:
+            return
+        for this, request in uneven:
+            move = self._find(this, request, usable - plan.not_before.keys())
+            counts = this.state.place[request.daemon][this.state.slot]
+            if move is not None and counts.keys() <= usable and _all_serve(this, move.daemon, counts):
+                plan.move = move
+                this.say(f"{move.daemon}: rebalancing from {move.source} to {move.target}")
+                wake(self.now + 1)
+                return
+
+    def _find(self, this: RoleRound, request: Request, targets: set[str]) -> Move | None:
+        counts = this.placed(request.daemon, this.state.slot)
+        found = find_move(request, this.state.slot, counts, self.nodes, self.room, targets)
+        if found is None:
+            return None
+        source, target = found
+        return Move(
+            role=this.name,
+            daemon=request.daemon,
+            source=source,
+            target=target,
+            target_count=counts.get(target, 0) + 1,
+            started_ts=self.now,
+        )
+
+
+def _remove_one(counts: dict[str, int], host: str) -> None:
+    counts[host] -= 1
+    if not counts[host]:
+        del counts[host]
+
+
+def _is_usable(node: Node | None) -> bool:
+    return node is not None and node.state == "alive" and node.mode == "active" and node.reported
+
+
+def _is_movable(this: RoleRound, daemon: str) -> bool:
+    """`find_move` leaves the users of volumes alone."""
+    release = this.versions.usable.get(this.state.version)
+    process = None if release is None else release.daemons.get(daemon)
+    if process is None or not process.rebalance or this.state.update is not None or daemon not in this.wanted:
+        return False
+    return not pacing.stops_first(this, daemon)
+
+
+def _all_serve(this: RoleRound, daemon: str, counts: Mapping[str, int], *, since: int = 0) -> bool:
+    """An instance that has completed does not: moving it would run it again."""
+    slot = this.state.slot
+    for host, count in counts.items():
+        instances = this.nodes[host].instances
+        if instances is None or this.sandbox is None:
+            continue
+        for name in this.instance_names(daemon, slot, host, count):
+            if instances.get(f"{this.sandbox}/{name}", {}).get("state") != READY:
+                return False
+    return this.ready(daemon, slot, counts, since=since) == sum(counts.values())
