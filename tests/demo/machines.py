@@ -27,9 +27,12 @@ def label() -> str:
 
 @contextlib.contextmanager
 def machines(
-    count: int, directory: Path | None = None, kept: Mapping[str, Path] = {}, base: Path | None = None
+    count: int, directory: Path | None = None, kept: Mapping[str, Path] = {}, base: Path | None = None, prepare=None
 ) -> Iterator[Cluster]:
-    """Yield a cluster of `count` booted nodes. `kept`: as for `Cluster.create`."""
+    """Yield a cluster of `count` booted nodes. `kept`: as for `Cluster.create`.
+
+    `prepare` gets the cluster before its first boot, and returns the one to use.
+    """
     own = label()
     place = directory or Path(f"/var/lib/manor-test-cluster-{own}")
     base = base or base_tree(CACHE, lambda line: None)
@@ -37,6 +40,8 @@ def machines(
     try:
         for name in cluster.names:
             cluster.make_disk(name, base)
+        if prepare is not None:
+            cluster = prepare(cluster)
         with ThreadPoolExecutor() as pool:
             list(pool.map(cluster.start_node, cluster.names))
         yield cluster
@@ -52,3 +57,24 @@ def machines(
         deleting.start()  # disks full of images take a minute, which the next test need not wait for
         if directory is not None:
             deleting.join()
+
+
+@contextlib.contextmanager
+def rebooting(cluster, off_s=0):
+    """Start each node again that shuts down: in a PID namespace, a reboot only ends its processes."""
+    done = threading.Event()
+
+    def watch():
+        while not done.wait(0.2):
+            for name in [name for name in cluster.record.running if not cluster.is_alive(name)]:
+                cluster.kill_node(name)
+                done.wait(off_s)
+                cluster.start_node(name)
+
+    with ThreadPoolExecutor(1) as pool:
+        watcher = pool.submit(watch)
+        try:
+            yield
+        finally:
+            done.set()
+        watcher.result()

@@ -3,13 +3,16 @@
 import json
 import re
 import shutil
+import socket
 
 import pytest
 
 from manor.demo.wait import wait_until
 from manor.ports import CANTAL_PORT
+from tests.demo.machines import rebooting
 from tests.demo.snapshot import installed_machines
 from tests.docs.procedures import Computer
+from tests.system.busy_site import requests_during_reboots, write_site
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.longest, pytest.mark.timeout(1200, func_only=False)]
 
@@ -95,6 +98,31 @@ def restart_daemons(operator):
     operator.follow("Restarting the daemons")
     operator.wait_for_nodes(node1="alive", node2="alive", node3="alive")
     assert operator.database("cat /data/starts") == starts
+
+
+def reboot(operator):
+    cluster = operator.cluster
+    ports = (80, 8080)  # through nginx, and through the kernel alone
+    site = Computer(cluster, operator.config, write_site(operator.config / "site", ports))
+    site.manor("deploy")
+    operator.database("echo before > /data/row")
+    cluster.run("node2", "touch", "/run/reboot-required")
+
+    def is_pending():
+        return "manor node reboot node2" in operator.manor("status", status=None).stdout
+
+    def connect(name, port):
+        return socket.create_connection((cluster.address(name), port), 30)
+
+    wait_until("a pending reboot", is_pending, within_s=WITHIN_S)
+    cluster.kill_node("node4")  # no member yet
+    with rebooting(cluster, off_s=20), requests_during_reboots(cluster, connect, ports):
+        (report,) = operator.follow("Rebooting", answer="y")
+    assert re.findall("pauses.*", report) == ["pauses while node3 reboots: shop/db (its volume is there)"]
+    assert operator.manor("exec", "db", "cat", "/data/row").stdout == "before\n"
+    assert not is_pending()
+    cluster.start_node("node4")
+    site.manor("down", "--yes")
 
 
 def drain(operator):
@@ -226,6 +254,7 @@ def abandon_and_promote(operator):
 STEPS = (
     inspect,
     restart_daemons,
+    reboot,
     drain,
     back_up,
     remove,

@@ -55,7 +55,7 @@ _GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> na
         "setup": ("manor.cli.setup:main", "install, upgrade and configure the nodes of a cluster"),
         "status": ("manor.cli.status:main", "show problems, nodes and projects"),
         "alerts": ("manor.cli.alerts:main", "send alerts to mail, chat or a webhook"),
-        "node": ("manor.cli.node:main", "list, drain, activate, remove and forget nodes"),
+        "node": ("manor.cli.node:main", "list, drain, activate, reboot, remove and forget nodes"),
         "doctor": ("manor.cli.doctor:main", "check this machine or the nodes for problems"),
         "login": ("manor.cli.login:main", "use an existing cluster from this computer"),
         "token": ("manor.cli.token:main", "create, list and revoke API tokens"),

@@ -1,24 +1,24 @@
-"""`manor node`: list, drain, activate, remove and forget nodes."""
+"""`manor node`: list, drain, activate, reboot, remove and forget nodes."""
 
 from __future__ import annotations
 
+import contextlib
+
 from msgspec import Struct, to_builtins
 
+from manor.cli.node_drain import rebalancing_notice, wait_for_moves
 from manor.cli.node_removal import (
     DRAINED_WITHIN_S,
     NodeRemoval,
     find_host,
     node_action,
     require_host,
-    wait_until_drained,
 )
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
-from manor.deployment.drain import services_to_move
+from manor.deployment.drain import Tie, describe_residents, runs_on
 from manor.deployment.services import ClusterView
-from manor.http.client import Client
 from manor.provision.forgetting import read_view
-from manor.provision.joining import wait_for
 from manor.provision.members import refresh_members
 from manor.verwalter.models import Status
 
@@ -33,6 +33,7 @@ class NodeRow(Struct, frozen=True, kw_only=True):
     address: str | None = None
     instances: int | None = None
     volumes: list[str] = []
+    reboot_pending: bool = False
 
 
 def _list(context: Context) -> None:
@@ -47,6 +48,7 @@ def _list(context: Context) -> None:
             address=node.address,
             instances=node.instances if node.report is not None and node.state != "dead" else None,
             volumes=view.volumes_on(name),
+            reboot_pending=node.reboot_pending,
         )
         for name, node in sorted(view.nodes.items())
     ]
@@ -77,29 +79,41 @@ def _node_name(context: Context, name: str) -> str:
 def _drain(context: Context) -> None:
     agent, name = context.agent, _node_name(context, context.options.node)
     node_action(agent, "drain_node", name)
+    if not context.options.no_wait:
+        staying = wait_for_moves(agent, name)
+        if stuck := [resident for resident in staying if resident.tie not in (Tie.VOLUME, Tie.GLOBAL)]:
+            raise ManorError(
+                f"{name} is not drained, and keeps {describe_residents(stuck)}; "
+                f"make room on another node, or end the drain with `manor node activate {name}`"
+            )
     if volumes := read_view(agent).volumes_on(name):
-        if not context.options.no_wait:
-            _wait_for_movable_services(agent, name)
         print(f"{name} is draining, but the users of {', '.join(volumes)} stay; `manor volumes move` moves them")
     elif context.options.no_wait:
         print(f"{name} is draining")
     else:
-        wait_until_drained(agent, name)
         print(f"{name} is drained; `manor node activate {name}` lets it take instances again")
-
-
-def _wait_for_movable_services(agent: Client, name: str) -> None:
-    view = ClusterView.fetch(agent)
-    others = (node for other, node in view.nodes.items() if other != name)
-    if any(node.state != "dead" and node.mode.mode == "active" for node in others):
-        problem = f"{name}: not drained (`manor status` shows what cannot move)"
-        wait_for(DRAINED_WITHIN_S, problem, lambda: not any(services_to_move(ClusterView.fetch(agent), name)))
-    elif services := ", ".join(services_to_move(view, name)):
-        raise ManorError(f"no other node is active to take {services}; activate one, or `manor node activate {name}`")
+    if runs := runs_on(ClusterView.fetch(agent), name):
+        print(f"warning: a drain moves no job or one-off container, and {name} still runs {', '.join(runs)}")
 
 
 def _activate(context: Context) -> None:
-    print(node_action(context.agent, "active_node", _node_name(context, context.options.node)))
+    name = _node_name(context, context.options.node)
+    print(node_action(context.agent, "active_node", name))
+    with contextlib.suppress(ManorError):  # the node is active in any case
+        if notice := rebalancing_notice(context.agent, name):
+            print(notice)
+
+
+def _reboot(context: Context) -> None:
+    from manor.cli.node_reboot import RollingReboot
+
+    options = context.options
+    if bool(options.nodes) == options.all:
+        context.usage_error("name the nodes to reboot, or give --all")
+    cluster = context.cluster
+    refresh_members(cluster)
+    hosts = [require_host(cluster, name) for name in options.nodes] or cluster.file.hosts
+    RollingReboot(cluster, context.display, options.timeout, confirmed=options.yes, force=options.force).run(hosts)
 
 
 def _remove(context: Context) -> None:
@@ -122,6 +136,16 @@ def _node_argument(parser: Parser) -> None:
 def _drain_arguments(parser: Parser) -> None:
     _node_argument(parser)
     parser.add_argument("--no-wait", action="store_true", help="return before the instances have moved")
+
+
+def _reboot_arguments(parser: Parser) -> None:
+    parser.add_argument("nodes", metavar="NODE", nargs="*", help="a node's name or login")
+    parser.add_argument("--all", action="store_true", help="reboot every node, the leader last")
+    parser.add_argument("--yes", action="store_true", help="do not ask before services pause")
+    text = "also interrupt jobs, and services that find no room on another node"
+    parser.add_argument("--force", action="store_true", help=text)
+    text = "how long each step may take (default: 600)"
+    parser.add_argument("--timeout", type=float, default=DRAINED_WITHIN_S, metavar="SECONDS", help=text)
 
 
 def _remove_arguments(parser: Parser) -> None:
@@ -147,6 +171,7 @@ main = Command(
         Command("list", "list the nodes with their state and volumes", _list, json=_JSON_HELP, aliases=["ls"]),
         Command("drain", "move its instances to other nodes", _drain, _drain_arguments),
         Command("activate", "let it take instances again", _activate, _node_argument),
+        Command("reboot", "drain, reboot, test and activate nodes, one at a time", _reboot, _reboot_arguments),
         Command("remove", "move its volumes, drain it, and wipe its keys and backups", _remove, _remove_arguments),
         Command("forget", "give up dead nodes, even if the majority was lost with them", _forget, _forget_arguments),
     ],

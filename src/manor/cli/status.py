@@ -117,6 +117,9 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
             "-" if memory is None else f"{memory:.0%}", str(node.instances) if is_counted else "-",
         ))  # fmt: skip
     yield from plain(("NODE", "STATE", "LOAD", "MEMORY", "INSTANCES"), rows).splitlines()
+    if pending := sorted(name for name, node in nodes.items() if node.reboot_pending):
+        option = f" --cluster {cluster_option}" if cluster_option else ""
+        yield f"A reboot is pending after an update: manor node reboot {' '.join(pending)}{option}"
     yield ""
     rows = []
     roles = msgspec.convert(found["roles"], dict[str, RoleInfo])

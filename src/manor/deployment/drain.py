@@ -1,30 +1,118 @@
-"""Judge the drain of a node that has volumes. Their services stay, so the scheduler never calls it drained."""
+"""What a drain can move off a node, and how far it has come. Pure.
+
+The scheduler calls a node drained once it has scheduled nothing there, while containers still stop; and never if the
+node has a volume. So this reads the nodes' reports.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
 
 from manor.deployment.one_off import declared_daemons
 from manor.deployment.services import ClusterView, role_state
-from manor.verwalter.scheduler.roles.declaration import PerNode
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.reports import NodeReport
+from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, holds
+from manor.verwalter.scheduler.roles.nodes import machine_labels
+from manor.verwalter.scheduler.roles.state import Setup
+
+
+class Tie(StrEnum):
+    """Why a service cannot leave a node."""
+
+    VOLUME = "its volume is there"
+    GLOBAL = "it is global"
+    NO_NODE = "no other node is active"
+    PLACEMENT = "its placement allows no other active node"
+
+
+@dataclass(frozen=True, slots=True)
+class Resident:
+    """A service that is scheduled on the node, or still runs there."""
+
+    name: str  # PROJECT/SERVICE
+    tie: Tie | None
+    pauses: bool  # without the node: it serves there, and nowhere else
+    obstacle: str | None  # why its replacement has no node, although all have the image, or does not start
+
+
+def residents(view: ClusterView, node: str) -> Iterator[Resident]:
+    others = {
+        name: other.report
+        for name, other in view.nodes.items()
+        if name != node and other.state != "dead" and other.mode.mode == "active"
+    }
+    for project, role in view.projects.items():
+        for name, service in view.services(project).items():
+            hosts = [instance.node for instance in service.instances]
+            if node not in hosts and node not in view.reported_instances(project, name):
+                continue
+            serving = {one.node for one in service.instances if one.state == "ready" and not one.exited}
+            images = {setup.image for setup in _setups(view, project, name)}
+            is_delivered = all(_has_images(report, role.sandbox, images) for report in others.values())
+            failures = [
+                f"it fails on {one.node}" for one in service.instances if one.state == "failing" and one.node != node
+            ]
+            unplaced = role.unplaced_reasons.get(name) if is_delivered else None
+            yield Resident(
+                name=f"{project}/{name}",
+                tie=_tie(view, node, project, name, hosts, others),
+                pauses=serving == {node},
+                obstacle=(unplaced or next(iter(failures), None)) if node in hosts else None,
+            )
 
 
 def services_to_move(view: ClusterView, node: str) -> Iterator[str]:
     """Yield each `PROJECT/SERVICE` that still runs on the node, and has no volume there. Global ones stay too."""
-    for project in view.projects:
-        state = role_state(view.schedule, project)
-        setups = [pair for slot in (state.slots.values() if state else ()) for pair in slot.daemons.items()]
-        pinned = {
-            service
-            for service, setup in setups
-            for volume in (*setup.volumes, *setup.shipped_volumes)
-            if (pin := view.volume_pin(project, volume)) is not None and pin.host == node
-        }
-        daemons = declared_daemons(view, project)
-        pinned |= {service for service, daemon in daemons.items() if isinstance(daemon.instances, PerNode)}
-        scheduled = {
-            instance.daemon for instance in view.instances if (instance.role, instance.node) == (project, node)
-        }
-        for service in sorted({service for service, _ in setups} - pinned):
-            if service in scheduled or node in view.reported_instances(project, service):
-                yield f"{project}/{service}"
+    return (resident.name for resident in residents(view, node) if resident.tie not in (Tie.VOLUME, Tie.GLOBAL))
+
+
+def describe_residents(staying: Iterable[Resident]) -> str:
+    return ", ".join(f"{resident.name} ({resident.tie or resident.obstacle})" for resident in staying)
+
+
+def runs_on(view: ClusterView, node: str) -> list[str]:
+    """The jobs and one-off containers that the node runs."""
+    return [f"{project}/{run.name}" for project in view.projects for run in view.runs(project) if run.node == node]
+
+
+def _setups(view: ClusterView, project: str, service: str) -> list[Setup]:
+    state = role_state(view.schedule, project)
+    if state is None:
+        return []
+    return [slot.daemons[service] for slot in state.slots.values() if service in slot.daemons]
+
+
+def _has_images(report: NodeReport | None, sandbox: str | None, images: set[str]) -> bool:
+    facts = None if report is None else report.sandboxes.get(sandbox or "")
+    return facts is not None and images <= facts.images.keys()
+
+
+def _tie(
+    view: ClusterView, node: str, project: str, service: str, hosts: list[str], others: dict[str, NodeReport | None]
+) -> Tie | None:
+    if node not in hosts:
+        return None  # it is stopping
+    for setup in _setups(view, project, service):
+        pins = (view.volume_pin(project, volume) for volume in (*setup.volumes, *setup.shipped_volumes))
+        if any(pin is not None and pin.host == node for pin in pins):
+            return Tie.VOLUME
+    daemon = declared_daemons(view, project).get(service, Daemon())
+    if isinstance(daemon.instances, PerNode) or service in (
+        found_at(view.schedule, "roles", project, "per_node") or ()
+    ):
+        return Tie.GLOBAL
+    if not others:
+        return Tie.NO_NODE
+    if view.nodes[node].mode.mode == "drain" and service not in view.project(project).unplaced:
+        return None  # its replacement has a node
+    rules = daemon.placement
+    for name, report in others.items():
+        if report is None:
+            return None
+        has_room = rules.max_per_node is None or hosts.count(name) < rules.max_per_node
+        if has_room and all(holds(rule, name, machine_labels(report.machine)) for rule in rules.require):
+            return None
+    return Tie.PLACEMENT

@@ -190,6 +190,10 @@ class NodeInfo(Struct, kw_only=True):
     former_ids: list[str] = []  # dead members with the same host name, as after a reinstall
     ambiguous: bool = False  # another member has its name and address, and is not known to be dead yet
 
+    @property
+    def reboot_pending(self) -> bool:
+        return self.state == "alive" and self.report is not None and self.report.reboot_pending
+
 
 class Update(Struct, kw_only=True):
     """A rollout in progress."""

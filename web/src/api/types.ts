@@ -379,6 +379,8 @@ export type NodeReport = {
   backups?: BackupReport | null
   volume_operations?: Record<string, Progress> | null
   commands?: Record<string, CommandContainer> | null
+  boot_id?: string
+  reboot_pending?: boolean
 }
 
 export type OffSiteBackup = {

@@ -22,6 +22,8 @@ from manor.config.errors import ConfigError
 from manor.delivery.layers import missing_layers
 from manor.delivery.receiver import Place
 from manor.kernel.inotify import Watches
+from manor.kernel.pending_reboot import is_reboot_pending
+from manor.kernel.process import boot_id
 from manor.lithos import process_config as lithos
 from manor.verwalter.backup_status import BackupReport, read_backup_status, report_backups
 from manor.verwalter.election.network import Peers
@@ -297,6 +299,8 @@ class Reporter:
             sandboxes=self._sandboxes,
             volume_operations=None if self.volume_workers is None else self.volume_workers.progress(),
             commands=self._commands(),
+            boot_id=boot_id(),
+            reboot_pending=is_reboot_pending(),
             backups=_backup_report(self._sandboxes),
             default_sandbox=self.lithos is not None and self.lithos.default is not None,
             routes_generation=0 if status is None else status.routes_generation,

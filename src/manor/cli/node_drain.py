@@ -1,0 +1,73 @@
+"""Wait for the effects of a node's mode."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from manor.cli.node_removal import DRAINED_WITHIN_S
+from manor.deployment.drain import Resident, residents
+from manor.deployment.services import ClusterView
+from manor.http.client import Client
+from manor.provision.errors import SetupFailed
+from manor.provision.joining import wait_for
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.roles.rebalancing import STABLE_MS
+
+_OBSTACLE_LASTS_S: Final = 15.0  # before it counts, because the move of another service may end it
+_STORED_WITHIN_S: Final = 10.0
+
+
+def wait_for_view(agent: Client, within_s: float, awaited: Callable[[ClusterView], str | None]) -> ClusterView:
+    """Return the cluster once `awaited` names nothing. Raises SetupFailed with what it named last."""
+    view = ClusterView({}, {})
+    last: str | None = "a response of the cluster"
+
+    def is_done() -> bool:
+        nonlocal view, last
+        view = ClusterView.fetch(agent)
+        last = awaited(view)
+        return last is None
+
+    try:
+        wait_for(within_s, "gave up", is_done)
+    except SetupFailed as error:
+        raise SetupFailed(f"waited for {last}, and {error}") from None
+    return view
+
+
+def awaited_mode(view: ClusterView, node: str, mode: str) -> str | None:
+    """A follower stores the schedule a moment after the leader has responded to an action."""
+    scheduled = found_at(view.schedule, "state", "_cluster", "modes", node, "mode") or "active"
+    return None if scheduled == mode and node in view.nodes else f"the mode of {node} to be `{mode}`"
+
+
+def wait_for_moves(agent: Client, node: str, within_s: float = DRAINED_WITHIN_S) -> list[Resident]:
+    """Wait until all that can leave a draining node has stopped there. Return the rest."""
+    blocked_since: dict[str, float] = {}
+
+    def awaited(view: ClusterView) -> str | None:
+        nonlocal blocked_since
+        if mode := awaited_mode(view, node, "drain"):
+            return mode
+        if view.nodes[node].state != "dead" and view.nodes[node].report is None:
+            return f"a report from {node}"
+        now = time.monotonic()
+        staying = list(residents(view, node))
+        if view.nodes[node].mode.drained:  # global services go last
+            leaving = [one.name for one in staying]
+        else:
+            blocked_since = {one.name: blocked_since.get(one.name, now) for one in staying if one.obstacle}
+            blocked = {name for name, since in blocked_since.items() if now - since >= _OBSTACLE_LASTS_S}
+            leaving = [one.name for one in staying if one.tie is None and one.name not in blocked]
+        return f"{', '.join(leaving)} to leave {node} (see `manor status`)" if leaving else None
+
+    return list(residents(wait_for_view(agent, within_s, awaited), node))
+
+
+def rebalancing_notice(agent: Client, activated: str) -> str | None:
+    view = wait_for_view(agent, _STORED_WITHIN_S, lambda view: awaited_mode(view, activated, "active"))
+    if services := found_at(view.schedule, "state", "_cluster", "rebalancing", "daemons"):
+        return f"replicas of {', '.join(services)} share a node; rebalancing starts in {STABLE_MS // 60_000} minutes"
+    return None

@@ -1,0 +1,206 @@
+"""`manor node reboot`: drain, reboot, test and activate one node at a time.
+
+A node that fails is left drained, and no other is touched. Services with a volume on it run all the same.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from manor.cli.confirmation import confirm
+from manor.cli.node_drain import awaited_mode, rebalancing_notice, wait_for_moves, wait_for_view
+from manor.cli.node_removal import node_action
+from manor.config.errors import ManorError
+from manor.delivery.progress import Display
+from manor.deployment import reboot_plan
+from manor.deployment.drain import describe_residents, runs_on
+from manor.deployment.services import ClusterView
+from manor.http.client import Client
+from manor.provision.clusters import Cluster, Host
+from manor.provision.errors import SetupFailed
+from manor.provision.joining import POLL_S, wait_for
+from manor.provision.proof import prove_nodes
+from manor.provision.remote import THIS_MACHINE, RemoteFailed
+from manor.verwalter.models import Status
+
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+_DAEMONS_RUN: Final = """
+for unit in lithos cantal verwalter; do
+    state=$(systemctl is-active $unit) || { echo "$unit is $state; see journalctl -b -u $unit"; exit 1; }
+done
+"""
+_ANSWER_WITHIN_S: Final = 20.0
+
+
+@dataclass(frozen=True)
+class RollingReboot:
+    """The methods raise ManorError."""
+
+    cluster: Cluster
+    display: Display
+    within_s: float  # of each step
+    confirmed: bool = False
+    force: bool = False
+
+    def run(self, chosen: Sequence[Host]) -> None:
+        hosts = self._plan(chosen)
+        for index, host in enumerate(hosts):
+            try:
+                self._cycle(host)
+            except ManorError as error:
+                rest = " ".join(other.name for other in hosts[index + 1 :])
+                raise SetupFailed(f"{error}\nnot rebooted: {rest}" if rest else str(error)) from error
+        if notice := rebalancing_notice(self.cluster.another_agent(), hosts[-1].name):
+            self.display.say(notice)
+
+    def _plan(self, chosen: Sequence[Host]) -> list[Host]:
+        """Refuse what cannot work, say what will pause, and return the hosts in order."""
+        agent = self.cluster.any_agent()
+        leader = agent.get("/v1/status", Status).leader
+        if leader is None:
+            raise SetupFailed("the cluster has no leader, so no node can be drained; see `manor status`")
+        view = ClusterView.fetch(agent)
+        hosts = {host.name: host for host in chosen}
+        for host in hosts.values():
+            reboot_plan.require_rebootable(view, host.name)
+            if host.login == THIS_MACHINE or self._boot_id(host) == _own_boot_id():
+                raise SetupFailed(f"this command runs on {host.name} itself; run it on another computer")
+        names = reboot_plan.order(view, hosts, leader.hostname)
+        self.display.say(f"rebooting {', then '.join(names)}")
+        pauses = reboot_plan.pauses(view, names)
+        for name, residents in pauses.items():
+            self.display.say(f"pauses while {name} reboots: {describe_residents(residents)}")
+        if not pauses:
+            self.display.say("no service pauses")
+        elif not self.confirmed:
+            confirm(refusal=None, error=SetupFailed)
+        return [hosts[name] for name in names]
+
+    def _cycle(self, host: Host) -> None:
+        name = host.name
+        agent = self.cluster.agent(host)
+        before = self._wait(agent, host, partial(self._awaited_work, node=name))
+        reboot_plan.require_rebootable(before, name)
+        is_alone = len(before.nodes) == 1
+        if not is_alone:
+            self._empty(agent, host, was_active=before.nodes[name].mode.mode == "active")
+        try:
+            boot_id = self._reboot(host, before)
+            self.display.node(host.login, "rejoining")
+            remote = self.cluster.remote(host)
+            wait_for(self.within_s, f"{name}: manor has not started", lambda: remote.run(_DAEMONS_RUN) == "")
+            agent = self.cluster.agent(host)
+            wait_for(self.within_s, f"{name}: it has no leader", lambda: agent.get("/v1/status")["leader"] is not None)
+            wait_for_view(agent, self.within_s, partial(reboot_plan.awaited_return, node=name, boot_id=boot_id))
+            if not is_alone:
+                node_action(agent, "drain_node", name)
+            prove_nodes(self.cluster, [host], self.display)
+        except ManorError as error:
+            if is_alone:
+                raise
+            raise SetupFailed(
+                f"{error}\n{name} stays drained; repair it, then run `manor doctor` and `manor node activate {name}`"
+            ) from error
+        node_action(agent, "active_node", name)
+        wait_for_view(agent, self.within_s, partial(awaited_mode, node=name, mode="active"))
+        self._wait(agent, host, partial(reboot_plan.awaited_services, before=before))
+        self.display.node(host.login, "rebooted, tested and active")
+
+    def _empty(self, agent: Client, host: Host, *, was_active: bool) -> None:
+        """Move what can move. Maintenance mode then takes the traffic off the replicas that stay."""
+        name = host.name
+        self.display.node(host.login, "draining")
+        node_action(agent, "drain_node", name)
+        try:
+            staying = wait_for_moves(agent, name, self.within_s)
+            if unannounced := [resident for resident in staying if resident.tie is None and resident.pauses]:
+                text = f"no other node takes {describe_residents(unannounced)}"
+                if not self.force:
+                    raise SetupFailed(f"{name} was not rebooted: {text}; make room, or accept a pause with --force")
+                self.display.say(f"warning: {text}")
+            self._wait(agent, host, partial(self._awaited_work, node=name))
+            if not all(resident.pauses for resident in staying):
+                node_action(agent, "maintenance_node", name)
+                wait_for_view(agent, self.within_s, partial(awaited_mode, node=name, mode="maintenance"))
+            reboot_plan.require_rebootable(wait_for_view(agent, self.within_s, reboot_plan.awaited_routes), name)
+        except (ManorError, KeyboardInterrupt):
+            with contextlib.suppress(ManorError):
+                node_action(agent, "active_node" if was_active else "drain_node", name)
+            raise
+
+    def _reboot(self, host: Host, view: ClusterView) -> str:
+        """Return the id of the new boot."""
+        self.display.node(host.login, "rebooting")
+        old_id = self._boot_id(host)
+        remote = self.cluster.remote(host)
+        witness = self._witness(host, view)
+        refusal = ""
+        with contextlib.suppress(RemoteFailed):  # the shutdown may end the connection first
+            refusal = remote.run('said=$(systemctl reboot 2>&1) || echo "$said"', timeout_s=self.within_s).strip()
+        deadline = time.monotonic() + (_ANSWER_WITHIN_S if refusal else self.within_s)
+        while True:
+            try:
+                if (new_id := self._boot_id(host)) != old_id:
+                    return new_id
+                last = f"it has not shut down: {refusal.splitlines()[-1]}" if refusal else "it has not shut down"
+            except RemoteFailed as error:
+                last = f"it is not back after {self.within_s:.0f} s: {error}"
+                if refusal:  # systemctl lost its connection to systemd
+                    refusal = ""
+                    deadline = time.monotonic() + self.within_s
+            is_late = time.monotonic() > deadline
+            if witness is not None and _end_maintenance(witness, host.name, at_once=is_late):
+                witness = None
+            if is_late:
+                raise SetupFailed(f"{host.name}: {last}")
+            time.sleep(POLL_S)
+
+    def _witness(self, host: Host, view: ClusterView) -> Client | None:
+        """Another node, if the cluster goes on deciding without this one."""
+        alive = {name for name, node in view.nodes.items() if node.state == "alive" and name != host.name}
+        others = [other for other in self.cluster.file.hosts if other.name in alive]
+        return self.cluster.agent(others[0]) if len(others) > 1 else None
+
+    def _boot_id(self, host: Host) -> str:
+        return self.cluster.remote(host).run(f"cat {_BOOT_ID}", timeout_s=_ANSWER_WITHIN_S).strip()
+
+    def _awaited_work(self, view: ClusterView, node: str) -> str | None:
+        if updating := [name for name, role in view.projects.items() if role.update is not None]:
+            return f"the update of {', '.join(updating)}"
+        runs = [] if self.force else runs_on(view, node)
+        return f"{', '.join(runs)} to end (--force does not wait)" if runs else None
+
+    def _wait(self, agent: Client, host: Host, awaited: Callable[[ClusterView], str | None]) -> ClusterView:
+        """Like `wait_for_view`, and show what is awaited."""
+        shown = set()
+
+        def show(view: ClusterView) -> str | None:
+            text = awaited(view)
+            if text is not None and text not in shown:
+                shown.add(text)
+                self.display.node(host.login, f"waiting for {text}")
+            return text
+
+        return wait_for_view(agent, self.within_s, show)
+
+
+def _end_maintenance(agent: Client, name: str, *, at_once: bool) -> bool:
+    """Once the node is down, because one that returns in maintenance would not get the users of its volumes back."""
+    with contextlib.suppress(ManorError):
+        if at_once or agent.get("/v1/nodes?brief=1")[name]["state"] in ("suspect", "dead"):
+            node_action(agent, "drain_node", name)
+            return True
+    return False
+
+
+def _own_boot_id() -> str | None:
+    try:
+        return _BOOT_ID.read_text().strip()
+    except OSError:  # not Linux
+        return None
