@@ -29,7 +29,7 @@ test-slow:
 	@scripts/setup demo test slow
 	.venv/bin/python -m pytest -n 3 --whole-files -m "slow and not (benchmark or example)" $(ARGS)
 
-# vagga's examples, the podman guide, and every page of the demo in a browser
+# vagga's examples, the podman guide, imitated providers, and every page of the demo in a browser
 test-examples:
 	@scripts/setup demo test slow
 	.venv/bin/python -m pytest -n 3 --whole-files -m example $(ARGS)

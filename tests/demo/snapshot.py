@@ -16,6 +16,7 @@ from manor.kernel.files import locked_directory, remove_tree
 from manor.provision.packages import find_packages, install, install_ingress
 from manor.provision.remote import Remote
 from tests.demo.machines import machines
+from tests.demo.servers import make_different
 
 _SNAPSHOTS = Path("/var/cache/manor-tests/nodes")
 _BUILD = _SNAPSHOTS / "build"
@@ -24,8 +25,8 @@ _IDENTITY = ("etc/machine-id", "etc/ssh/ssh_host_*", "root/.ssh", "var/lib/dbus/
 
 
 def installed_machines(count, **options):
-    """Like `machines`, for a test that runs `manor setup` but is not about installation."""
-    return machines(count, base=installed_tree(), **options)
+    """Like `machines`, for a test that runs `manor setup` but is not about installation. Its nodes differ."""
+    return machines(count, base=installed_tree(), prepare=make_different, **options)
 
 
 def installed_tree():
