@@ -251,5 +251,6 @@ def divergence(run):
     if len({book.verwalter(name).get("/v1/status")["schedule_id"] for name in run.bed.nodes}) != 1:
         yield "the nodes have different schedules"
     for name, role in book.verwalter("node1").get("/v1/roles").items():
-        if role["update"] or role["ready"] != role["wanted"]:
+        recovering = sum(loop["between_crashes"] for loop in role.get("crash_loops", {}).values())  # see LASTING
+        if role["update"] or role["ready"] + recovering != role["wanted"]:
             yield f"{name}: {role['ready']} of {role['wanted']} ready, update: {role['update']}"

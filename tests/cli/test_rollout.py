@@ -1,10 +1,12 @@
 """What following a rollout shows, and what a dry run predicts."""
 
 import msgspec
+import pytest
 
 from manor.deployment.last_lines import process_log_lines, without_repeated_runs
 from manor.deployment.release_diff import describe_differences
 from manor.deployment.rollout import Observation, Rollout, Row, Trouble
+from manor.deployment.updates import unsettled_version
 from manor.verwalter.api.output_page import OutputLine, OutputPage
 from manor.verwalter.models import InstanceInfo, Problem, RoleInfo
 from manor.verwalter.scheduler.versions import read_versions
@@ -175,3 +177,73 @@ def test_a_failure_is_not_explained_with_the_output_of_an_earlier_release():
 
     assert process_log_lines(Nodes(), "shop", "ab", [""], since_ms=20) == "\n    a web-b.0: new"
     assert "b web-b.0: old" in process_log_lines(Nodes(), "shop", "ab", [""], since_ms=40), "there is nothing newer"
+
+
+READY = {"version": "v2", "ready": 1, "wanted": 1}
+
+
+def follow(role_at):
+    """Observe every second. Returns when the rollout ended, and its result or failure."""
+    rollout = Rollout({"shop": "v2"}, 0)
+    for now in range(300):
+        for event in observe(rollout, now, READY | role_at(now)):
+            if isinstance(event, Trouble) and event.is_final:
+                return now, event.cause
+        if not rollout.left:
+            return now, rollout.results["shop"]
+    raise AssertionError("it never ends")
+
+
+@pytest.mark.parametrize(
+    ("cutover_at", "ends_at"),
+    [
+        (lambda now: None, 0),
+        (lambda now: {"nodes": ["a"]} if now < 15 else None, 15),
+        (lambda now: {"nodes": ["a" if now < 2 else "b"]}, 2),  # b lags behind some later change
+        (lambda now: {"nodes": ["a"] if now < 2 else [], "lingers": True}, 5),
+        (lambda now: {"lingers": True} if now < 1 else None, 1),
+    ],
+)
+def test_success_waits_until_no_traffic_reaches_the_old_version(cutover_at, ends_at):
+    assert follow(lambda now: {"cutover": cutover_at(now)}) == (ends_at, "v2, 1 of 1 ready")
+
+
+def test_a_live_node_that_keeps_its_old_routes_fails_the_deployment():
+    ended_at, cause = follow(lambda now: {"cutover": {"nodes": ["b"]}})
+    assert ended_at == 61 and "b has not applied its routes" in cause
+
+
+def test_a_first_worker_has_to_stay_up():
+    assert follow(lambda now: {"unproven": {"worker": min(now // 2, 2)}}) == (7, "v2, 1 of 1 ready")
+
+
+def looping(restarts, **role):
+    return {"ready": 0, "crash_loops": {"web": {"instances": 1, "between_crashes": 1, "restarts": restarts}}, **role}
+
+
+def migrating(run):
+    last = {"id": str(run), "node": "a", "status": "failed", "exit": 1, "last_line": "", "started": 0, "ended": 1}
+    return {"waits_for": f"migrate, which failed: at {run}", "jobs": {"migrate": {"last": last if run else None}}}
+
+
+@pytest.mark.parametrize(
+    ("role_at", "ends_at"),
+    [
+        (looping, 20),
+        (lambda now: looping(now, wanted=2, ready=int(now >= 100)), 160),  # its database takes 100 s
+        (lambda now: migrating(now // 5), 65),
+    ],
+)
+def test_a_first_deployment_fails_soon_once_nothing_else_is_starting(role_at, ends_at):
+    ended_at, cause = follow(role_at)
+    assert ended_at == ends_at and cause.startswith("does not come up")
+    assert unsettled_version(READY | role_at(ended_at)) == "v2", "the same command follows it again"
+
+
+def test_a_crash_loop_that_has_stopped_fails_nothing():
+    assert follow(lambda now: looping(min(now, 15)) if now < 35 else {}) == (35, "v2, 1 of 1 ready")
+    assert follow(lambda now: looping(3)) == (
+        20,
+        "v2, 0 of 1 ready; the crash loop of web began earlier; see `manor status`",
+    )
+    assert unsettled_version(READY) is None

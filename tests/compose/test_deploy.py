@@ -135,6 +135,7 @@ def test_django_is_served_over_https_and_updated_without_a_failed_request(user, 
         set_version(project, 3)
         worker.write_text(working)
         (release,) = re.findall(r"shop: (\S+), 5 of 5 ready", manor("deploy"))
+        assert {user.page(node)["version"] for node in [*user.cluster.names] * 4} == {3}
         assert user.wait_for_version(3)[0] == first | {"version": 3, "migration_runs": 3}  # the same database process
     print(f"{len(errors)} requests failed, {len(pages)} succeeded")
     assert pages and errors == []
@@ -251,6 +252,12 @@ def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp
     serves("node1", "http://any:8000", "first")
     assert re.search(r"compose.yaml:\d+:\d+: port 8000 is taken: app/web", manor("deploy", "-p", "copy", status=1))
     assert not (project / ".vagga/copy-web").exists()
+
+    (project / "page").write_text("second")
+    for command, page in (("deploy", "second"), ("rollback", "first")):
+        manor(command)
+        assert {curl(user, node, "http://any:8000") for node in [*cluster.names] * 4} == {page}, "at once"
+    (project / "page").write_text("first")
 
     (project / "notes.yaml").write_text(NOTES)
     manor("deploy", "-f", "compose.yaml", "-f", "notes.yaml")

@@ -80,7 +80,7 @@ def _find_stopped(context: Context, text: str) -> _StoppedService | None:
     if setup is None:
         return None
     instances = view.services(project)[name].instances
-    if any(not instance.exited and instance.state != "failing" for instance in instances):
+    if any(not instance.exited and (instance.is_up or instance.state != "failing") for instance in instances):
         return None
     return _StoppedService(view, project, name, setup)
 

@@ -37,7 +37,7 @@ from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import manual_counts, schedule_of
 from manor.deployment.shipped_notices import fetch_shipped_notices, has_shipped_volumes
 from manor.deployment.start_times import limit_patience, record_base_images
-from manor.deployment.updates import begin, destination, update_target
+from manor.deployment.updates import begin, destination, unsettled_version, update_target
 from manor.http.client import Client
 from manor.vagga.builder_choice import BuilderKind, add_builder_option
 
@@ -202,12 +202,13 @@ def _roll_out(
     if not changed:
         unlock()
         names = [one.name for one in releases if not options.dry_run]
-        running = {name: target for name in names if (target := update_target(present.get(name) or {})) is not None}
+        running = {name: target for name in names if (target := unsettled_version(present.get(name) or {}))}
+        if not any(update_target(present[name]) for name in names):
+            _report_unchanged({name: present[name] for name in names}, display)
         if running:
             status = _follow(options, cluster, agent, running, display)
             _report_shipped_files(options, agent, releases, display)
             return status
-        _report_unchanged({name: present[name] for name in names}, display)
         return 0
     if options.dry_run:
         end_rows(display)

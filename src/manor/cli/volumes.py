@@ -271,7 +271,7 @@ class Volumes:
 def _is_failing(view: ClusterView, user: str) -> bool:
     project, _, name = user.partition("/")
     service = view.services(project).get(name) if project in view.projects else None
-    return service is not None and any(instance.state != "ready" for instance in service.instances)
+    return service is not None and any(not instance.is_up for instance in service.instances)
 
 
 def _last_backups(volume: VolumeInfo) -> str:

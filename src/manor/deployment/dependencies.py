@@ -85,7 +85,7 @@ def plan_dependencies(graph: Graph, services: Mapping[str, ServiceStatus], servi
             if dependency.service not in visited:
                 visited.append(dependency.service)
                 plan.stopped += [dependency.service] if status.manual_count == 0 else []
-            if status.manual_count == 0 or (status.state not in ("job", "stopped", "completed") and not status.ready):
+            if status.manual_count == 0 or (status.state not in ("job", "stopped", "completed") and not status.is_up):
                 plan.awaited.append(dependency)
     return plan
 
@@ -109,7 +109,7 @@ def start_dependencies(agent: Client, project: str, plan: DependencyPlan, say: C
         services = ClusterView.fetch(agent).services(project)
         for name in sorted(left):
             status = services[name]
-            if status.manual_count != 0 and (status.ready or status.state == "stopped"):
+            if status.manual_count != 0 and (status.is_up or status.state == "stopped"):
                 left.remove(name)
             elif is_stuck(status, time.monotonic() - started_at) or (name in lenient and _runs_unready(status)):
                 problem = f"{name} is not ready: {status.error or status.state}"

@@ -8,6 +8,8 @@ from typing import Final
 
 from msgspec import UNSET
 
+from manor.deployment.settling import Attempts, CutoverWait
+from manor.verwalter.health.snapshot import name_nodes
 from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo
 
 FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress
@@ -74,6 +76,8 @@ class _Followed:
     unready: dict[str, tuple[float, str | None]] = field(default_factory=dict)  # since when, and the error shown
     troubled_since: dict[tuple[str, str | None], float] = field(default_factory=dict)
     explained: set[tuple[str, str | None]] = field(default_factory=set)
+    attempts: Attempts = field(default_factory=Attempts)
+    cutover: CutoverWait = field(default_factory=CutoverWait)
 
 
 class Rollout:
@@ -102,13 +106,23 @@ class Rollout:
         for name, followed in list(self.left.items()):
             events += self._observe_role(name, followed, seen)
         is_updating = any(seen.roles[name].update for name in self.left if name in seen.roles)
-        if self.left and not is_updating and seen.now - self._progressed_at > FIRST_RELEASE_WITHIN_S:
+        if self.left and not is_updating and self._has_stalled(seen):
             events.append(self._timeout(next(iter(self.left)), seen))
         return events
 
+    def _has_stalled(self, seen: Observation) -> bool:
+        """While one role is still starting, the others may be failing for want of it."""
+        if seen.now - self._progressed_at > FIRST_RELEASE_WITHIN_S:
+            return True
+        is_alone = not any(role.ready for role in seen.roles.values())
+        return all(
+            followed.attempts.is_hopeless(self._progressed_at, is_alone=is_alone) for followed in self.left.values()
+        )
+
     def _observe_role(self, name: str, followed: _Followed, seen: Observation) -> Iterator[Row | Trouble]:
         role = seen.roles.get(name) or RoleInfo()
-        if (stage := (role.version, role.ready, role.waits_for)) not in followed.stages:
+        waits_for = None if _failed_jobs(role, followed) else role.waits_for  # it quotes the output of each attempt
+        if (stage := (role.version, role.ready, waits_for, bool(role.update))) not in followed.stages:
             followed.stages.add(stage)
             self._progressed_at = seen.now
         if _is_being_restored(role, seen.problems):
@@ -123,6 +137,9 @@ class Rollout:
         if overtaken and followed.was_overtaken:  # one response may come from a node that is just rejoining
             state = overtaken
         followed.was_overtaken = overtaken is not None
+        state = _settle(state, role, followed, problems, seen.now)
+        if followed.cutover.nodes:  # that wait has a limit of its own
+            self._progressed_at = seen.now
         yield from self._if_new(Row(name, state.text, state.percent, is_detail=True), again=state.done)
         if state.failure is not None:
             yield _failure(name, role, followed, state.failure)
@@ -131,6 +148,8 @@ class Rollout:
         for row in (*_job_rows(prefix, role, followed), *_service_rows(prefix, name, role, followed, seen)):
             yield from self._if_new(row, again=state.done)
         waits_for = role.update.waits_for if role.update else role.waits_for
+        if followed.cutover.nodes:
+            waits_for = f"{name_nodes(followed.cutover.nodes)} to apply the new routes"
         if waits_for != followed.wait[0]:
             followed.wait = (waits_for, seen.now)
         elif waits_for and seen.now - followed.wait[1] >= WAIT_SHOWN_AFTER_S:
@@ -190,6 +209,28 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = ()) ->
         return Progress(f"{role.ready} of {role.wanted} ready{trouble}", 100 * role.ready // max(1, role.wanted))
     completed = f" ({role.completed} completed)" if role.completed else ""
     return Progress(f"{version}, {role.ready} of {role.wanted} ready{completed}{missing}", 100, done=True)
+
+
+def _settle(state: Progress, role: RoleInfo, followed: _Followed, problems: Sequence[Problem], now: float) -> Progress:
+    """Hold back success until the new instances have stayed up, and no traffic reaches the old ones."""
+    failed = [role.jobs[name].last for name in _failed_jobs(role, followed) if role.waits_for]
+    followed.attempts.observe(role, [run.id for run in failed if run], problems, now)
+    is_current = role.version == followed.version and not (role.update or role.waits_for or state.failure)
+    if is_current and followed.attempts.has_only_old_loops(role, now):
+        note = f"the crash loop of {', '.join(role.crash_loops)} began earlier; see `manor status`"
+        state = Progress(f"{followed.version}, {role.ready} of {role.wanted} ready; {note}", 100, done=True)
+    if not state.done:
+        followed.cutover = CutoverWait()
+        return state
+    if not followed.cutover.is_over(role.cutover, now):
+        if followed.cutover.is_overdue(now):
+            nodes = name_nodes(followed.cutover.nodes or (), "has", "have")
+            cause = f"{followed.version} runs, but {nodes} not applied its routes and may still serve the old version"
+            return Progress("not applied everywhere", failure=f"{cause}; see `manor status`")
+        return Progress("waits for traffic to leave the old instances", 100)
+    if not followed.attempts.has_stayed_up(now):
+        return Progress(f"waits for {', '.join(role.unproven)} to stay up", 100)
+    return state
 
 
 def format_problems(role: RoleInfo, name: str | None, problems: Sequence[Problem]) -> str:

@@ -86,7 +86,8 @@ def set_counts(
 
 def is_stuck(service: ServiceStatus, waited_s: float) -> bool:
     is_crashing = any(
-        one.state == "failing" and (one.exited or one.restarts >= RESTARTS_MAX) for one in service.instances
+        one.state == "failing" and not one.is_up and (one.exited or one.restarts >= RESTARTS_MAX)
+        for one in service.instances
     )
     return is_crashing or waited_s > (PLACED_WITHIN_S if service.state == "unplaced" else SETTLES_WITHIN_S)
 

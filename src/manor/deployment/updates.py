@@ -154,3 +154,12 @@ def update_target(role: Mapping[str, Any]) -> str | None:
 
 def destination(role: Mapping[str, Any]) -> str | None:
     return update_target(role) or role.get("version")
+
+
+def unsettled_version(role: Mapping[str, Any]) -> str | None:
+    """What a deployment without a change has to follow, so that repeating a failed one does not make it succeed."""
+    jobs = (role.get("jobs") or {}).values()
+    migrations = [job["last"] for job in jobs if job.get("last") and not job.get("schedule")]
+    is_retrying = role.get("waits_for") and any(run["status"] != "done" for run in migrations)
+    is_unsettled = is_retrying or any(role.get(key) for key in ("update", "cutover", "crash_loops", "given_up"))
+    return destination(role) if is_unsettled else None

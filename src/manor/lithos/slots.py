@@ -180,6 +180,7 @@ class Slot:
             waits_for=self.waits_for,
             check_cannot_run=check_cannot_run or UNSET,
             hook_failed=bool(hook_failure) or UNSET,
+            drained=self.phase in (Phase.STOPPING, Phase.KILLED) or UNSET,
         )
 
     @property

@@ -237,6 +237,21 @@ class JobInfo(Struct, kw_only=True):
     last: JobRun | None = None
 
 
+class CrashLoop(Struct, kw_only=True):
+    """The instances of one daemon that are in a crash loop. None of them counts as ready."""
+
+    instances: int = 0
+    between_crashes: int = 0
+    restarts: int = 0
+
+
+class Cutover(Struct, kw_only=True):
+    """Why a new connection may still reach an instance that is no longer scheduled."""
+
+    nodes: list[str] = []  # that have not applied the current service map
+    lingers: bool = False  # for some seconds after that: the ingress reuses connections, or a node is too old to tell
+
+
 class RoleInfo(Struct, kw_only=True):
     """A role's versions and placement. `rollback_to` is absent if the scheduler has no `rollback` action."""
 
@@ -248,7 +263,10 @@ class RoleInfo(Struct, kw_only=True):
     wanted: int = 0
     ready: int = 0
     completed: int = 0  # of the ready instances, those that have exited with 0 and stay stopped
-    given_up: dict[str, str] = {}  # daemon -> how an instance or its hook failed; it is not restarted
+    given_up: dict[str, str] = {}  # daemon -> how an instance, its hook or its health check failed for good
+    crash_loops: dict[str, CrashLoop] = {}  # by daemon
+    unproven: dict[str, int] = {}  # daemon -> restarts; of a first version, while only time can show that it stays up
+    cutover: Cutover | None = None
     title: str | None = None
     error: str | None = None
     waits_for: str | None = None
@@ -287,6 +305,12 @@ class InstanceInfo(Struct, kw_only=True):
     restarts: int = 0
     error: str | None = None
     exited: bool = False  # it stays stopped: completed if it counts as `ready`, else failed
+    crash_loop: bool = False  # its state is then `failing`
+    between_crashes: bool = False  # it is in a crash loop, but serves at this moment
+
+    @property
+    def is_up(self) -> bool:
+        return self.state == "ready" or self.between_crashes
 
 
 class CertificateInfo(Struct, kw_only=True):

@@ -11,7 +11,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from manor.verwalter.models import InstanceInfo, InstanceState, JobInfo, JobRun, NodeInfo, NodeMode, RoleInfo
+from manor.verwalter.cutover import find_cutovers
+from manor.verwalter.models import CrashLoop, InstanceInfo, InstanceState, JobInfo, JobRun, NodeInfo, NodeMode, RoleInfo
 from manor.verwalter.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.reports import Instance
 
@@ -67,9 +68,19 @@ def list_instances(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> lis
             elif (seen := report.instances.get(one.name)) is None:
                 one.state = "pending"
             else:
-                one.state, one.since, one.restarts, one.error = _state(seen), seen.since, seen.restarts, seen.error
-                one.exited = seen.state in ("completed", "failed")
+                apply_report(one, seen)
     return instances
+
+
+def apply_report(instance: InstanceInfo, reported: Instance) -> None:
+    """Fill in what an instance's node says about it."""
+    instance.crash_loop = reported.crash_loop is True
+    instance.between_crashes = instance.crash_loop and reported.state == "ready"
+    instance.state = "failing" if instance.crash_loop else _state(reported)
+    instance.since = reported.since
+    instance.restarts = reported.restarts
+    instance.error = reported.error
+    instance.exited = reported.state in ("completed", "failed")
 
 
 def _state(reported: Instance) -> InstanceState:
@@ -102,13 +113,13 @@ def describe_roles(
         ).verdict
     for name, host in sorted(placed):
         roles[name].nodes.append(host)
+    scheduled = set()
+    first_versions = {name for name in parts if found_at(schedule, "state", name, "unproven") is True}
     for instance in instances:
-        roles[instance.role].wanted += 1
-        roles[instance.role].ready += instance.state == "ready"
-        if instance.exited and instance.state == "ready":
-            roles[instance.role].completed += 1
-        elif instance.exited or _has_failed_hook(instance, nodes):
-            roles[instance.role].given_up[instance.daemon] = instance.error or "has failed"
+        scheduled.add((instance.node, instance.name))
+        _count_instance(roles[instance.role], instance, nodes, is_first_version=instance.role in first_versions)
+    for name, cutover in find_cutovers(schedule, nodes, scheduled).items():
+        roles[name].cutover = cutover
     for host, node in nodes.items():
         if node.report is None:
             continue
@@ -121,10 +132,26 @@ def describe_roles(
     return roles
 
 
-def _has_failed_hook(instance: InstanceInfo, nodes: Mapping[str, NodeInfo]) -> bool:
-    report = nodes[instance.node].report if instance.error and instance.node in nodes else None
+def _count_instance(
+    role: RoleInfo, instance: InstanceInfo, nodes: Mapping[str, NodeInfo], *, is_first_version: bool
+) -> None:
+    role.wanted += 1
+    role.ready += instance.state == "ready"
+    report = nodes[instance.node].report if instance.state != "unknown" and instance.node in nodes else None
     reported = (report.instances or {}).get(instance.name) if report is not None else None
-    return reported is not None and reported.hook_failed is True
+    if instance.exited and instance.state == "ready":
+        role.completed += 1
+    elif instance.exited or (reported and reported.hook_failed is True):
+        role.given_up[instance.daemon] = instance.error or "has failed"
+    elif reported and reported.check_cannot_run is True:
+        role.given_up[instance.daemon] = f"has a health check that cannot be executed: {instance.error}"
+    elif instance.crash_loop:
+        loop = role.crash_loops.setdefault(instance.daemon, CrashLoop())
+        loop.instances += 1
+        loop.between_crashes += instance.between_crashes
+        loop.restarts += instance.restarts
+    elif is_first_version and reported and (instance.restarts or not reported.listening):
+        role.unproven[instance.daemon] = role.unproven.get(instance.daemon, 0) + instance.restarts
 
 
 def _scheduled_role(part: Mapping[str, Any]) -> RoleInfo:

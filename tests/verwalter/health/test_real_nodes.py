@@ -186,6 +186,7 @@ def test_containers_crash_and_jobs_fail(tmp_path, machine, monkeypatch):  # noqa
             cluster.write("alpha", file, text)
         loop = expect(agent, "crash_loop", "not_ready", among_others=True)
         assert (loop.role, loop.instances) == ("shop", {"alpha": ["shop/web-a.0"]})
+        until(lambda: "web" in agent.get("/v1/roles")["shop"]["crash_loops"])
         expect(OldNode(agent.url), "crash_loop", among_others=True)
         run = {"role": "shop", "action": "run", "command": "job"}
         assert agent.send("POST", "/v1/action", run)["ok"]

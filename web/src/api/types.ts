@@ -137,8 +137,19 @@ export type Counts = {
   oom_kills?: number
 }
 
+export type CrashLoop = {
+  instances: number
+  between_crashes: number
+  restarts: number
+}
+
 export type CurrentSchedule = {
   hash: string
+}
+
+export type Cutover = {
+  nodes: Array<string>
+  lingers: boolean
 }
 
 export type Decision = {
@@ -287,6 +298,8 @@ export type Instance = {
   exit_status?: number | null
   check_cannot_run?: boolean
   hook_failed?: boolean
+  drained?: boolean
+  crash_loop?: boolean
 }
 
 export type InstanceInfo = {
@@ -301,6 +314,8 @@ export type InstanceInfo = {
   restarts: number
   error: string | null
   exited: boolean
+  crash_loop: boolean
+  between_crashes: boolean
 }
 
 export type Job = {
@@ -513,6 +528,9 @@ export type RoleInfo = {
   ready: number
   completed: number
   given_up: Record<string, string>
+  crash_loops: Record<string, CrashLoop>
+  unproven: Record<string, number>
+  cutover: Cutover | null
   title: string | null
   error: string | null
   waits_for: string | null

@@ -281,6 +281,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         waits_for: the service in `depends-on` that holds up its first start.
         check_cannot_run: present while the program of its readiness check is missing or not executable.
         hook_failed: present while the last attempt of a `post-start` hook has failed.
+        drained: present once it has been sent its stop signal.
     """
 
     name: str
@@ -303,6 +304,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     waits_for: str | None = None
     check_cannot_run: bool | msgspec.UnsetType = msgspec.UNSET
     hook_failed: bool | msgspec.UnsetType = msgspec.UNSET
+    drained: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,6 +8,8 @@ from typing import Final
 
 import msgspec
 
+from manor.verwalter.schedule import ENTRY_SUFFIX
+
 LINES_MAX: Final = 10_000  # in one response
 CONTEXT_MAX: Final = 100
 
@@ -82,7 +84,7 @@ class OutputQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     def selects(self, instance: str) -> bool:
         """Whether the log `SANDBOX/NAME` is wanted. The process `web` includes `web-a`, `web-b` and `cmd.web`."""
         name = instance.partition("/")[2]
-        pattern = rf"(cmd\.)?{re.escape(self.process)}(-[ab](-[0-9]+)?)?(\.[0-9]+)?"
+        pattern = rf"(cmd\.)?{re.escape(self.process)}({ENTRY_SUFFIX})?(\.[0-9]+)?"
         return self.instance in ("", instance, name) and (not self.process or re.fullmatch(pattern, name) is not None)
 
     def matches(self, text: str) -> bool:

@@ -52,7 +52,8 @@ def nodes(session: Session, _options: Options) -> None:
     for host, node in session.fetch("nodes", dict[str, models.NodeInfo]).items():
         ready = reported = "-"
         if node.report is not None:
-            ready = str(sum(one.state == "ready" for one in (node.report.instances or {}).values()))
+            instances = (node.report.instances or {}).values()
+            ready = str(sum(instance.state == "ready" and instance.crash_loop is not True for instance in instances))
             reported = ago(node.report.at)
         mode = node.mode.mode + (", drained" if node.mode.drained else "")
         errors = joined([f"{domain}: {text}" for domain, text in node.errors.items()])

@@ -1,6 +1,7 @@
 """Track instances over time to detect crash loops and slow starts. Pure.
 
-A single report cannot show a crash loop: between two crashes the instance may be `ready`.
+A single report cannot show a crash loop: between two crashes the instance may be `ready`. Each node marks its own
+instances, so all views agree and a change of leader loses nothing. The leader also tracks them, for older nodes.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from itertools import pairwise
 from typing import Final
 
 from manor.verwalter.models import InstanceInfo
+from manor.verwalter.scheduler.reports import Instance
+from manor.verwalter.views import apply_report
 
 LOOP_RESTARTS: Final = 3
 LOOP_WINDOW_MS: Final = 600_000
@@ -23,14 +26,16 @@ class Track:
     restarts: int
     restarted_at: tuple[int, ...]  # the last LOOP_RESTARTS
     unready_since: int | None
+    is_starting: bool = False
 
     def is_crash_looping(self, now: int) -> bool:
-        """A loop is over once the instance is ready and has run twice as long as it used to."""
+        """A loop is over once the instance has run twice as long as it used to."""
         times = self.restarted_at
         if len(times) < LOOP_RESTARTS or times[-1] - times[0] > LOOP_WINDOW_MS:
             return False
         stable_at = times[-1] + max(STABLE_AFTER_MS, *(2 * (later - earlier) for earlier, later in pairwise(times)))
-        return now < stable_at or (self.unready_since is not None and self.unready_since < stable_at)
+        is_still_down = not self.is_starting and self.unready_since is not None and self.unready_since < stable_at
+        return now < stable_at or is_still_down
 
 
 History = Mapping[tuple[str, str], Track]  # by node and instance name
@@ -49,11 +54,28 @@ def observe(history: History, instances: Iterable[InstanceInfo], now: int, sched
             before = Track(one.version, one.restarts if is_settled else 0, (), None)
         elif before.version != one.version or before.restarts > one.restarts:
             before = Track(one.version, one.restarts, (), None)
-        elif before.restarts == one.restarts and (before.unready_since is None) == (one.state == "ready"):
+        elif before.restarts == one.restarts and before.unready_since is None and one.is_up and not one.exited:
             tracks[one.node, one.name] = before
             continue
         new = (since,) * min(LOOP_RESTARTS, one.restarts - before.restarts)
-        unready_since = None if one.state == "ready" else before.unready_since or since
-        times = (*before.restarted_at, *new)[-LOOP_RESTARTS:]
-        tracks[one.node, one.name] = Track(one.version, one.restarts, times, unready_since)
+        unready_since = None if one.is_up else before.unready_since or since
+        times = () if one.exited else (*before.restarted_at, *new)[-LOOP_RESTARTS:]
+        tracks[one.node, one.name] = Track(one.version, one.restarts, times, unready_since, one.state == "starting")
     return tracks
+
+
+def mark_crash_loops(history: History, reported: Mapping[str, Instance], now: int) -> History:
+    """Set `crash_loop` in a node's own instances, and return the new history."""
+    restarted = []
+    for name, instance in reported.items():
+        if instance.restarts:
+            info = InstanceInfo(
+                name=name, role="", daemon="", process="", version=instance.image, node="", state="unknown"
+            )
+            apply_report(info, instance)
+            restarted.append(info)
+    history = observe(history, restarted, now, now)
+    for (_, name), track in history.items():
+        if track.is_crash_looping(now):
+            reported[name].crash_loop = True
+    return history

@@ -111,11 +111,13 @@ def _rendering(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Proble
 
 
 def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[InstanceInfo]) -> Iterator[Problem]:
-    looping = [
-        one
-        for one in instances
-        if (track := snapshot.history.get((one.node, one.name))) and track.is_crash_looping(snapshot.now)
-    ]
+    looping = []
+    restarted_at: list[int] = []
+    for instance in instances:
+        track = snapshot.history.get((instance.node, instance.name))
+        if instance.crash_loop or (track and track.is_crash_looping(snapshot.now)):
+            looping.append(instance)
+            restarted_at += track.restarted_at if track else ()
     if looping:
         hosts, restarts = name_nodes(one.node for one in looping), sum(one.restarts for one in looping)
         yield snapshot.problem(
@@ -125,7 +127,7 @@ def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[
             role=name,
             subject=daemon,
             instances=looping,
-            since=min(snapshot.history[one.node, one.name].restarted_at[0] for one in looping),
+            since=min(restarted_at, default=None),
             remedy="Read its last output. If a release caused this, roll back.",
             command=logs_command(snapshot, name, daemon),
         )
@@ -135,7 +137,7 @@ def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequenc
     """An instance in an unknown state counts as neither up nor down: its node has a problem of its own."""
     role = snapshot.roles[name]
     unplaced = role.unplaced.get(daemon, 0)
-    unready = [one for one in instances if one.state not in ("ready", "unknown")]
+    unready = [one for one in instances if not one.is_up and one.state != "unknown"]
     is_down = len(unready) == len(instances)
     severity: Severity = "critical" if is_down else "warning"
     if unplaced:

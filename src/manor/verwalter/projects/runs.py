@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from manor.verwalter.models import NodeInfo
+from manor.verwalter.schedule import ENTRY_SUFFIX
 
 _INFIX: Final = "-run-"
 
@@ -37,7 +38,7 @@ def list_runs(nodes: Mapping[str, NodeInfo], sandbox: str, services: Collection[
             if not instance.startswith(f"{sandbox}/"):
                 continue
             entry = instance.partition("/cmd.")[2].rpartition(".")[0]
-            daemon = re.sub(r"-[ab](-\d+)?\Z", "", entry)
+            daemon = re.sub(rf"{ENTRY_SUFFIX}\Z", "", entry)
             service = daemon if entry not in services and daemon in services else entry
             yield RunInfo(
                 name=command.label or run_name(service, zlib.crc32(f"{host} {instance}".encode())),

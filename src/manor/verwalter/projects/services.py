@@ -14,7 +14,7 @@ from manor.config.errors import ManorError
 from manor.verwalter.ingress.routes import scheduled_routes
 from manor.verwalter.models import InstanceInfo, JobInfo, NodeInfo, RoleInfo
 from manor.verwalter.projects.runs import RunInfo, list_runs
-from manor.verwalter.schedule import found_at
+from manor.verwalter.schedule import ENTRY_SUFFIX, found_at
 from manor.verwalter.scheduler.roles.state import Override, RoleState
 from manor.verwalter.views import describe_roles, list_instances
 from manor.volumes.pin import VolumePin, read_pins
@@ -44,6 +44,11 @@ class ServiceStatus(msgspec.Struct, kw_only=True):
     instances: list[InstanceInfo] = []
     job: JobInfo | None = None
     runs: list[RunInfo] | msgspec.UnsetType = msgspec.UNSET  # present while it has any
+
+    @property
+    def is_up(self) -> bool:
+        """Whether an instance serves at this moment, if only between two crashes."""
+        return self.ready > 0 or any(instance.between_crashes for instance in self.instances)
 
 
 def role_state(schedule: Mapping[str, Any], project: str) -> RoleState | None:
@@ -118,7 +123,10 @@ class ClusterServices:
         manual = manual_counts(self.schedule, project).get(name)
         error = next((one.error for one in instances if one.error and one.state != "ready"), None)
         state: ServiceState = "running" if instances else "stopped"
-        if "failing" in states:
+        if looping := [instance for instance in instances if instance.crash_loop]:
+            state = "failing"
+            error = f"crash loop: {looping[0].error or 'it keeps exiting'}"
+        elif "failing" in states:
             state = "failing"
         elif unplaced:
             state, error = "unplaced", role.unplaced_reasons.get(name)
@@ -149,7 +157,7 @@ class ClusterServices:
 
     def reported_instances(self, project: str, service: str) -> dict[str, list[str]]:
         """Node -> the service's instances that it reports, scheduled or not. Dead nodes are left out."""
-        pattern = re.compile(re.escape(f"{self.project(project).sandbox}/{service}") + r"-[ab](-\d+)?\.\d+")
+        pattern = re.compile(re.escape(f"{self.project(project).sandbox}/{service}") + rf"{ENTRY_SUFFIX}\.\d+")
         reports = {host: node.report for host, node in self.nodes.items() if node.state != "dead" and node.report}
         found = {host: sorted(filter(pattern.fullmatch, report.instances or ())) for host, report in reports.items()}
         return {host: names for host, names in found.items() if names}

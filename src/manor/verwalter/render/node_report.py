@@ -28,6 +28,7 @@ from manor.lithos import process_config as lithos
 from manor.verwalter.backup_status import BackupReport, read_backup_status, report_backups
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
+from manor.verwalter.health.instance_history import History, mark_crash_loops
 from manor.verwalter.limits import scaled_timeout
 from manor.verwalter.metadata import open_watches
 from manor.verwalter.render.deployer import Deployer
@@ -190,6 +191,7 @@ class Reporter:
         self._image_id, self._incoming, self._wake_round = image_id, incoming, wake_round
         self._status: lithos.MasterStatus | None = None
         self._status_stamp: tuple[int, int, int] | None = None
+        self._history: History = {}
         self._stored: str | None = None
         self._sandboxes: dict[str, Sandbox] = {}
         self._images_at = float("-inf")
@@ -305,29 +307,33 @@ class Reporter:
             default_sandbox=self.lithos is not None and self.lithos.default is not None,
             routes_generation=0 if status is None else status.routes_generation,
             prepared_images=None if status is None else status.prepared_images,
-            instances=None
-            if self.lithos is None
-            else {
-                one.name: Instance(
-                    state=one.state,
-                    since=one.since,
-                    restarts=one.restarts,
-                    image=one.image,
-                    address=one.address,
-                    overlay_address=one.overlay_address,
-                    listening=one.listening,
-                    error=one.error or one.pending,
-                    exit_status=one.exit_status,
-                    check_cannot_run=one.check_cannot_run,
-                    hook_failed=one.hook_failed,
-                )
-                for one in (status.instances if status is not None else ())
-            },
+            instances=None if self.lithos is None else self._instances(),
             jobs={
                 id: Job(status=job.status, exit=job.exit, last_line=job.last_line, started=job.started, ended=job.ended)
                 for id, job in deployer.jobs.items()
             },
         )
+
+    def _instances(self) -> dict[str, Instance]:
+        instances = {
+            status.name: Instance(
+                state=status.state,
+                since=status.since,
+                restarts=status.restarts,
+                image=status.image,
+                address=status.address,
+                overlay_address=status.overlay_address,
+                listening=status.listening,
+                error=status.error or status.pending,
+                exit_status=status.exit_status,
+                check_cannot_run=status.check_cannot_run,
+                hook_failed=status.hook_failed,
+                drained=status.drained,
+            )
+            for status in (self._status.instances if self._status is not None else ())
+        }
+        self._history = mark_crash_loops(self._history, instances, self._node.outside.wall_ms())
+        return instances
 
     def _commands(self) -> dict[str, CommandContainer]:
         if self.lithos is None or self.lithos.records is None:

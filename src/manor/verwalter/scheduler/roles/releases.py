@@ -17,6 +17,7 @@ import msgspec
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError
 from manor.config.loader import load
+from manor.verwalter.schedule import ENTRY_SUFFIX
 from manor.verwalter.scheduler.roles.declaration import Command, Daemon, Pin, Role
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.versions import Version, Versions
@@ -58,7 +59,7 @@ def takeover_problem(name: str, nodes: Iterable[Node]) -> str | None:
     """Why a new role may not have the sandbox of its name: it runs processes that this scheduler did not name."""
     for node in nodes:
         for instance in node.instances or ():
-            if instance.startswith(f"{name}/") and not re.search(r"/cmd\.|-[ab](-[0-9]+)?\.[0-9]+\Z", instance):
+            if instance.startswith(f"{name}/") and not re.search(rf"/cmd\.|{ENTRY_SUFFIX}\.[0-9]+\Z", instance):
                 return f"its sandbox already runs {instance} on {node.host}; choose another name"
     return None
 

@@ -1,0 +1,100 @@
+"""Decide how a rollout ends once the scheduler has nothing left to do for it. No I/O; times are monotonic seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from manor.verwalter.health.instance_history import STABLE_AFTER_MS
+from manor.verwalter.models import Cutover, Kind, Problem, RoleInfo
+
+_LINGERS_S: Final = 3.0  # `keepalive_time` plus `keepalive_timeout` of the ingress
+_APPLIED_WITHIN_S: Final = 60.0  # a node that is off counts as dead much sooner
+_STAYS_UP_S: Final = 3.0  # an update's default `min-age`
+_RETRIED_FOR_S: Final = 20.0
+_RETRIED_BESIDE_OTHERS_FOR_S: Final = 60.0  # a database without a health check counts as ready while it initialises
+
+
+@dataclass
+class CutoverWait:
+    """Follows a role's `cutover`, from the moment at which its new version is ready."""
+
+    nodes: set[str] | None = None  # still awaited. One that has caught up stays so: later maps are other changes.
+    _began_at: float = 0.0
+    _applied_at: float | None = None
+
+    def is_over(self, cutover: Cutover | None, now: float) -> bool:
+        if cutover is None:
+            self.nodes = None
+            return True
+        if self.nodes is None:
+            self.nodes = set(cutover.nodes)
+            self._began_at = now
+        self.nodes.intersection_update(cutover.nodes)
+        if self.nodes:
+            return False
+        if self._applied_at is None:
+            self._applied_at = now
+        return not cutover.lingers or now - self._applied_at >= _LINGERS_S
+
+    def is_overdue(self, now: float) -> bool:
+        return bool(self.nodes) and now - self._began_at > _APPLIED_WITHIN_S
+
+
+@dataclass
+class Attempts:
+    """Follows the restarts and failed migrations of a role, to tell a slow start from one that cannot succeed."""
+
+    _began_at: float = 0.0
+    _inherited: dict[str, int] | None = None  # the restarts of the crash loops that were there at first
+    _failures: tuple[object, ...] = ()
+    _failed_at: float = 0.0
+    _blocked_since: float | None = None
+    _unproven: dict[str, int] = field(default_factory=dict)
+    _unproven_since: float = 0.0
+
+    def observe(self, role: RoleInfo, failed_runs: Sequence[str], problems: Sequence[Problem], now: float) -> None:
+        """`failed_runs` are the ids of the migrations that hold it up, and `problems` are the role's."""
+        restarts = _restarts(role)
+        if self._inherited is None:
+            self._inherited = restarts
+            self._began_at = now
+        if role.unproven != self._unproven or role.ready < role.wanted:
+            self._unproven = role.unproven
+            self._unproven_since = now
+        is_refused = any(problem.kind in (Kind.RENDER_FAILED, Kind.ROLE_FROZEN) for problem in problems)
+        if is_refused or (restarts, failed_runs) != self._failures:
+            self._failures = restarts, failed_runs
+            self._failed_at = now
+        looping = sum(loop.instances for loop in role.crash_loops.values())
+        is_migrating = not failed_runs and any(job.running and job.schedule is None for job in role.jobs.values())
+        is_starting = is_migrating or role.ready + looping < role.wanted  # perhaps what the failing ones need
+        is_blocked = is_refused or (bool(looping or failed_runs) and not is_starting)
+        if role.update or not is_blocked:
+            self._blocked_since = None
+        elif self._blocked_since is None:
+            self._blocked_since = now
+
+    def is_hopeless(self, progressed_at: float, *, is_alone: bool) -> bool:
+        """Whether it has failed again, long after everything else had come up. `is_alone`: nothing else runs."""
+        if self._blocked_since is None:
+            return False
+        patience_s = _RETRIED_FOR_S if is_alone else _RETRIED_BESIDE_OTHERS_FOR_S
+        return self._failed_at - max(self._blocked_since, progressed_at) >= patience_s
+
+    def has_stayed_up(self, now: float) -> bool:
+        """A process without a port or a check is ready as soon as it starts, even if it is about to crash."""
+        return not self._unproven or now - self._unproven_since >= _STAYS_UP_S
+
+    def has_only_old_loops(self, role: RoleInfo, now: float) -> bool:
+        """Whether all is up, and nothing has crashed since the rollout began. A slow loop takes minutes to clear."""
+        up = role.ready + sum(loop.between_crashes for loop in role.crash_loops.values())
+        is_quiet = _restarts(role).items() <= (self._inherited or {}).items()
+        return (
+            bool(role.crash_loops) and up == role.wanted and is_quiet and now - self._began_at >= STABLE_AFTER_MS / 1000
+        )
+
+
+def _restarts(role: RoleInfo) -> dict[str, int]:
+    return {daemon: loop.restarts for daemon, loop in role.crash_loops.items()}

@@ -1,0 +1,79 @@
+"""What the API derives from node reports about crash loops and retired instances."""
+
+import msgspec
+import pytest
+
+from manor.verwalter.health.instance_history import mark_crash_loops
+from manor.verwalter.models import Cutover, NodeInfo
+from manor.verwalter.projects.services import ClusterServices
+from manor.verwalter.scheduler.reports import Instance
+
+READY = {"state": "ready", "since": 1}
+OLD = {"shop/web-a.0": READY}
+
+
+def node(instances, generation=7, state="alive", prepared_images=()):
+    report = {"id": "", "hostname": "", "at": 0, "instances": instances, "routes_generation": generation}
+    return {"state": state, "report": report | {"prepared_images": prepared_images}}
+
+
+def view(web=READY, other=None, request_ports=()):
+    """web-b runs on `a`, and has replaced web-a on `b`."""
+    service = {"sandbox": "shop", "request_ports": request_ports, "backends": {"b": {"draining": {"web-a": 1}}}}
+    schedule = {
+        "roles": {"shop": {"version": "v2", "sandbox": "shop"}, "blog": {"version": "v1"}},
+        "nodes": {"a": {"roles": {"shop": {"daemons": {"web-b": {"daemon": "web"}}}}}},
+        "network": {"generation": 7, "services": {"shop/web": service}},
+    }
+    nodes = {"a": node({"shop/web-b.0": web}), "b": other or node({})}
+    return ClusterServices(schedule, msgspec.convert(nodes, dict[str, NodeInfo]))
+
+
+@pytest.mark.parametrize(
+    ("other", "request_ports", "expected"),
+    [
+        (node(OLD, 6), (), Cutover(nodes=["b"])),
+        (node(OLD, 0), (), Cutover(nodes=["b"])),
+        (node(OLD, 6, "unmanaged"), (), Cutover(nodes=["b"])),
+        ({"report": None}, (), Cutover(nodes=["b"])),
+        (node(OLD, 0, prepared_images=None), (), Cutover(lingers=True)),
+        (node(OLD), (80,), Cutover(lingers=True)),
+        (node(OLD), (), None),
+        (node(OLD, 6, "dead"), (80,), None),
+        (node({}, 6), (80,), None),
+        (node({"shop/web-a.0": {"state": "stopping", "since": 1, "drained": True}}), (80,), None),
+    ],
+)
+def test_a_cutover_lasts_while_an_old_instance_can_get_traffic(other, request_ports, expected):
+    projects = view(other=other, request_ports=request_ports).projects
+    assert (projects["shop"].cutover, projects["blog"].cutover) == (expected, None)
+
+
+@pytest.mark.parametrize(
+    ("state", "after_s", "shown"),
+    [
+        ("ready", 9, "failing"),
+        ("starting", 9, "failing"),
+        ("ready", 21, "running"),
+        ("starting", 21, "starting"),
+        ("waiting", 500, "failing"),
+        ("completed", 1, "completed"),
+    ],
+)
+def test_a_crash_loop_is_failing_until_it_is_over(state, after_s, shown):
+    history = {}
+    for restarts in (1, 2, 3):
+        web = Instance(state="starting", since=10_000 * restarts, restarts=restarts, error="exit status 1")
+        history = mark_crash_loops(history, {"shop/web-b.0": web}, web.since)
+    web = Instance(state=state, since=30_000, restarts=3, error="exit status 1")
+    mark_crash_loops(history, {"shop/web-b.0": web}, web.since + 1000 * after_s)
+    cluster = view(msgspec.to_builtins(web))
+    service = cluster.services("shop")["web"]
+    assert service.state == shown
+    assert cluster.projects["shop"].ready == service.ready == (shown in ("running", "completed"))
+    assert (service.error == "crash loop: exit status 1") == (shown == "failing")
+
+
+def test_a_health_check_that_cannot_run_is_final():
+    web = {"state": "starting", "since": 1, "check_cannot_run": True, "error": "no curl"}
+    assert view(web).projects["shop"].given_up == {"web": "has a health check that cannot be executed: no curl"}
