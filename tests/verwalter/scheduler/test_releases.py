@@ -442,3 +442,11 @@ def test_a_release_says_that_it_is_a_compose_project(play, section, is_compose):
     part = role(settle(play))
     assert part["version"] == "v1"
     assert is_compose_project({"roles": {"site": part}}, "site") == is_compose
+
+
+def test_compress_applies_but_stays_out_of_the_declaration_that_older_clients_parse(play):
+    route = {"domain": "shop.test", "port": "80"}
+    deploy(play, "v1", {"daemons": {"web": {"routes": [route | {"compress": "true"}]}}}, db=None)
+    last = settle(play)
+    assert role(last)["services"]["web"]["routes"][0]["compress"] is True
+    assert last.data["state"]["site"]["slots"]["a"]["declaration"] == {"daemons": {"web": {"routes": [route]}}}

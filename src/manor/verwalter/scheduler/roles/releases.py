@@ -17,7 +17,7 @@ import msgspec
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError
 from manor.config.loader import load
-from manor.verwalter.schedule import ENTRY_SUFFIX
+from manor.verwalter.schedule import ENTRY_SUFFIX, found_at
 from manor.verwalter.scheduler.roles.declaration import Command, Daemon, Pin, Role
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.versions import Version, Versions
@@ -36,6 +36,19 @@ def declared_role(declaration: Any, daemons: Iterable[str], commands: Iterable[s
 @functools.lru_cache(maxsize=1024)  # most releases of a role declare the same
 def _parse(text: str) -> Role:
     return load(text.encode(), "role", Role, VERWALTER).value
+
+
+def for_older_clients(declaration: Any) -> Any:
+    """A valid `role:` section without the routes' `compress`, as a slot stores it.
+
+    `manor run` and `manor start` parse it from the schedule, and older ones reject an option that they do not know.
+    """
+    daemons = dict(declaration.get("daemons") or {})
+    for name, daemon in daemons.items():
+        if isinstance(routes := found_at(daemon, "routes"), list):
+            kept = [{key: value for key, value in route.items() if key != "compress"} for route in routes]
+            daemons[name] = daemon | {"routes": kept}
+    return declaration | {"daemons": daemons} if daemons else declaration
 
 
 def declaration_problems(role: Role, release: Version) -> Iterator[tuple[tuple[str, ...], str]]:

@@ -11,7 +11,7 @@ import msgspec
 
 from manor.verwalter.scheduler.roles.declaration import OF_THE_ROLE, Daemon, Role
 from manor.verwalter.scheduler.roles.nodes import COMPLETED, READY, Node
-from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.verwalter.scheduler.roles.releases import declared_role, for_older_clients
 from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot
 from manor.verwalter.scheduler.versions import Process, Versions
 from manor.volumes.pin import VolumePin
@@ -95,12 +95,18 @@ class RoleRound:
             for key, one in release.commands.items()
             if key in role.commands
         }
-        declaration = release.role if self.from_release else None
+        declaration = for_older_clients(release.role) if self.from_release else None
         return Slot(version=version, daemons=daemons, commands=commands, declaration=declaration)
 
     def role_of(self, slot: Slot) -> Role:
         """The declaration that applies to a slot's instances."""
-        return declared_role(slot.declaration, slot.daemons, slot.commands) if self.from_release else self.role
+        if not self.from_release:
+            return self.role
+        declaration = slot.declaration
+        release = self.versions.usable.get(slot.version)
+        if release is not None and release.role != declaration and for_older_clients(release.role) == declaration:
+            declaration = release.role
+        return declared_role(declaration, slot.daemons, slot.commands)
 
     def refresh_role(self) -> None:
         """After the slots changed: the release that is being rolled out declares the role.
