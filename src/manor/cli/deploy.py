@@ -31,7 +31,7 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import check_routes, describe_ports, is_in_roles_file, site_urls
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes, differs
-from manor.deployment.rollback import start_rollbacks
+from manor.deployment.rollback import dismiss_rollback, start_rollbacks
 from manor.deployment.safeguard import Safeguard, choose_reaction
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import manual_counts, schedule_of
@@ -205,6 +205,8 @@ def _roll_out(
         running = {name: target for name in names if (target := unsettled_version(present.get(name) or {}))}
         if not any(update_target(present[name]) for name in names):
             _report_unchanged({name: present[name] for name in names}, display)
+            for name in names:
+                dismiss_rollback(agent, name, present[name], display)
         if running:
             status = _follow(options, cluster, agent, running, display)
             _report_shipped_files(options, agent, releases, display)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -9,6 +10,7 @@ from manor.delivery.progress import Display, show_row
 from manor.deployment.release import DeployFailed
 from manor.deployment.updates import previous_version, roll_back, send_action, update_target
 from manor.http.client import Client
+from manor.verwalter.models import Kind
 
 
 def start_rollbacks(
@@ -43,3 +45,16 @@ def _target(name: str, role: Mapping[str, Any], version: str | None) -> str:
         running = f"an update to {target}" if (target := update_target(role)) else "a rollback"
         raise DeployFailed(f"{name}: {running} is running; wait for its end, or undo it with `manor rollback`")
     return version
+
+
+def dismiss_rollback(agent: Client, name: str, role: Mapping[str, Any], display: Display) -> None:
+    """End the problem of an automatic rollback. Whoever deploys the running release has taken the bad change back."""
+    if all(failure.get("manual") for failure in (role.get("failed_versions") or {}).values()):
+        return
+    from manor.verwalter.health.client import fetch_problems
+
+    for problem in fetch_problems(agent).problems:
+        if (problem.kind, problem.role) == (Kind.UPDATE_ROLLED_BACK, name) and problem.subject:
+            with contextlib.suppress(DeployFailed):  # an older or custom scheduler
+                send_action(agent, name, action="dismiss")
+                display.say(f"{name}: the rollback of {problem.subject} is no longer listed as a problem")

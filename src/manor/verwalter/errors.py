@@ -12,6 +12,7 @@ DOMAINS: Final = (
     "scheduler", "scheduler_load", "scheduler_impure", "schedule_shape", "runtime", "nodes", "cantal", "metrics",
     "renderer", "disk", "config", "tokens", "delivery", "packets", "backup",
 )  # fmt: skip
+_RECURS_WITHIN_S: Final = 60.0
 
 
 class Errors:
@@ -19,6 +20,7 @@ class Errors:
 
     def __init__(self) -> None:
         self._texts: dict[str, dict[str, str]] = {}
+        self._ends_at: dict[tuple[str, str], float] = {}
 
     def set(self, domain: str, text: str | None, source: str = "") -> None:
         """Set an error, or clear it with None. Only changes are logged."""
@@ -31,6 +33,16 @@ class Errors:
         elif known.get(source) != text:
             self._texts.setdefault(domain, known)[source] = text
             log.error("error domain=%s text=%s", domain, text)
+
+    def set_transient(self, domain: str, text: str, source: str, now: float) -> None:
+        """Set an error whose end no event tells. It lasts for as long as it recurs."""
+        self.set(domain, text, source)
+        self._ends_at[domain, source] = now + _RECURS_WITHIN_S
+
+    def expire(self, now: float) -> None:
+        for domain, source in [key for key, ends_at in self._ends_at.items() if now >= ends_at]:
+            del self._ends_at[domain, source]
+            self.set(domain, None, source)
 
     def __len__(self) -> int:
         return len(self._texts)

@@ -369,6 +369,7 @@ class Daemon:
         """Update the daemon's metrics, and prune old logs daily."""
         logs, clean_at = self.options.settings.logs, 0.0
         while True:
+            self.errors.expire(self.node.outside.now())
             self.counted.look(self.node, self.errors)
             await self._check_disk()
             if self.network.now() >= clean_at:

@@ -499,6 +499,9 @@ def test_a_clone_is_reported_but_not_an_own_packet_that_was_sent_to_a_former_id(
     assert "packets" not in machine.node.errors
     machine.node.receive(own, "192.0.2.9")
     assert machine.node.errors["packets"] == f"machine id {machine.id} is also used by 192.0.2.9"
+    for silent_s, lasts in ((59, True), (61, False)):
+        machine.node.errors.expire(machine.node.outside.now() + silent_s)
+        assert ("packets" in machine.node.errors) == lasts
 
 
 def test_no_single_packet_ends_all_elections() -> None:

@@ -265,3 +265,23 @@ def test_a_problem_names_the_domains_of_its_service_or_else_of_its_project(serve
     world.web["n1"]["state"] = "failing"
     assert world.look() == ["not_ready"]
     assert world.problems[0].domains == domains
+
+
+def test_a_dismissal_ends_a_rollback_and_its_failed_migration_but_not_the_next():
+    world = World()
+    world.site.update(failed_versions={"v3": {"reason": "clean.up failed"}})
+    world.run_job("n1", NOW - MINUTE, 1)
+    world.state["site"] = {"version_ts": OLD, "failed": {"v3": {"ts": NOW - MINUTE}}, "dismissed_ts": NOW - 2 * MINUTE}
+    assert world.look() == ["update_rolled_back", "job_failed"]
+    world.state["site"]["dismissed_ts"] = NOW
+    assert world.look() == []
+
+
+def test_a_failed_job_is_no_problem_once_it_is_removed():
+    world = World()
+    world.state["site"] = {"slots": {}}
+    world.site["jobs"] = {"clean.up": {"schedule": None}}
+    world.run_job("n1", NOW, 1)
+    assert world.look() == ["job_failed"]
+    del world.site["jobs"]
+    assert world.look() == []

@@ -128,7 +128,7 @@ class ActionHandlers:
         try:
             id, is_new = self._rounds.reports.accept(request.body, signer, node.outside.wall_ms())
         except BadReport as error:
-            node.errors.set("nodes", str(error), source)
+            node.errors.set_transient("nodes", str(error), source, node.outside.now())
             raise HttpProblem(400, str(error)) from error
         if id not in node.membership.known:
             self._rounds.reports.by_id.pop(id, None)

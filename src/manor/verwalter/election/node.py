@@ -460,7 +460,8 @@ class Node:
         if packet.sender == self.identity.id:
             # A reinstalled node gets its own packets: its former id has the same address.
             if address not in map(self._address, (*self.membership.members, *self.membership.outsiders)):
-                self.errors.set("packets", f"machine id {packet.sender} is also used by {address}")
+                text = f"machine id {packet.sender} is also used by {address}"
+                self.errors.set_transient("packets", text, "", self.outside.now())
             raise BadPacket("bears the machine id of this node")
         if not packet.sealed and self._address(packet.sender) != address:
             raise BadPacket("unknown sender", f"cantal does not know {packet.sender} under this address")

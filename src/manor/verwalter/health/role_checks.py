@@ -9,6 +9,7 @@ from typing import Final
 from manor.verwalter.health.snapshot import Snapshot, name_nodes
 from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo, Severity
 from manor.verwalter.projects.compose import is_compose_project
+from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.volume_wait import VolumeCause, VolumeWait
 
@@ -207,7 +208,8 @@ def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Prob
         version = max([(updated_at, ""), *times])[1]
     version = under_way or version
     failure = role.failed_versions.get(version)
-    if failure is not None and not failure.manual:
+    is_dismissed = _is_dismissed(snapshot, name, snapshot.state_time(name, "failed", version, "ts"))
+    if failure is not None and not failure.manual and not is_dismissed:
         yield snapshot.problem(
             Kind.UPDATE_ROLLED_BACK,
             "warning",
@@ -215,9 +217,13 @@ def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Prob
             role=name,
             subject=version,
             since=snapshot.state_time(name, "failed", version, "ts"),
-            remedy="Find the cause in its output, then deploy a fixed release.",
+            remedy="Find the cause in its output, then deploy a fixed release, or the running one again.",
             command=logs_command(snapshot, name),
         )
+
+
+def _is_dismissed(snapshot: Snapshot, name: str, failed_at: int | None) -> bool:
+    return failed_at is not None and failed_at <= (snapshot.state_time(name, "dismissed_ts") or 0)
 
 
 def _stuck(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
@@ -276,6 +282,8 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
             continue
         if job.next_at is None and snapshot.now - (run.ended or run.started) > ONE_OFF_JOB_MS:
             continue
+        if _is_removed(snapshot, name, command) or (job.next_at is None and _is_dismissed(snapshot, name, run.ended)):
+            continue
         outcome = "was interrupted" if run.exit is None else f"failed with exit status {run.exit}"
         yield snapshot.problem(
             Kind.JOB_FAILED,
@@ -288,3 +296,9 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
             remedy="Find the cause in its output; the next successful run clears this.",
             command=logs_command(snapshot, name),
         )
+
+
+def _is_removed(snapshot: Snapshot, name: str, command: str) -> bool:
+    """Whether the built-in scheduler no longer has the job or its role. Nodes go on reporting the last run."""
+    is_built_in = found_at(snapshot.schedule, "state", name, "slots") is not None
+    return is_built_in and found_at(snapshot.schedule, "roles", name, "jobs", command) is None

@@ -476,6 +476,7 @@ class Deployer:
                 self._errors.set("disk", str(error), "jobs")
                 del self.jobs[id]
                 continue
+            self._errors.set("disk", None, "jobs")
             args = tuple(job.get("args", ()))
             order = self._job_request(id, job.get("deadline", 0), sandbox=sandbox, command=command, args=args)
             self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, sandbox, order, job.get("backup")))

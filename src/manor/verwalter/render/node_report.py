@@ -403,6 +403,7 @@ class Reporter:
         address = None if node.is_leader else node.api_address(leader)
         if address is None or leader is None:
             self._sent_to = None
+            node.errors.set("nodes", None, "report")  # there is nobody to refuse it
             return True
         due = leader != self._sent_to or essence != self._sent or now - self._sent_at >= REPORT_EVERY_S
         due |= report.schedule not in (None, self._sent_schedule)  # a download in progress is not worth a report

@@ -223,6 +223,7 @@ class Rounds:
         self.actions.lose_all()
         for domain in ("scheduler", "schedule_shape", "scheduler_impure", "metrics"):
             self.node.errors.set(domain, None)
+        self.node.errors.set("config", None, "clock")
 
     def wake(self, reason: str, *, after_s: float = 0.0) -> None:
         """Something happened that a round should see."""

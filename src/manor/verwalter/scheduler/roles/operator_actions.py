@@ -122,6 +122,11 @@ def _rollback(this: RoleRound, action: Action) -> str:
     return f"rollback to {target}"
 
 
+def _dismiss(this: RoleRound, _action: Action) -> str:
+    this.state.dismissed_ts = this.now
+    return f"stays on {this.state.version}; earlier rollbacks are dismissed"
+
+
 def _rollback_to(this: RoleRound, version: str) -> str:
     if this.state.update is not None:
         raise ActionRefused("an update is running; wait until it ends")
@@ -236,6 +241,7 @@ _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
     "resume": _resume,
     "revert": _revert,
     "rollback": _rollback,
+    "dismiss": _dismiss,
     "proceed": _proceed,
     "auto_update": _auto_update,
     "scale": _scale,

@@ -191,6 +191,7 @@ class RoleState(_State, kw_only=True):
     preparing_run: str | None = None
     preparing_tries: int = 0
     failed: dict[str, Failure] = {}  # by version
+    dismissed_ts: int = 0  # when an operator settled for this version; earlier failures are no problem any more
     auto_update: tuple[bool, int] | None = None  # None: as declared
     overrides: dict[str, Override] = {}
     maintenance: Maintenance = Maintenance()
@@ -340,6 +341,7 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
         base,
         version=chosen.version if update is None else base.version,
         version_ts=chosen.version_ts,
+        dismissed_ts=max(state.dismissed_ts for state in every),
         served=any(state.served for state in every),
         update=update,
         failed=_best((state.failed for state in current), lambda one: (one.ts, one.reason)),
