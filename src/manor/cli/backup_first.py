@@ -4,21 +4,36 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from manor.backup.protocol import Request
 from manor.cli.backup_nodes import BackupNodes
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.verwalter.schedule import found_at
+from manor.volumes.pin import excluded_volumes
+
+
+def require_backups(transfer: Transfer, roles: Iterable[str]) -> None:
+    """Raise ManorError if a volume's node cannot be reached as root, or takes no backups."""
+    excluded = excluded_volumes(transfer.schedule())
+    for host in sorted({host for key, host in _volumes(transfer, roles).items() if key not in excluded}):
+        if not BackupNodes(transfer).call(host, Request(operation="status")).id:
+            raise ManorError(f"--backup needs backups, which are not enabled on {host}; run `manor backup enable`")
 
 
 def back_up_roles(transfer: Transfer, roles: Iterable[str]) -> None:
     """Raises ManorError at the first backup that fails."""
+    for key in _volumes(transfer, roles):
+        try:
+            snapshot = BackupNodes(transfer).back_up(key)
+        except ManorError as error:
+            raise ManorError(f"nothing was deployed, because the backup of {key} failed: {error}") from error
+        if snapshot is not None:
+            transfer.say(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})")
+
+
+def _volumes(transfer: Transfer, roles: Iterable[str]) -> dict[str, str]:
+    """The roles' existing volumes, each with its node."""
     schedule = transfer.schedule()
     sandboxes = {found_at(schedule, "roles", role, "sandbox") for role in roles}
-    for key, pin in sorted(transfer.pins().items()):
-        if pin.exists and key.partition("/")[0] in sandboxes:
-            try:
-                snapshot = BackupNodes(transfer).back_up(key)
-            except ManorError as error:
-                raise ManorError(f"nothing was deployed, because the backup of {key} failed: {error}") from error
-            if snapshot is not None:
-                transfer.say(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})")
+    pins = sorted(transfer.pins().items())
+    return {key: pin.host for key, pin in pins if pin.exists and key.partition("/")[0] in sandboxes}

@@ -28,6 +28,7 @@ from manor.deployment.cached_reads import CachedReads
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.directory_lock import lock_generated_files
 from manor.deployment.manifest import ProjectRole
+from manor.deployment.preflight import check_native_roles, check_project, require_right_to_deploy
 from manor.deployment.published_routes import check_routes, describe_ports, is_in_roles_file, site_urls
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes, differs
@@ -88,6 +89,11 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
     if options.rollback:
         return _roll_back_all(options, cluster, agent, list(roles), display)
     reads = CachedReads(agent)
+    if not options.dry_run:
+        for name in roles:
+            require_right_to_deploy(reads, name)
+    _check_options(options, cluster, agent, list(roles), display)
+    _refuse_unplaceable(options, check_native_roles(reads, directory, roles), display)
     safeguard = _safeguard(options, reads, directory, display)
     safeguard.check_roles(roles)
     build_roles(options, directory, roles, display)
@@ -97,6 +103,26 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
         record_base_images(release, {})
     safeguard.check_releases(releases)
     return _roll_out(options, cluster, reads, releases, display)
+
+
+def _check_options(
+    options: argparse.Namespace, cluster: Cluster, agent: Client, roles: list[str], display: Display
+) -> None:
+    for name in roles:
+        check_role_version(name, options.version or "v1")
+    if vars(options).get("backup") and not options.dry_run:
+        from manor.cli.backup_first import require_backups
+        from manor.cli.volume_transfer import Transfer
+
+        require_backups(Transfer(cluster, agent, display.say), roles)
+
+
+def _refuse_unplaceable(options: argparse.Namespace, lines: list[str], display: Display) -> None:
+    """Whoever does not wait for the result may be about to add the node."""
+    if lines and not (options.no_follow or options.dry_run):
+        raise DeployFailed("\n".join(lines))
+    for line in lines:
+        display.say(f"warning: {line}")
 
 
 def _safeguard(options: argparse.Namespace, reads: CachedReads, directory: Path, display: Display) -> Safeguard:
@@ -141,6 +167,8 @@ def deploy_compose(
     present = reads.get("/v1/roles").get(compose.name) or {}
     role = compose.prepare(reads, present, destination(present), display)
     assert compose.native is not None
+    _check_options(options, cluster, agent, [compose.name], display)
+    _refuse_unplaceable(options, check_project(reads, compose.project, compose.native), display)
     safeguard = _safeguard(options, reads, compose.project.directory, display)
     safeguard.check_project(compose.native, is_named=bool(options.project_name))
     builder = vars(options).get("builder")
@@ -273,7 +301,6 @@ def _deliver(
         back_up_roles(Transfer(cluster, agent, display.say), [release.name for release in changed])
     version = options.version or next_version(present, datetime.now(UTC))
     for one in changed:
-        check_role_version(one.name, version)
         one.version = version
         show_step(display, one.name, "uploading")
     deliver_all(cluster, agent, changed, present, display, renumber=not options.version)

@@ -64,6 +64,9 @@ class NativeProject:
     images: dict[str, str]  # daemon or command -> container
     volumes: dict[str, Data] = field(default_factory=dict)  # the named ones that the file mounts, with their options
     mounts: dict[str, Mounts] = field(default_factory=dict, compare=False)  # by service
+    configs: dict[str, ContainerConfig] = field(
+        default_factory=dict, compare=False
+    )  # likewise; without the image's part
 
     @property
     def role(self) -> Data:
@@ -172,8 +175,11 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     hooks = hook_options(service, secrets)
     mounted = (volume.value for volume in mounts.volumes.values() if volume.tag == "Volume")
     native.volumes.update({options["name"]: options for options in mounted if "name" in options})
-    for problem in _schema_problems(config | hooks | {"executable": "/"}, ContainerConfig):
-        service.error(_source_key(problem.path), problem.text)
+    try:
+        native.configs[service.name] = _load_generated(config | hooks | {"executable": "/"}, ContainerConfig)
+    except ConfigError as invalid:
+        for problem in invalid.problems:
+            service.error(_source_key(problem.path), problem.text)
     container, steps = f"{native.name}-{service.name}", [Tagged("Container", base), *mounts.steps]
     native.containers[container] = {"setup": steps, "auto-clean": True}
     if base in native.containers:  # and not in the project's own vagga.yaml
@@ -217,9 +223,13 @@ def _source_key(path: tuple[str | int, ...]) -> tuple[str, ...]:
     return tuple(_SOURCE_KEYS.get(option, option.replace("-", "_")).split("."))
 
 
+def _load_generated(document: Data, schema: type[Any]) -> Any:
+    return load(dump(document).encode(), "generated", schema, LITHOS, warn=lambda _: None).value
+
+
 def _schema_problems(document: Data, schema: type[Any]) -> tuple[Problem, ...]:
     try:
-        load(dump(document).encode(), "generated", schema, LITHOS, warn=lambda _: None)
+        _load_generated(document, schema)
     except ConfigError as error:
         return error.problems
     return ()

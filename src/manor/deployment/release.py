@@ -113,7 +113,7 @@ def release_of(directory: Path, name: str, role: ProjectRole) -> Release:
         _add_process(release, process, *_find_image(directory, name, reference))
     _add_volumes_and_ports(release)
     if declares and role.release is not None:
-        metadata["role"] = _read_declaration(directory / role.release, release.contents())
+        metadata["role"] = read_declaration(directory / role.release, release.contents())
     return release
 
 
@@ -173,13 +173,14 @@ def _add_volumes_and_ports(release: Release) -> None:
                 process["exposed_ports"] = [f"{port}/{protocol}" for port, protocol in config.exposed_ports]
 
 
-def _read_declaration(file: Path, contents: Version) -> Any:
+def read_declaration(file: Path, contents: Version | None = None) -> Any:
     """The `role:` section with its scalars as written, so that `3.10` stays `3.10`. Raises ConfigError."""
     parsed = parse(file.read_bytes(), str(file), VERWALTER)
     assert isinstance(parsed.root, nodes.Mapping)
     parsed.root = next(value for key, value in parsed.root.entries if key.text == "role")
     document = parsed.load(Role)
-    if problems := [*declaration_problems(document.value, contents), *promql_problems(document.value)]:
+    mismatches = () if contents is None else declaration_problems(document.value, contents)
+    if problems := [*mismatches, *promql_problems(document.value)]:
         raise ConfigError([document.problem(*problem) for problem in problems])
     return core_value(document.root, [], typed=False)
 
@@ -196,27 +197,39 @@ def fetch_default_sandbox(agent: Client | CachedReads) -> DefaultSandbox:
 
 def declare_role(agent: Client | CachedReads, release: Release, present: Mapping[str, Any], display: Display) -> None:
     """Let the release declare its role, unless the cluster's own scheduler does. Raises DeployFailed."""
+    if not require_declarable(agent, release, present, display.say):
+        return
+    if not isinstance(release.metadata.get("role"), dict):
+        release.metadata["role"] = {}
+    default = fetch_default_sandbox(agent)
+    if release.name not in default.own_sandboxes and (sandbox := default.parse_config()) is not None:
+        check_sandbox(release, sandbox.for_role(release.name), display)
+
+
+def require_declarable(
+    agent: Client | CachedReads,
+    release: Release,
+    present: Mapping[str, Any],
+    say: Callable[[str], None] = lambda _: None,
+) -> bool:
+    """Whether the release will declare its role. Raises DeployFailed if it has to, but may not."""
     name, declares = release.name, isinstance(release.metadata.get("role"), dict)
     is_scheduled = bool(present.get("version") or present.get("title"))  # and not merely left over on some node
     if is_scheduled and present.get("declared_by") != "release":
         if declares:
-            display.say(f"{name}: roles.yaml declares this role, so `role:` in {release.role.release} is ignored")
-        return
-    default = fetch_default_sandbox(agent)
-    if not default.roles_from_releases:
+            say(f"{name}: roles.yaml declares this role, so `role:` in {release.role.release} is ignored")
+        return False
+    if not fetch_default_sandbox(agent).roles_from_releases:
         problem = (
             f"{name}: the cluster has no such role; add it to roles.yaml, or let releases declare roles: `{ENABLE}`"
         )
         if declares:
             raise DeployFailed(problem)
-        display.say(problem)  # a custom scheduler may list a role only once it has a release
-        return
+        say(problem)  # a custom scheduler may list a role only once it has a release
+        return False
     if release.sandbox != name:
         raise DeployFailed(f"{name}: only a role in roles.yaml may use another sandbox; remove `sandbox` from {FILE}")
-    if not declares:
-        release.metadata["role"] = {}
-    if name not in default.own_sandboxes and (sandbox := default.parse_config()) is not None:
-        check_sandbox(release, sandbox.for_role(name), display)
+    return True
 
 
 def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) -> None:
@@ -236,12 +249,17 @@ def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) ->
             if finding.warning:
                 display.say(f"warning: {line}")
             else:
-                errors.append(f"\n    {line}")
-    if errors:
+                errors.append(line)
+    refuse_sandbox_errors(release.name, errors)
+
+
+def refuse_sandbox_errors(name: str, errors: list[str]) -> None:
+    """Raise DeployFailed if there are any."""
+    if lines := "".join(f"\n    {error}" for error in dict.fromkeys(errors)):
         raise DeployFailed(
-            f"{release.name} cannot run in the default sandbox:{''.join(dict.fromkeys(errors))}\n"
-            f"To allow more, an administrator runs `manor sandbox allow {release.name}`, or "
-            f"copies /etc/lithos/default-sandbox.yaml to /etc/lithos/sandboxes/{release.name}.yaml and edits it."
+            f"{name} cannot run in the default sandbox:{lines}\n"
+            f"To allow more, an administrator runs `manor sandbox allow {name}`, or "
+            f"copies /etc/lithos/default-sandbox.yaml to /etc/lithos/sandboxes/{name}.yaml and edits it."
         )
 
 

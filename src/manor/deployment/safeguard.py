@@ -82,27 +82,12 @@ class Safeguard:
         """Check the volumes that only the built images revealed, and record each release's origin."""
         found: list[str] = []
         for release in releases:
-            self._check_nodes_know_options(release)
+            require_known_options(self._reads, release.metadata.get("role"))
             mounted, shipped = (volumes_of(release.metadata, key) for key in ("named_volumes", "shipped_volumes"))
             found += self._volume_hazards(release.name, mounted - shipped - release.adopted, shipped | release.adopted)
             if release.name in self._records_origin:
                 release.metadata.setdefault(ORIGIN, msgspec.to_builtins(self._origin))
         self._confirm(found)
-
-    def _check_nodes_know_options(self, release: Release) -> None:
-        declared = release.metadata.get("role")
-        if not isinstance(declared, dict):
-            return
-        backups = declared.get("backups")
-        options = [one for one in backups.values() if isinstance(one, dict)] if isinstance(backups, dict) else []
-        needs = {
-            "to leave volumes out of backups": "no-backup" in declared,
-            "for a backup's `restore`": any("restore" in one for one in options),
-            "for a backup without a `schedule`": any("schedule" not in one for one in options),
-        }
-        for purpose in (purpose for purpose, is_needed in needs.items() if is_needed):
-            if old := old_ingress_nodes(self._reads):  # all came in one release
-                raise DeployFailed(f"manor on {', '.join(old[:5])} is too old {purpose}; run `manor setup`")
 
     def _role(self, name: str) -> Mapping[str, Any]:
         return self._reads.get("/v1/roles").get(name) or {}
@@ -157,6 +142,22 @@ class Safeguard:
         self._display.say("Deploy anyway? [y/N]")
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise DeployFailed("nothing was deployed")
+
+
+def require_known_options(reads: CachedReads, declared: object) -> None:
+    """Raise DeployFailed if a live node is too old for an option of this `role:` section."""
+    if not isinstance(declared, dict):
+        return
+    backups = declared.get("backups")
+    options = [one for one in backups.values() if isinstance(one, dict)] if isinstance(backups, dict) else []
+    needs = {
+        "to leave volumes out of backups": "no-backup" in declared,
+        "for a backup's `restore`": any("restore" in one for one in options),
+        "for a backup without a `schedule`": any("schedule" not in one for one in options),
+    }
+    for purpose in (purpose for purpose, is_needed in needs.items() if is_needed):
+        if old := old_ingress_nodes(reads):  # all came in one release
+            raise DeployFailed(f"manor on {', '.join(old[:5])} is too old {purpose}; run `manor setup`")
 
 
 def volumes_of(release: Mapping[str, Any], key: str = "named_volumes") -> set[str]:

@@ -195,6 +195,14 @@ class NodeInfo(Struct, kw_only=True):
         return self.state == "alive" and self.report is not None and self.report.reboot_pending
 
 
+class NodeOffer(Struct, kw_only=True):
+    """What placement rules are matched against: a node's own facts, with those of roles.yaml."""
+
+    reported: bool  # otherwise its labels and capacity are not all known
+    labels: dict[str, str]
+    capacity: dict[str, float]  # without the reserved amounts; what is not listed is unlimited
+
+
 class Update(Struct, kw_only=True):
     """A rollout in progress."""
 

@@ -449,7 +449,7 @@ def test_compress_applies_but_stays_out_of_the_declaration_that_older_clients_pa
     deploy(play, "v1", {"daemons": {"web": {"routes": [route | {"compress": "true"}]}}}, db=None)
     last = settle(play)
     assert role(last)["services"]["web"]["routes"][0]["compress"] is True
-    assert last.data["state"]["site"]["slots"]["a"]["declaration"] == {"daemons": {"web": {"routes": [route]}}}
+    assert last.outcome.data["state"]["site"]["slots"]["a"]["declaration"] == {"daemons": {"web": {"routes": [route]}}}
 
 
 def test_a_dismissal_follows_the_failure_and_keeps_its_record(play):
@@ -457,5 +457,5 @@ def test_a_dismissal_follows_the_failure_and_keeps_its_record(play):
     deploy(play, "v2", web="web.broken")
     after(play, 2)
     assert answer_to(play, role="site", action="dismiss")["ok"]
-    state = settle(play).data["state"]["site"]
+    state = settle(play).outcome.data["state"]["site"]
     assert state["dismissed_ts"] > state["failed"]["v2"]["ts"]

@@ -24,6 +24,7 @@ export type Responses = {
   "/v1/history": Array<RoundSummary>
   "/v1/history/{id}": Round
   "/v1/history/{id}/replay": Replay
+  "/v1/placement": Record<string, NodeOffer>
   "/v1/plan": Diff
   "/v1/explain/{role}": Explanation
   "/v1/shadow/{name}": ShadowResult
@@ -370,6 +371,12 @@ export type NodeMode = {
   since: number | null
   until: number | null
   drained: boolean
+}
+
+export type NodeOffer = {
+  reported: boolean
+  labels: Record<string, string>
+  capacity: Record<string, number>
 }
 
 export type NodeReport = {

@@ -63,14 +63,12 @@ def resolve_instance(
     """One instance, with warnings; or None, with at least one error."""
     entry_name = name.process.removeprefix(COMMAND_PREFIX)  # a daemon's name never has this prefix
     fill_in = variables.substitution(config, entry.variables, str(name), entry.config)
-    if config.host_network and limits.allow_host_network:
-        limits = msgspec.structs.replace(limits, network="host")
+    limits = _with_chosen_network(config, limits)
     findings = [
         *_kind_findings(entry, config),
         *variables.value_findings(config, entry.variables, entry_name),
         *standalone_findings(config),
-        *_secret_findings(config, limits),
-        *_limit_findings(config, limits),
+        *sandbox_findings(config, limits),
     ]
     who, who_findings = identity(config, limits)
     port_list, port_findings = ports(config, limits, entry.variables, fill_in, entry_name)
@@ -99,6 +97,16 @@ def resolve_instance(
         after=tuple(full_name(name.sandbox, reference) for reference in entry.after),
     )
     return made, findings
+
+
+def sandbox_findings(config: ContainerConfig, limits: SandboxConfig) -> list[Finding]:
+    """The errors that depend on neither the image's user nor the processes entry."""
+    return [*_secret_findings(config, limits), *_limit_findings(config, _with_chosen_network(config, limits))]
+
+
+def _with_chosen_network(config: ContainerConfig, limits: SandboxConfig) -> SandboxConfig:
+    is_on_host = config.host_network and limits.allow_host_network
+    return msgspec.structs.replace(limits, network="host") if is_on_host else limits
 
 
 def full_name(sandbox_name: str, reference: str) -> str:

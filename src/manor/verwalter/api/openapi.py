@@ -59,6 +59,7 @@ OPERATIONS: Final = {
     "/v1/history": Operation("Rounds of the current leader", list[models.RoundSummary], "last"),
     "/v1/history/{id}": Operation("One round with its input and result", Round),
     "/v1/history/{id}/replay": Operation("Run a round's input through the current scheduler", models.Replay),
+    "/v1/placement": Operation("Labels and capacity of each node, as scheduled", dict[str, models.NodeOffer]),
     "/v1/plan": Operation("What the next round would change", models.Diff),
     "/v1/explain/{role}": Operation("Why instances are placed as they are", models.Explanation),
     "/v1/shadow/{name}": Operation("Last result of a shadow scheduler", models.ShadowResult),

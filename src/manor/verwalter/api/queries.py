@@ -130,6 +130,23 @@ class QueryHandlers:
     def _nodes(self, without: Collection[str] = ()) -> dict[str, models.NodeInfo]:
         return describe_nodes(nodes_document(self._node, self._rounds.reports), self.schedule_or_empty(), without)
 
+    def placement(self, _request: Request) -> dict[str, models.NodeOffer]:
+        from manor.verwalter.scheduler.roles.declaration import read_declaration
+        from manor.verwalter.scheduler.roles.nodes import read_nodes
+
+        runner = self._rounds.runner
+        if runner is None or "roles.yaml" not in runner.sources.files:
+            raise HttpProblem(404, "the active scheduler has no roles.yaml")
+        try:
+            declaration = read_declaration(runner.sources.files["roles.yaml"], "roles.yaml")
+        except ConfigError as error:
+            raise HttpProblem(404, "the active scheduler has a roles.yaml of its own format") from error
+        nodes = read_nodes(declaration, nodes_document(self._node, self._rounds.reports), {}, 0)
+        return {
+            host: models.NodeOffer(reported=node.reported, labels=node.labels, capacity=dict(node.capacity))
+            for host, node in nodes.items()
+        }
+
     def roles(self, _request: Request) -> dict[str, models.RoleInfo]:
         schedule, nodes = self._known_schedule().data, self._nodes(without=["sandboxes"])
         return describe_roles(schedule, nodes, list_instances(schedule, nodes), self._deployer.orphaned)

@@ -114,6 +114,7 @@ def routes(
         Route("GET", "/v1/history", leader(blocking(queries.history))),
         Route("GET", "/v1/history/{id}", history.where_stored(blocking(queries.round))),
         Route("GET", "/v1/history/{id}/replay", history.where_stored(queries.replay)),
+        Route("GET", "/v1/placement", leader(queries.placement)),
         Route("GET", "/v1/plan", leader(queries.plan)),
         Route("GET", "/v1/explain/{role}", leader(queries.explain)),
         Route("GET", "/v1/shadow/{name}", leader(queries.shadow)),

@@ -1,0 +1,124 @@
+"""Refuse before the build what the cluster would refuse after it, or could never run.
+
+The Compose compiler checks the sandbox's allowances, ports, domains, secrets and external volumes. These checks are the
+rest. Functions raise ManorError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from manor.compose.compiler import NativeProject, explain_finding
+from manor.compose.parser.model import Project
+from manor.delivery.releases import read_release
+from manor.deployment.cached_reads import CachedReads
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.placement_check import Obstacle, find_obstacle
+from manor.deployment.published_routes import check_routes, is_in_roles_file
+from manor.deployment.release import (
+    Release,
+    fetch_default_sandbox,
+    read_declaration,
+    refuse_sandbox_errors,
+    require_declarable,
+)
+from manor.deployment.safeguard import require_known_options
+from manor.deployment.services import manual_counts, schedule_of
+from manor.http.client import Refused
+from manor.lithos.validation.resolve import sandbox_findings
+from manor.verwalter.models import NodeOffer
+from manor.verwalter.scheduler.roles.declaration import Daemon, Scaled
+from manor.verwalter.scheduler.roles.releases import declared_role
+
+_COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("deploy", "resources", "reservations")}
+
+
+def check_project(reads: CachedReads, project: Project, native: NativeProject) -> list[str]:
+    """Returns a line for each service that cannot be placed."""
+    require_known_options(reads, native.release["role"])
+    present = reads.get("/v1/roles").get(native.name) or {}
+    if is_in_roles_file(present):
+        return []
+    _check_default_sandbox(reads, project, native)
+    pinned = present.get("volumes") or {}
+    hosts = {}
+    for service, mounts in native.mounts.items():
+        names = (volume.value.get("name") for volume in mounts.volumes.values() if volume.tag == "Volume")
+        hosts[service] = {pinned[name] for name in names if name in pinned}
+    return [
+        f"{project.at('services', service, *_COMPOSE_KEYS[obstacle.option])}: {service}: {obstacle.text}"
+        for service, obstacle in _obstacles(reads, native.name, native.release["role"], hosts)
+    ]
+
+
+def check_native_roles(reads: CachedReads, directory: Path, roles: Mapping[str, ProjectRole]) -> list[str]:
+    """Returns a line for each daemon that cannot be placed."""
+    present = reads.get("/v1/roles")
+    drafts = [_draft(directory, name, role) for name, role in roles.items()]
+    lines = []
+    for draft in (draft for draft in drafts if draft.metadata):
+        require_known_options(reads, draft.metadata["role"])
+        if require_declarable(reads, draft, present.get(draft.name) or {}):
+            obstacles = _obstacles(reads, draft.name, draft.metadata["role"], {})
+            lines += [f"{draft.role.release}: {daemon}: {obstacle.text}" for daemon, obstacle in obstacles]
+    check_routes(reads, drafts, present)
+    return lines
+
+
+def require_right_to_deploy(reads: CachedReads, role: str) -> None:
+    """Request what only the role's deployers may read, as every Compose deployment does."""
+    try:
+        reads.get(f"/v1/delivery/base/{role}")
+    except Refused as error:
+        if error.status in (401, 403):  # an older node lacks the route
+            raise
+
+
+def _draft(directory: Path, name: str, role: ProjectRole) -> Release:
+    """The release with nothing but its `role:` section. A file inside an image is known only after the build."""
+    draft = Release(name, role, directory, "", {})
+    if role.release is not None and ".vagga" not in Path(role.release).parts:
+        file = directory / role.release
+        if file.exists() and isinstance(read_release(file, "").get("role"), dict):
+            draft.metadata["role"] = read_declaration(file)
+    return draft
+
+
+def _check_default_sandbox(reads: CachedReads, project: Project, native: NativeProject) -> None:
+    default = fetch_default_sandbox(reads)
+    if native.name in default.own_sandboxes or (sandbox := default.parse_config()) is None:
+        return
+    errors = [
+        explain_finding(project, service, finding)
+        for service, config in native.configs.items()
+        for finding in sandbox_findings(config, sandbox)
+    ]
+    refuse_sandbox_errors(native.name, errors)
+
+
+def _obstacles(
+    reads: CachedReads, role: str, declaration: Any, volume_hosts: Mapping[str, Collection[str]]
+) -> Iterator[tuple[str, Obstacle]]:
+    if not any(daemon and daemon.keys() & _COMPOSE_KEYS for daemon in (declaration.get("daemons") or {}).values()):
+        return
+    try:
+        nodes = reads.get("/v1/placement", dict[str, NodeOffer])
+        overrides = manual_counts(schedule_of(reads.get("/v1/schedule")), role)
+    except Refused as error:
+        if error.status not in (404, 503):  # an older leader, a custom scheduler, or an election
+            raise
+        return
+    for name, daemon in declared_role(declaration, (), ()).daemons.items():
+        count = _least_count(daemon, overrides[name].count if name in overrides else None)
+        if obstacle := find_obstacle(daemon, count, nodes, volume_hosts.get(name, ())):
+            yield name, obstacle
+
+
+def _least_count(daemon: Daemon, manual: int | None) -> int:
+    """A daemon for each node needs none."""
+    declared = daemon.instances.autoscale.min if isinstance(daemon.instances, Scaled) else daemon.instances
+    if not isinstance(declared, int):
+        return 0
+    return declared if manual is None else manual
