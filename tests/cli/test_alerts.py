@@ -79,6 +79,9 @@ def test_a_receiver_is_added_only_if_it_works(agent, monkeypatch, capsys):
         mail_id = alerts("add", "-").split()[1].rstrip(";")
         assert any("this is only a test" in mail for mail in mails)
         assert alerts("add", url, "--no-test") == f"{mail_id} exists already\n"
+        for flags in (["--deployments"], []):
+            assert alerts("add", url, "--no-test", *flags).startswith(f"{mail_id} exists already")
+            assert "(also deployments)" in alerts("list")
         broken_id = alerts("add", broken, "--no-test").split()[1]
         rows = [line.split() for line in alerts("test", status=1).splitlines()[1:]]
         assert {row[0]: row[2] for row in rows} == {mail_id: "sent", broken_id: "status"}

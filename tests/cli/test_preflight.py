@@ -94,7 +94,7 @@ def test_a_native_role(cluster, tmp_path):
         "instances: 2": BUILDS,
         "instnces: 2": "release.yaml:1:",
         "placement: {require: [gpu]}": "no node has `gpu`",
-        "listen: [80], domains: [taken.test]": "blog/web",
+        "listen: [80], domains: ['taken.test:80']": "blog/web",
     }.items():
         (tmp_path / "release.yaml").write_text(f"role: {{daemons: {{web: {{{daemon}}}}}}}")
         assert expected in cluster.error_of("")

@@ -17,7 +17,7 @@ import msgspec
 
 from manor import VERSION
 from manor.cantal import addresses, agent_config, footprint
-from manor.cantal.alerting.config import AlertsConfig, Receiver, read_added_receivers
+from manor.cantal.alerting.config import AlertsConfig, Receiver, read_added_receivers, read_announced_receivers
 from manor.cantal.alerts_api import AlertsApi
 from manor.cantal.api import AgentApi
 from manor.cantal.collector import Collector, CollectorOptions, Sample
@@ -101,6 +101,7 @@ class AgentProcess:
         self._membership: Membership | None = None
         self._alerting: Alerting | None = None
         self._added_receivers: dict[str, Receiver] = {}
+        self._announced_ids: set[str] = set()
         self._down: list[str] = []  # peers; a copy that the scan thread can read
         self._running: list[Server] = []
         self._tasks: list[asyncio.Task[Any]] = []
@@ -223,12 +224,14 @@ class AgentProcess:
         directory = self._directory
         try:
             self._added_receivers = read_added_receivers(self._options.receivers_file)
+            self._announced_ids = read_announced_receivers(self._options.receivers_file)
         except (OSError, ValueError) as error:
             log.warning("alerting.bad_receivers file=%s reason=%s", self._options.receivers_file, error)
         if directory.alerts is not None or directory.rules or self._added_receivers or self._alerting is not None:
             receivers = tuple(receiver for _, receiver in self._receivers())
             config = msgspec.structs.replace(directory.alerts or AlertsConfig(), receivers=receivers)
-            self._start_alerting().configure(config, directory.rules)
+            announced = frozenset(receiver.key for id, receiver in self._receivers() if id in self._announced_ids)
+            self._start_alerting().configure(config, directory.rules, announced)
 
     def _receivers(self) -> list[tuple[str | None, Receiver]]:
         """Each with its id; those of alerts.yaml have none."""
@@ -279,7 +282,7 @@ class AgentProcess:
         StatusApi(self._collector.store, vars(self._options), lambda: self._directory, self._collector.archive).mount(
             service
         )
-        AlertsApi(self._start_alerting, self._receivers).mount(service)
+        AlertsApi(self._start_alerting, self._receivers, lambda: self._announced_ids).mount(service)
         service.pages(single_page_application(APPLICATION))
         return service
 

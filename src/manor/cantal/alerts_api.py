@@ -27,8 +27,12 @@ class AlertsApi:
     """The request handlers. `alerting` returns the service, starting it if necessary."""
 
     def __init__(
-        self, alerting: Callable[[], Alerting], receivers: Callable[[], list[tuple[str | None, Receiver]]] = list
+        self,
+        alerting: Callable[[], Alerting],
+        receivers: Callable[[], list[tuple[str | None, Receiver]]] = list,
+        announced_ids: Callable[[], set[str]] = set,
     ) -> None:
+        self._announced_ids = announced_ids
         self._receivers = receivers
         self._alerting = alerting
 
@@ -86,7 +90,11 @@ class AlertsApi:
         return success({"activeAlertmanagers": active, "droppedAlertmanagers": []})
 
     def receivers(self, _: Request) -> dict[str, Any]:
-        return {"receivers": [{"id": id, "receiver": receiver.name} for id, receiver in self._receivers()]}
+        announced = self._announced_ids()
+        listed = [
+            {"id": id, "receiver": receiver.name, "deployments": id in announced} for id, receiver in self._receivers()
+        ]
+        return {"receivers": listed, "can_announce": True}
 
     async def test(self, request: Request) -> dict[str, Any]:
         """`?id=` selects one receiver."""

@@ -46,6 +46,7 @@ def _add_arguments(parser: Parser) -> None:
         choices=("apprise", "webhook", "alertmanager"),
         help="default: apprise if it knows the URL, or webhook",
     )
+    add("--deployments", action="store_true", help="also announce each deployment and rollback there")
     add("--no-test", action="store_true", help="add it without sending a test message")
 
 
@@ -56,13 +57,15 @@ def _add(context: Context) -> None:
     receivers = ClusterReceivers(context.cluster, context.warn)
     known_id = receivers.find(receiver)
     id = known_id or f"{service}-{secrets.token_hex(3)}"
-    receivers.add(id, receiver)
+    receivers.add(id, msgspec.structs.replace(receiver, deployments=options.deployments))
     if not options.no_test and (error := _try_delivery(next(iter(receivers.agents.values())), id)):
         if known_id:
             raise ManorError(f"{id} exists already, but the test message failed: {error}")
         receivers.remove(id)
         raise ManorError(f"nothing was added, because the test message failed: {error}; --no-test adds it anyway")
     result = f"{id} exists already" if known_id else f"added {id}"
+    if options.deployments:
+        result += "; it gets deployments and rollbacks too"
     print(result if options.no_test else f"{result}; it accepted a test message")
 
 
@@ -78,7 +81,7 @@ def _list(context: Context) -> None:
     if not receivers and not context.options.json:
         print(NO_RECEIVERS)
         return
-    rows = [(info.id or IN_FILE, info.receiver) for info in receivers]
+    rows = [(info.id or IN_FILE, info.receiver + " (also deployments)" * info.deployments) for info in receivers]
     context.print_listing(msgspec.to_builtins(receivers), ("ID", "RECEIVER"), rows)
 
 

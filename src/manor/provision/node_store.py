@@ -143,7 +143,10 @@ class NodeStore:
             if record.proxies.serial or self.path(PROXIES_FILE).exists():
                 changed += self._write(PROXIES_FILE, msgspec.json.encode(record.proxies), mode=0o644)
             if record.receivers or self.path(RECEIVERS).exists():
-                receivers = {id: {receiver.kind: receiver.url} for id, receiver in record.live_receivers.items()}
+                receivers = {
+                    id: {receiver.kind: receiver.url, **({"deployments": True} if receiver.deployments else {})}
+                    for id, receiver in record.live_receivers.items()
+                }
                 changed += self._write(RECEIVERS, msgspec.json.encode(receivers))
             self._write_node_builds(enabled=record.node_builds.enabled)
             is_current = state.tokens is not None and set(state.tokens) == set(tokens)

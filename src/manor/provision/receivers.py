@@ -31,14 +31,18 @@ class ReceiverInfo(msgspec.Struct, frozen=True):
     id: str | None = None  # None for one of alerts.yaml
 
 
+class ListedReceiver(ReceiverInfo, frozen=True):
+    deployments: bool = False
+
+
 class Delivery(ReceiverInfo, frozen=True):
     error: str | None = None
 
 
-def list_receivers(agent: Client) -> list[ReceiverInfo]:
+def list_receivers(agent: Client) -> list[ListedReceiver]:
     """Those that a cantal agent uses. Raises ManorError."""
     try:
-        return msgspec.convert(agent.get("/v1/alerts/receivers")["receivers"], list[ReceiverInfo])
+        return msgspec.convert(agent.get("/v1/alerts/receivers")["receivers"], list[ListedReceiver])
     except Refused as error:
         if error.status != 404:
             raise
@@ -68,9 +72,12 @@ class ClusterReceivers:
         return self._survey.require_record()
 
     def find(self, receiver: AlertReceiver) -> str | None:
-        return next((id for id, known in self._record.live_receivers.items() if known == receiver), None)
+        receivers = self._record.live_receivers.items()
+        return next((id for id, known in receivers if (known.kind, known.url) == (receiver.kind, receiver.url)), None)
 
     def add(self, id: str, receiver: AlertReceiver) -> None:
+        if receiver.deployments:
+            in_parallel(self._require_announcements, list(self.agents))
         record = with_receiver(self._record, id, receiver)
         if len(record.live_receivers) > RECEIVERS_MAX:
             raise ManorError(f"the cluster has {RECEIVERS_MAX} receivers already; remove one first")
@@ -82,14 +89,26 @@ class ClusterReceivers:
             raise ManorError(f"no receiver has that id; known: {known}")
         self._apply(without_receiver(self._record, id), id)
 
+    def _require_announcements(self, node: str) -> None:
+        if not self.agents[node].get("/v1/alerts/receivers").get("can_announce"):
+            raise ManorError(f"manor on {node} is too old for --deployments; run `manor setup` first")
+
     def _apply(self, record: Record, id: str) -> None:
         for name, reason in publish(self._nodes, self._survey, record).items():
             self._warn(f"{reason}; {name} fetches the change from the other nodes when it is back")
             self.agents.pop(name, None)
         deadline = time.monotonic() + RELOADED_WITHIN_S
 
+        wanted = record.live_receivers.get(id)
+
+        def is_applied(name: str) -> bool:
+            listed = next((info for info in list_receivers(self.agents[name]) if info.id == id), None)
+            if wanted is None or listed is None:
+                return wanted is None and listed is None
+            return listed.deployments or not wanted.deployments
+
         def wait_for_reload(name: str) -> None:
-            while any(info.id == id for info in list_receivers(self.agents[name])) != (id in record.live_receivers):
+            while not is_applied(name):
                 if time.monotonic() > deadline:
                     raise ManorError(f"cantal on {name} has not applied the change; see `journalctl -u cantal` there")
                 time.sleep(POLL_S)

@@ -75,9 +75,10 @@ class Token(msgspec.Struct, frozen=True, kw_only=True):
     serial: int = 0
 
 
-class AlertReceiver(msgspec.Struct, frozen=True):
+class AlertReceiver(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: str  # the key of a receiver in cantal's alerts.yaml
     url: str  # empty once it is removed
+    deployments: bool = False  # it also gets those and rollbacks. This is never turned off, so True wins a merge.
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -118,7 +119,7 @@ def merge_records(first: Record, second: Record) -> Record:
         return max(tokens, key=lambda token: (token.revoked, token.serial, token.entry))
 
     def later_receiver(*receivers: AlertReceiver) -> AlertReceiver:
-        return min(receivers, key=lambda receiver: (receiver.url, receiver.kind))
+        return min(receivers, key=lambda receiver: (receiver.url, receiver.kind, not receiver.deployments))
 
     return Record(
         id=first.id,

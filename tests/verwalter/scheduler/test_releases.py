@@ -454,7 +454,7 @@ def test_compress_applies_but_stays_out_of_the_declaration_that_older_clients_pa
 
 def test_a_dismissal_follows_the_failure_and_keeps_its_record(play):
     settle(play)
-    deploy(play, "v2", web="web.broken")
+    deploy(play, "v2", web="broken")
     after(play, 2)
     assert answer_to(play, role="site", action="dismiss")["ok"]
     state = settle(play).outcome.data["state"]["site"]

@@ -12,6 +12,7 @@ export type Responses = {
   "/v1/releases/{role}/history": Array<ReleaseInfo>
   "/v1/releases/{role}": Record<string, Origin | null>
   "/v1/volume-sizes/{role}": Record<string, number>
+  "/v1/announcements": Array<Announcement>
   "/v1/instances": Array<InstanceInfo>
   "/v1/election": Election
   "/v1/schedule": Envelope
@@ -76,6 +77,17 @@ export type Allowances = {
   host_network?: boolean
   direct_ports?: boolean
   set_id?: boolean
+}
+
+export type Announcement = {
+  id: string
+  at: number
+  kind: "deployment" | "rollback"
+  severity: "info" | "warning"
+  role: string
+  version: string
+  message: string
+  command: string
 }
 
 export type AuditEntry = {

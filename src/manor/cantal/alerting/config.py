@@ -86,3 +86,20 @@ def read_added_receivers(file: Path) -> dict[str, Receiver]:
     if not all("://" in receiver.url for receiver in receivers.values()):
         raise ValueError("a receiver has no URL")
     return receivers
+
+
+class _Subscription(msgspec.Struct):
+    """Not a field of `Receiver`: older agents would compute other keys, and send every alert a second time."""
+
+    deployments: bool = False
+
+
+def read_announced_receivers(file: Path) -> set[str]:
+    """The ids of those that were added with `--deployments`. Raises OSError, ValueError."""
+    try:
+        subscriptions = msgspec.json.decode(file.read_bytes(), type=dict[str, _Subscription])
+    except FileNotFoundError:
+        return set()
+    except msgspec.MsgspecError as error:
+        raise ValueError(str(error)) from error
+    return {id for id, subscription in subscriptions.items() if subscription.deployments}

@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.cantal.alerting.alerts import Alert, Alerts, shifted
+from manor.cantal.alerting.announcements import AnnouncementLog
 
 WAITS_MAX: Final = 5  # a batch that keeps growing is sent after this many `group-wait`s
 RETRY_S_MAX: Final = 30.0
@@ -29,14 +30,18 @@ class NotificationLog(msgspec.Struct):
     announced: Alerts = {}
     unsent: Alerts = {}
     sent_at: float = -math.inf
+    releases: AnnouncementLog | None = None
 
     def shifted(self, by_s: float) -> NotificationLog:
-        return NotificationLog(shifted(self.announced, by_s), shifted(self.unsent, by_s), self.sent_at + by_s)
+        return NotificationLog(
+            shifted(self.announced, by_s), shifted(self.unsent, by_s), self.sent_at + by_s, self.releases
+        )
 
     def merge(self, other: NotificationLog) -> None:
         self.announced = other.announced | self.announced
         self.unsent = {key: one for key, one in (other.unsent | self.unsent).items() if key not in self.announced}
         self.sent_at = max(self.sent_at, other.sent_at)
+        self.releases = other.releases if self.releases is None else self.releases.merged(other.releases)
 
 
 class Outbox:

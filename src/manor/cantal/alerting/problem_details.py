@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.cantal.alerting.alerts import Alert, Alerts
+from manor.cantal.alerting.announcements import Announcement
 from manor.http.client import Client, ClientError
 from manor.trust.requests import sign_as_this_machine
 
@@ -52,14 +53,25 @@ class ProblemSource:
 
     def fetch(self) -> list[Problem]:
         """Blocks. Returns none if verwalter fails, because the alerts must go out all the same."""
-        signer = None if self.key_file is None else sign_as_this_machine(self.key_file, node_id=self.node_id)
-        client = Client(self.url, signer=signer, answer_within_s=TIMEOUT_S)
         try:
-            response: _Problems = client.get("/v1/problems", _Problems)
+            response: _Problems = self._client().get("/v1/problems", _Problems)
         except ClientError as error:
             log.info("alerting.no_details reason=%s", error)
             return []
         return response.problems
+
+    def fetch_announcements(self) -> list[Announcement]:
+        """Blocks. Returns none if verwalter fails; it still lists them when it is back."""
+        try:
+            announcements: list[Announcement] = self._client().get("/v1/announcements", list[Announcement])
+        except ClientError as error:
+            log.debug("alerting.no_announcements reason=%s", error)
+            return []
+        return announcements
+
+    def _client(self) -> Client:
+        signer = None if self.key_file is None else sign_as_this_machine(self.key_file, node_id=self.node_id)
+        return Client(self.url, signer=signer, answer_within_s=TIMEOUT_S)
 
 
 def add_details(alerts: Sequence[Alert], problems: Sequence[Problem], previous: Alerts) -> list[Alert]:

@@ -16,6 +16,7 @@ import msgspec
 
 from manor import VERSION
 from manor.cantal.alerting.alerts import Alert
+from manor.cantal.alerting.announcements import ANNOUNCEMENT
 from manor.cantal.alerting.config import Receiver
 from manor.cantal.alerting.problem_details import RULE
 from manor.cantal.alerting.template_functions import explore_link
@@ -44,6 +45,16 @@ class Notification:
     external_url: str
     external_labels: Mapping[str, str]
     sender: str
+
+    @property
+    def is_announcement(self) -> bool:
+        return all(("alertname", ANNOUNCEMENT) in alert.labels for alert in self.alerts)
+
+    @property
+    def is_bad_news(self) -> bool:
+        if self.is_announcement:
+            return any(("severity", "info") not in alert.labels for alert in self.alerts)
+        return any(alert.state == "firing" for alert in self.alerts)
 
     def for_alertmanager(self) -> list[dict[str, Any]]:
         """A firing alert expires unless it is sent again, so it cannot outlive the cluster."""
@@ -85,7 +96,8 @@ class Notification:
             lines += _describe(alert)
         if len(alerts) > LISTED_MAX:
             lines.append(f"... and {len(alerts) - LISTED_MAX} more; `cantal alerts` lists them")
-        return " ".join(f"[{counts}] {names}{where}".split()), "\n".join(lines)
+        prefix = "" if self.is_announcement else f"[{counts}]"
+        return " ".join(f"{prefix} {names}{where}".split()), "\n".join(lines)
 
     def _encode(self, alert: Alert, expires_at: float | None) -> dict[str, Any]:
         return {
@@ -110,7 +122,7 @@ def _urgency(alert: Alert) -> tuple[str, int, bool, Labels]:
 
 def _headline(alert: Alert) -> str:
     name = dict(alert.labels)["alertname"]
-    return alert.annotations.get("summary", name) if name == RULE else name
+    return alert.annotations.get("summary", name) if name in (RULE, ANNOUNCEMENT) else name
 
 
 def _describe(alert: Alert) -> list[str]:
@@ -119,7 +131,7 @@ def _describe(alert: Alert) -> list[str]:
     name = labels.pop("alertname")
     severity = labels.pop("severity", "firing")
     text = notes.pop("summary", "")
-    if name != RULE or not text:
+    if name not in (RULE, ANNOUNCEMENT) or not text:
         unsaid = tuple(pair for pair in labels.items() if pair[1] not in text.split())
         text = " ".join(filter(None, [f"{name}:", text, format_labels(unsaid) if unsaid else ""]))
     if alert.state == "resolved":
@@ -161,13 +173,12 @@ async def _post_json(receiver: Receiver, notification: Notification) -> None:
 async def _send_by_apprise(receiver: Receiver, notification: Notification) -> None:
     """Use a child process: the library's memory is returned afterwards, and a hung send can be killed."""
     title, body = notification.as_text()
-    is_firing = any(alert.state == "firing" for alert in notification.alerts)
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-P", "-m", f"{__package__}.apprise_sender", stdin=pipe, stderr=pipe
     )
     try:
-        _, errors = await child.communicate(msgspec.json.encode([receiver.url, title, body, is_firing]))
+        _, errors = await child.communicate(msgspec.json.encode([receiver.url, title, body, notification.is_bad_news]))
     finally:
         if child.returncode is None:
             child.kill()

@@ -18,10 +18,11 @@ from msgspec.structs import replace
 
 from manor.cantal.alerting import recorded
 from manor.cantal.alerting.alerts import Alert
+from manor.cantal.alerting.announcements import AnnouncementLog
 from manor.cantal.alerting.config import AlertsConfig, Receiver
 from manor.cantal.alerting.evaluator import GroupEvaluator
 from manor.cantal.alerting.failover import Poll, Replica, Snapshot
-from manor.cantal.alerting.outbox import Policy
+from manor.cantal.alerting.outbox import RETRY_S_MAX, Policy
 from manor.cantal.alerting.problem_details import ProblemSource
 from manor.cantal.alerting.receivers import ALERTMANAGER_RESEND_S, DeliveryFailed, Notification, send
 from manor.cantal.alerting.rules import RuleFile, builtin_groups
@@ -39,6 +40,7 @@ POLL_EVERY_S_MAX: Final = 20.0
 SKIP_UNREACHABLE_S: Final = 3.0
 SKIP_OTHER_CONFIG_S: Final = 30.0
 DELIVER_EVERY_S: Final = 0.5
+_ANNOUNCE_EVERY_S: Final = 3.0
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +72,7 @@ class Alerting:
         self._problems = problems
         self._cluster_label = {"cluster": cluster_name} if cluster_name else {}
         self._wanted: tuple[AlertsConfig, Mapping[str, RuleFile]] = (self.config, {})
+        self._announces_to: frozenset[str] = frozenset()
         self._reconfigured = asyncio.Event()
         self._digest = b""
         self._skip_until: dict[str, float] = {}
@@ -78,10 +81,16 @@ class Alerting:
         self._wall_offset = 0.0
         cluster.handlers["alerts"] = self._serve
 
-    def configure(self, config: AlertsConfig, files: Mapping[str, RuleFile]) -> None:
-        """Apply a configuration. Rules and receivers that remain keep their state."""
-        if (config, files) != self._wanted:
+    def configure(
+        self, config: AlertsConfig, files: Mapping[str, RuleFile], announces_to: frozenset[str] = frozenset()
+    ) -> None:
+        """Apply a configuration. Rules and receivers that remain keep their state.
+
+        `announces_to` has the keys of the receivers that also get deployments and rollbacks.
+        """
+        if (config, files) != self._wanted or announces_to != self._announces_to:
             self._wanted = config, files
+            self._announces_to = announces_to
             self._reconfigured.set()
 
     async def run(self) -> None:
@@ -91,6 +100,8 @@ class Alerting:
             receivers = {receiver.key: receiver for receiver in self.config.receivers}.values()
             async with asyncio.TaskGroup() as group:
                 tasks = [group.create_task(work) for work in (self._coordinate(), *map(self._deliver, receivers))]
+                announced = (receiver for receiver in receivers if receiver.key in self._announces_to)
+                tasks += [group.create_task(self._announce(receiver)) for receiver in announced]
                 await self._reconfigured.wait()
                 for task in tasks:
                     task.cancel()
@@ -189,6 +200,23 @@ class Alerting:
                     outbox.delivered(message, time.monotonic())
                 else:
                     outbox.failed(time.monotonic())
+
+    async def _announce(self, receiver: Receiver) -> None:
+        """Send one message for each deployment and rollback, in their order."""
+        outbox = self.replica.outboxes[receiver.key]
+        empty = AnnouncementLog(since=int(time.time() * 1000))
+        while self._problems is not None:
+            outbox.log.releases = outbox.log.releases or empty
+            await asyncio.sleep(_ANNOUNCE_EVERY_S)
+            if receiver.key not in self.replica.sends_to:
+                continue
+            listed = await asyncio.to_thread(self._problems.fetch_announcements)
+            while receiver.key in self.replica.sends_to and (unsent := (outbox.log.releases or empty).unsent(listed)):
+                alert = unsent[0].as_alert(unsent[0].at / 1000 - time.time() + time.monotonic())
+                if await self._send(receiver, [alert]) is not None:
+                    await asyncio.sleep(RETRY_S_MAX)
+                    break
+                outbox.log.releases = (outbox.log.releases or empty).with_sent(unsent[0])
 
     async def _send(self, receiver: Receiver, alerts: Sequence[Alert]) -> str | None:
         """Send a message and return the error, if any."""

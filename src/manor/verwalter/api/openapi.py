@@ -15,6 +15,7 @@ from manor.lithos.process_config import ShippedUpdate
 from manor.verwalter import models
 from manor.verwalter.api.output_page import OutputPage
 from manor.verwalter.default_sandbox import DefaultSandbox
+from manor.verwalter.projects.announcements import Announcement
 from manor.verwalter.projects.overview import Project, ProjectSummary
 from manor.verwalter.projects.releases import ReleaseInfo
 from manor.verwalter.schedule import Envelope
@@ -45,6 +46,7 @@ OPERATIONS: Final = {
     ),
     "/v1/releases/{role}": Operation("Where each release of a role came from", dict[str, Origin | None], "node"),
     "/v1/volume-sizes/{role}": Operation("Bytes of its volumes on one node, once measured", dict[str, int], "node"),
+    "/v1/announcements": Operation("Deployments and rollbacks of the last day", list[Announcement]),
     "/v1/instances": Operation("All scheduled instances with their states", list[models.InstanceInfo]),
     "/v1/election": Operation("State of the leader election", models.Election, "node"),
     "/v1/schedule": Operation("The current schedule, or a stored one", Envelope, "node hash"),

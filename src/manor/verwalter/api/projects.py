@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from manor.config.errors import ManorError
 from manor.delivery.releases import Releases
@@ -14,12 +15,15 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.verwalter.api.forwarding import Forwarding, call
 from manor.verwalter.models import CertificateInfo, NodeInfo
+from manor.verwalter.projects.announcements import Announcement, list_announcements
 from manor.verwalter.projects.events import ReleaseEvent
 from manor.verwalter.projects.overview import Project, ProjectSummary, describe_project, list_projects, project_names
 from manor.verwalter.projects.releases import ReleaseInfo, list_releases
 from manor.verwalter.projects.services import ClusterServices, role_state
 from manor.verwalter.release_log import Entry, ReleaseLog
 from manor.verwalter.views import ScheduleData, describe_roles
+
+_ANNOUNCED_FOR_MS: Final = 86_400_000
 
 
 class ProjectHandlers:
@@ -71,6 +75,16 @@ class ProjectHandlers:
             raise HttpProblem(404, f"`{name}` is not deployed")
         origins = {} if self._releases is None else self._releases.origins(name)
         return list_releases(role, role_state(schedule, name), origins, self._events(name), self._metadata(name))
+
+    def announcements(self, _request: Request) -> list[Announcement]:
+        """Those of the last day, oldest first."""
+        schedule = self._schedule()
+        since = time.time() * 1000 - _ANNOUNCED_FOR_MS
+        found = []
+        for name in schedule.get("roles") or ():
+            if (events := self._events(name)) and events[-1].at >= since:
+                found += list_announcements(name, events, role_state(schedule, name))
+        return sorted((entry for entry in found if entry.at >= since), key=lambda entry: entry.at)
 
     def release_log(self, request: Request) -> list[Entry]:
         """For a peer; empty if its own log has the same digest."""

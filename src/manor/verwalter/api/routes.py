@@ -100,6 +100,7 @@ def routes(
         Route("GET", "/v1/projects/{project}", projects.project),
         Route("GET", "/v1/releases/{role}", here(blocking(origins))),
         Route("GET", "/v1/releases/{role}/history", here(blocking(projects.releases))),
+        Route("GET", "/v1/announcements", blocking(projects.announcements)),
         Route("GET", "/v1/release_log", projects.release_log, "c"),
         Route("GET", "/v1/volume-sizes/{role}", here(sizes.of_role)),
         Route("GET", "/v1/instances", forwarding.with_leader_view(queries.instances)),
