@@ -262,6 +262,8 @@ def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp
     (project / "notes.yaml").write_text(NOTES)
     manor("deploy", "-f", "compose.yaml", "-f", "notes.yaml")
     holder, _ = wait_until("a backup on two nodes", backed_up, within_s=180)
+    refusal = manor("deploy", "--backup", status=1)
+    assert f"not enabled on {holder}" in refusal and "build:" not in refusal
     edge, other = (name for name in cluster.names if name != holder)
     cluster.run(edge, "sh", "-ec", 'mkdir -p "$0"; echo "edge: true" > "$0/labels.yaml"', "/etc/verwalter/machine")
     with open(user.directory / "etc/verwalter/verwalter.yaml", "a") as settings:

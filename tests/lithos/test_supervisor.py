@@ -695,3 +695,12 @@ def test_the_work_per_instance_does_not_grow_with_their_number() -> None:
         return next(lines)
 
     assert lines_run(100) < 13 * lines_run(10)
+
+
+def test_a_retired_instance_has_drained_only_once_it_gets_its_stop_signal() -> None:
+    world = running(instance(), drain_delay=lambda _record: 5.0)
+    world.core.reconfigure(wanted(), world.now)
+    world.tick(4)
+    assert (world.status().state, world.status().drained) == ("stopping", msgspec.UNSET)
+    world.tick(2)
+    assert (world.status().state, world.status().drained) == ("stopping", True)
