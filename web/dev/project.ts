@@ -1,8 +1,11 @@
 /** The Compose project of the simulated cluster, as `/v1/projects` describes it. */
 import type { Endpoint, Project, ProjectSummary, ReleaseInfo, ServiceStatus } from "../src/api/types.ts"
+import { FAILED_RELEASE, INCIDENT } from "./traffic.ts"
 import { HOSTILE, idOf, PROJECT, SERVICES, type World } from "./world.ts"
 
 const SUBJECTS = ["Show prices with tax", "Add a wish list", "Open the shop"]
+
+const deployedAt = (index: number) => INCIDENT.from + 8.5 * 3_600_000 - index * 4 * 86_400_000
 
 export function listProjects(world: World): Record<string, ProjectSummary> {
   const endpoints: Endpoint[] = [
@@ -22,12 +25,14 @@ export function describeProject(world: World): Project {
   const release = (version: string, index: number): ReleaseInfo => {
     const reason = role.failed_versions[version]?.reason
     const other = version === role.update?.to ? "deploying" : "replaced"
-    const [deployed_at, commit] = [world.changed - index * 86_400_000, idOf(version)]
+    const [deployed_at, commit] = [deployedAt(index), idOf(version)]
     return {
       version,
       result: reason ? "failed" : version === role.version ? "current" : other,
       reason,
       kept: true,
+      periods: [{ since: deployed_at, until: index === 0 ? null : deployedAt(index - 1) }],
+      changes: [{ service: text("web"), kind: "updated" }],
       origin: { deployer: text("ann@example.com"), deployed_at, commit, subject: text(SUBJECTS[index]!) },
     }
   }
@@ -40,7 +45,7 @@ export function describeProject(world: World): Project {
     services: [...Object.keys(SERVICES).map((name) => describeService(world, name, endpoints)), clean],
     images: { web: { build: "web" }, db: { image: text("postgres:17") }, seed: { build: "web" } },
     volumes: [{ name: `${PROJECT}/data`, node: "node3", users: [`${PROJECT}/db`], backups }],
-    releases: role.versions.map(release),
+    releases: role.versions.map(release).toSpliced(1, 0, FAILED_RELEASE),
   }
 }
 

@@ -12,6 +12,7 @@ import type { Caller, Decisions, Explanation, OutputLine, OutputPage, Project, R
 import { METRICS, sample, series } from "./metrics.ts"
 import { Playground } from "./playground.ts"
 import { describeProject, listProjects } from "./project.ts"
+import { pastLog, projectSeries } from "./traffic.ts"
 import { HOSTILE, PROJECT, SERVICES, World, idOf } from "./world.ts"
 
 const BUILT = join(import.meta.dirname, "../../src/manor/pages")
@@ -238,6 +239,7 @@ export class MockServer {
         `deployment ${id}\n--- /etc/lithos/processes/site.yaml\n+web-a:\n+  instances: 2\n$ lithos_switch site /tmp/site.yaml\ndone in 0.2 s\n`,
     ],
     ["GET", /^\/v1\/logs\/output\/(.+)$/, ({ params }, role) => this.output(role!, params)],
+    ["GET", /^\/v1\/logs\/access\/(.+)$/, ({ params }) => pastLog("access", params)],
   ]
 
   private caller(): Caller {
@@ -267,6 +269,7 @@ export class MockServer {
     const node = params.get("node")!
     if (role !== (this.setting.limitedTo ?? role)) throw new Refused(403, `ann may not read the logs of ${role}`)
     if (this.world.off.has(node)) throw new Refused(503, `${node} does not respond`)
+    if (role === PROJECT && Number(params.get("until") ?? Infinity) < this.world.began) return pastLog("output", params)
     const now = Date.now()
     const [from = now - 60_000, seen = 0] = params.get("after")?.split("-").map(Number) ?? []
     const lines: OutputLine[] = this.lines
@@ -374,10 +377,11 @@ export class MockServer {
               number,
               number,
             ]
-            const result = query(request).map(({ metric, at }) => {
+            const archived = projectSeries(request.params.get("query") ?? "")
+            const result = (archived ?? query(request)).map(({ metric, at }) => {
               const values: [number, string][] = []
               for (let time = start; time <= end; time += step)
-                if (time * 1000 > this.world.began) values.push([time, String(at(time))])
+                if (archived || time * 1000 > this.world.began) values.push([time, String(at(time))])
               return { metric, values }
             })
             return { status: "success", data: { resultType: "matrix", result }, ...missing() }

@@ -254,6 +254,7 @@ export class World {
         nodes: [...new Set(own.map((one) => one.node))],
         wanted: own.length,
         ready: own.filter((one) => one.state === "ready").length,
+        verdict: null,
         rollback_to: update === null ? previous : version,
         failed_versions: failed,
         unplaced: this.unplaced[name] ?? {},

@@ -2,7 +2,8 @@ import assert from "node:assert/strict"
 import { test } from "node:test"
 import type { Process } from "../src/api/cantal.ts"
 import { commandOf, mayActOn } from "../src/lib/commands.ts"
-import { gridOf, parseRange, rangeParams } from "../src/lib/time-range.ts"
+import { gridOf, parseRange, rangeParams, SPANS, windowOf } from "../src/lib/time-range.ts"
+import { findIncidents, mostFailing } from "../src/lib/incidents.ts"
 import { graphGroups, replacementOf } from "../src/lib/cluster.ts"
 import { publicHost, urlOf } from "../src/lib/endpoints.ts"
 import { bytes, count, duration, listed, percent, short, withUnit } from "../src/lib/format.ts"
@@ -23,6 +24,39 @@ test("graphs have a line per daemon, and per version during an update", () => {
     { name: "v1.2", matcher: 'sandbox="site",process=~"web-a(-[0-9]+)?"' },
     { name: "v1.3", matcher: 'sandbox="site",process=~"web-b(-[0-9]+)?"' },
   ])
+})
+
+test("the windows of a graph leave nothing out, up to its end", () => {
+  const to = Date.parse("2027-01-01T12:34:56Z")
+  for (const span of Object.values(SPANS)) {
+    const { start, step, count } = gridOf({ from: to - span, to })
+    assert.ok(windowOf({ span }) >= step)
+    assert.ok(to / 1000 - (start + (count - 1) * step) < 30)
+  }
+})
+
+test("incidents span short pauses, and ignore background errors", () => {
+  const errors = [1, 50, 0, 90, 1, null, 1, 20]
+  const series = [errors, errors.map(() => 1000)].map((values, query) => ({ query, labels: {}, values }))
+  assert.deepEqual(findIncidents({ start: 60, step: 60, count: 8, series, warnings: [] }), [
+    { from: 60_000, to: 240_000, errors: 140, peak: 180_000 },
+    { from: 420_000, to: 480_000, errors: 20, peak: 420_000 },
+  ])
+})
+
+test("errors go to the release that served them, not to its fix or its predecessor", () => {
+  const releases = [3, 2, 1].map((n) => ({
+    version: `v${n}`,
+    result: "replaced" as const,
+    periods: [{ since: 10 * n, until: 10 * n + 12 }],
+  }))
+  const blamed = (from: number, ...labels: string[]) => {
+    const served = labels.map((label) => ({ service: "web", versions: label.split(","), errors: 5, requests: 9 }))
+    return mostFailing(releases, served, { from, to: 40 })?.version
+  }
+  assert.equal(blamed(0, "v2", "v2,v3"), "v2")
+  assert.equal(blamed(0, "v1,v2"), "v2")
+  assert.equal(blamed(35, "v1"), "v3") // web has not changed since v1
 })
 
 test("a time range survives a link, in any zone", () => {

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict"
 import { test } from "node:test"
 import type { Page } from "playwright-core"
+import { INCIDENT } from "../dev/traffic.ts"
 import { accessible, visit } from "./browser.ts"
 
 const PROJECT = { project: true }
@@ -38,7 +39,10 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
     await row(page, "Volumes", "1.5 GiB").innerText(),
     /data\s+node3\s+1.5 GiB\s+db\s+.*, on node1 and node3/,
   )
-  assert.match(await row(page, "Releases", "v3").innerText(), /Show prices with tax\s+ann@example.com\s+current/)
+  assert.match(
+    await row(page, "Releases", "v3").innerText(),
+    /Show prices with tax\s+updated web\s+ann@example.com\s+current/,
+  )
   assert.doesNotMatch(await page.getByRole("main").innerText(), /role|daemon|verwalter/i)
   await accessible(page)
 
@@ -46,6 +50,47 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
   await page.getByRole("heading", { name: "Logs", level: 1 }).waitFor()
   await page.getByRole("log").getByText("db-a.0").first().waitFor()
   assert.doesNotMatch(await page.getByRole("log").innerText(), /web-a/)
+})
+
+test("last night's errors lead to their release, access log and output, also from a two-week graph", async (t) => {
+  const { page, world, expected } = await visit(t, "/project?name=shop", PROJECT)
+  const incident = page.getByRole("list", { name: "Periods with errors" })
+  await incident.getByText("Release v2.1").waitFor()
+  assert.match(await incident.innerText(), /web on v2.1: 200 of 400 failed \(50 %\)[^]*Cache the cart/)
+  await incident.getByRole("link", { name: "Graphs and logs" }).click()
+  const minute = page.getByRole("region", { name: "The minute from" })
+  await minute.getByText("KeyError").first().waitFor()
+  await minute.getByRole("checkbox", { checked: true }).waitFor()
+  await minute
+    .getByText(/cart" 500/)
+    .first()
+    .waitFor()
+  assert.equal(await minute.getByText(/cart" 200/).count(), 0)
+  await accessible(page)
+  await minute.getByRole("button", { name: "Close" }).click()
+
+  await page.getByRole("button", { name: "14 d" }).click()
+  await page.reload()
+  const errors = page.getByRole("figure").filter({ hasText: "Errors (5xx) per 1 h 24 min" })
+  const marker = (await errors.getByRole("link", { name: /deployed v2.1/ }).boundingBox())!
+  await page.mouse.click(marker.x + 2, marker.y + 60)
+  await minute.getByText("Release v2.1").waitFor()
+  assert.equal(Date.parse(new URL(page.url()).searchParams.get("at")!), INCIDENT.from - 10_000)
+
+  await page.getByText("worse than v2, rolled back").click()
+  await page.getByText("web: 200 of 400 requests failed (before: 0 of 6000), 0 crashes").waitFor()
+  await minute.getByRole("link", { name: "Search the access log" }).click()
+  await page.getByRole("button", { name: "Access log", pressed: true }).waitFor()
+  await page
+    .getByText(/cart" 500/)
+    .first()
+    .waitFor()
+
+  await page.goto(new URL("/project?name=shop", page.url()).href)
+  world.off.set("node3", Date.now())
+  expected.push(/503/)
+  await page.getByRole("button", { name: "7 d" }).click()
+  await page.getByRole("figure").first().getByText(/node3/).waitFor()
 })
 
 test("a service is scaled, stopped and started, and the project is rolled back", async (t) => {

@@ -1,6 +1,6 @@
 /** cantal's API: PromQL for the whole cluster, and the processes of one node. */
 import { extendGrid, type Grid, type Labels, type SeriesFound } from "../lib/series.ts"
-import { gridOf, type TimeRange } from "../lib/time-range.ts"
+import { gridOf, isCoarse, type Steps, type TimeRange } from "../lib/time-range.ts"
 import { read, request, type Resource } from "./http.ts"
 
 export type { Grid, Labels }
@@ -21,6 +21,7 @@ type ApiResponse<T> = {
   data: T
   error?: string
   warnings?: string[]
+  infos?: string[]
   missing?: { name: string; reason: string }[]
 }
 
@@ -55,29 +56,52 @@ export function instant(query: string, every = 2000): Resource<{ samples: Sample
 }
 
 const REFETCHED_POINTS = 2 // the newest points may lack nodes that responded late
+const POINTS_PER_REQUEST = 11_000 // the API's limit
+const QUEUED_ABOVE_S = 2 * 86_400
+export const QUEUED_TIMEOUT_MS = 60_000
 
-/** Range queries on one grid. After the first response only new points are fetched. */
+let queue: Promise<unknown> = Promise.resolve()
+
+/** Queries over days run one at a time: together they would make nodes miss the deadline for their part. */
+function queryRange(query: string, start: number, end: number, step: number, stop?: AbortSignal) {
+  const send = () =>
+    callApi<Matrix>("query_range", { query, start: String(start), end: String(end), step: String(step) }, stop)
+  if (end - start <= QUEUED_ABOVE_S) return send()
+  const response = queue.then(send, send)
+  queue = response
+  return response
+}
+
+/** Evaluates queries on one grid. With `before`, only new points are fetched. */
+export async function fetchGrid(queries: string[], steps: Steps, stop?: AbortSignal, before?: Grid): Promise<Grid> {
+  const { start, step, count } = steps
+  const end = start + (count - 1) * step
+  const lastKnown = before === undefined ? start : before.start + (before.count - 1 - REFETCHED_POINTS) * step
+  const from = Math.max(start, Math.min(lastKnown, end))
+  const fetchPages = async (query: string) => {
+    const pages = []
+    for (let first = from; first <= end; first += POINTS_PER_REQUEST * step)
+      pages.push(await queryRange(query, first, Math.min(end, first + (POINTS_PER_REQUEST - 1) * step), step, stop))
+    return pages
+  }
+  const responses = await Promise.all(queries.map(fetchPages))
+  const notes = (kind: "warnings" | "infos") => [...new Set(responses.flat().flatMap((page) => page[kind] ?? []))]
+  const results = responses.map((pages) => pages.flatMap((page) => page.data.result))
+  return { ...extendGrid(before, results, { ...steps, from, warnings: notes("warnings") }), infos: notes("infos") }
+}
+
+/** A graph's data. One that lacks a node's part is fetched whole again, so its warning lasts as long as the gap. */
 export function range(queries: string[], times: TimeRange, points?: number): Resource<Grid> {
+  const { step } = gridOf(times, points)
   return {
     key: `range ${JSON.stringify([times, points, queries])}`,
     label: "metrics",
-    every: Math.min(gridOf(times, points).step, 30) * 1000,
-    async load(known, stop) {
-      const { start, step, count } = gridOf(times, points)
-      const end = start + (count - 1) * step
-      const before = times.span && known?.step === step ? known : undefined
-      const lastKnown = before === undefined ? start : before.start + (before.count - 1 - REFETCHED_POINTS) * step
-      const from = Math.max(start, Math.min(lastKnown, end))
-      const parameters = { start: String(from), end: String(end), step: String(step) }
-      const responses = await Promise.all(
-        queries.map((query) => callApi<Matrix>("query_range", { query, ...parameters }, stop)),
-      )
-      const warnings = [...new Set(responses.flatMap((response) => response.warnings ?? []))]
-      return extendGrid(
-        before,
-        responses.map((response) => response.data.result),
-        { start, from, step, count, warnings },
-      )
+    every: Math.max(Math.min(step, 30), step / 40) * 1000,
+    timeout: isCoarse(times) ? QUEUED_TIMEOUT_MS : undefined,
+    load(known, stop) {
+      const isSparkline = points !== undefined // it shows no warnings, and has a series for every node
+      const canExtend = times.span && !isCoarse(times) && (isSparkline || known?.warnings.length === 0)
+      return fetchGrid(queries, gridOf(times, points), stop, canExtend ? known : undefined)
     },
   }
 }

@@ -14,6 +14,7 @@ export class RequestError extends Error {
 export type Resource<T> = {
   key: string
   label: string // for error messages
+  timeout?: number // ms, instead of TIMEOUT_MS
   every: number
   load: (before: T | undefined, stop: AbortSignal) => Promise<T>
 }

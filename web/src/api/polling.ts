@@ -39,7 +39,7 @@ class Poller<T> {
 
   private async poll(): Promise<void> {
     const inFlight = (this.inFlight = new AbortController())
-    const limit = setTimeout(() => inFlight.abort(), TIMEOUT_MS)
+    const limit = setTimeout(() => inFlight.abort(), this.resource.timeout ?? TIMEOUT_MS)
     const [before, began] = [this.live, Date.now()]
     let live: Live<T>
     try {

@@ -32,6 +32,7 @@ export const explain = (role: string) => poll("the placement", "/v1/explain/{rol
 export const round = (id: string) => poll("the decision", "/v1/history/{id}", { id }, 60_000)
 export const replay = (id: string) => get("/v1/history/{id}/replay", { id })
 export const output = (params: Params, signal?: AbortSignal) => get("/v1/logs/output/{role}", params, signal)
+export const accessLog = (params: Params, signal?: AbortSignal) => get("/v1/logs/access/{role}", params, signal)
 export const deployments = (role: string, node: string) =>
   poll("deployments", "/v1/logs/deployments", { role, node }, 5000)
 export const deploymentLog = async (id: string, node: string) =>

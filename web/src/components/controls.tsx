@@ -47,7 +47,9 @@ const ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone
 
 /** `unlimited` is for logs and history, which reach further back than metrics do. */
 export function TimeRangePicker({ range, unlimited }: { range: TimeRange; unlimited?: boolean }) {
-  const spans: (Span | null)[] = unlimited ? ["15 min", "1 h", "24 h", null] : ["5 min", "15 min", "1 h"]
+  const spans: (Span | null)[] = unlimited
+    ? ["15 min", "1 h", "24 h", null]
+    : ["5 min", "15 min", "1 h", "6 h", "24 h", "7 d", "14 d"]
   const isFixed = Boolean(range.from || range.to)
   const freeze = () => {
     const to = Math.ceil(Date.now() / 1000) * 1000

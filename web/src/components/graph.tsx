@@ -1,14 +1,14 @@
-/** A time-series graph. Dragging zooms, the legend isolates a series, and scheduling decisions are markers. */
-import { useEffect, useMemo, useRef, useState } from "preact/hooks"
+/** A time-series graph. Dragging zooms, the legend isolates a series, and a click may select a time. */
+import { useEffect, useRef, useState } from "preact/hooks"
 import uPlot from "uplot"
 import "uplot/dist/uPlot.min.css"
 import { range as rangeQuery, type Grid, type Labels } from "../api/cantal.ts"
 import { useLive } from "../api/polling.ts"
-import type { Decision } from "../api/types.ts"
-import { clock, time, withUnit, type Unit } from "../lib/format.ts"
-import { link, setParams } from "../lib/router.ts"
-import { rangeParams, type TimeRange } from "../lib/time-range.ts"
+import { tickLabel, time, withUnit, type Unit } from "../lib/format.ts"
+import { setParams } from "../lib/router.ts"
+import { isCoarse, rangeParams, type TimeRange } from "../lib/time-range.ts"
 import { LoadError } from "./async.tsx"
+import { Markers, type Marker } from "./markers.tsx"
 
 /** Distinct in the light and the dark theme; red is reserved for problems. */
 const COLOURS = [160, 265, 75, 320, 205, 110, 290, 50].map((hue, i) => `oklch(${i % 2 === 0 ? 0.6 : 0.68} 0.11 ${hue})`)
@@ -16,7 +16,9 @@ const LEGEND_MAX = 8
 const SERIES_MAX = 200
 const AXIS_PX = 72
 const PADDING_PX = 16
-const MARKER_SLOTS = 30 // decisions that are closer together share a marker
+const MARKER_INSET = `left:${AXIS_PX}px;right:${PADDING_PX}px`
+const DRAG_MIN_PX = 5
+const WARNINGS_MAX = 3
 const POWERS = Array.from({ length: 50 }, (_, i) => 2 ** i) // grid lines at round numbers of bytes
 
 type Props = {
@@ -25,13 +27,16 @@ type Props = {
   range: TimeRange
   unit: Unit
   names?: string[] // one per query; by default series are named by their labels
-  markers?: Decision[]
+  markers?: Marker[]
+  selected?: number
+  select?: (at: number) => void
   empty?: string
   most?: number
   height?: number
 }
 
-export function Graph({ title, queries, range, unit, names, markers, empty, most, height = 150 }: Props) {
+export function Graph(props: Props) {
+  const { title, queries, range, unit, names, markers, selected, select, empty, most, height = 150 } = props
   const live = useLive(rangeQuery(queries, range))
   const grid = live.data
   const place = useRef<HTMLDivElement>(null)
@@ -66,7 +71,12 @@ export function Graph({ title, queries, range, unit, names, markers, empty, most
   const weight = (one: (typeof legend)[number]) => (one.name === isolated ? Infinity : (one.value ?? -Infinity))
   if (series.length > LEGEND_MAX && !fullLegend) legend.sort((a, b) => weight(b) - weight(a)).splice(LEGEND_MAX)
   const hasData = grid !== undefined && series.length > 0
-  const marks = useMemo(() => hasData && markers && <Markers decisions={markers} grid={grid} />, [markers, grid])
+  const pressedAt = useRef(0)
+  const clicked = (event: MouseEvent) => {
+    if (plot.current === null || Math.abs(event.clientX - pressedAt.current) >= DRAG_MIN_PX) return
+    const left = event.clientX - plot.current.over.getBoundingClientRect().left
+    if (left >= 0) select?.(Math.round(plot.current.posToVal(left, "x")) * 1000)
+  }
   return (
     <figure class="graph">
       <figcaption>
@@ -74,8 +84,14 @@ export function Graph({ title, queries, range, unit, names, markers, empty, most
         <small class="soft">{cursor !== null && grid && time((grid.start + cursor * grid.step) * 1000)}</small>
       </figcaption>
       <div class="plot" style={`height:${height}px`}>
-        <div ref={place} />
-        {marks}
+        <div
+          ref={place}
+          class={select && "selectable"}
+          onPointerDown={(event) => (pressedAt.current = event.clientX)}
+          onClickCapture={clicked}
+        />
+        {hasData && markers && <Markers markers={markers} grid={grid} selected={selected} inset={MARKER_INSET} />}
+        {!grid && !live.error && isCoarse(range) && <p class="quiet">Loading …</p>}
         {grid && !hasData && <p class="quiet">{empty ?? "No data in this time range."}</p>}
       </div>
       <ul class="legend">
@@ -104,49 +120,43 @@ export function Graph({ title, queries, range, unit, names, markers, empty, most
         )}
       </ul>
       <LoadError of={live} />
-      {grid?.warnings.map((text) => (
-        <p key={text} class="small warning">
-          {text}
-        </p>
-      ))}
+      {grid && <MissingData warnings={grid.warnings} infos={isCoarse(range) || !hasData ? grid.infos : []} />}
     </figure>
   )
 }
 
-/** Links to the history. Changes of version stand out from other decisions. */
-function Markers({ decisions, grid }: { decisions: Decision[]; grid: Grid }) {
-  const position = (one: Decision) => (one.at / 1000 - grid.start) / ((grid.count - 1) * grid.step)
-  const isDeployment = (one: Decision) =>
-    one.changes.some((text) => /: (update|first version|version|roll|switched|back on)/.test(text))
-  const visible = decisions.filter((one) => position(one) >= 0 && position(one) <= 1).reverse()
+/** cantal's notes on the nodes and periods that a result lacks. */
+export function MissingData({ warnings, infos = [] }: { warnings: string[]; infos?: string[] }) {
   return (
-    <div class="markers" style={`left:${AXIS_PX}px;right:${PADDING_PX}px`}>
-      {[
-        ...Map.groupBy(visible, (one) =>
-          Math.floor(one.at / 1000 / ((grid.count * grid.step) / MARKER_SLOTS)),
-        ).values(),
-      ].map((group) => {
-        const main = group.find(isDeployment) ?? group[0]!
-        const lines = group.map(
-          (one) => `${time(one.at)} ${one.error ?? (one.changes.join("; ") || "placement changed")}`,
-        )
-        return (
-          <a
-            key={main.id}
-            class={isDeployment(main) ? "deployment" : ""}
-            style={`left:${100 * position(main)}%`}
-            href={link("history", { round: main.id })}
-            title={lines.join("\n")}
-          />
-        )
-      })}
-    </div>
+    <>
+      {warnings.slice(0, WARNINGS_MAX).map((text) => (
+        <p key={text} class="small warning">
+          {text}
+        </p>
+      ))}
+      {warnings.length > WARNINGS_MAX && (
+        <p class="small warning" title={warnings.join("\n")}>
+          and {warnings.length - WARNINGS_MAX} more
+        </p>
+      )}
+      {infos.length > 0 && (
+        <p class="small soft one-line" title={infos.join("\n")}>
+          {infos.join("; ")}
+        </p>
+      )}
+    </>
   )
+}
+
+/** A value between two gaps has no line, so it is drawn as a dot. */
+function isolatedPoints(plot: uPlot, series: number): number[] {
+  const values = plot.data[series] as (number | null)[]
+  return [...values.keys()].filter((i) => values[i] != null && values[i - 1] == null && values[i + 1] == null)
 }
 
 function zoomToSelection(plot: uPlot): void {
   const { left, width } = plot.select
-  if (width < 5) return // a click
+  if (width < DRAG_MIN_PX) return // a click
   const [from, to] = [left, left + width].map((x) => Math.round(plot.posToVal(x, "x")) * 1000)
   setParams(rangeParams({ from, to }), "push")
 }
@@ -190,7 +200,7 @@ function optionsOf(
     width: place.clientWidth,
     height,
     legend: { show: false },
-    padding: [10, PADDING_PX, 0, 0],
+    padding: [14, PADDING_PX, 0, 0],
     cursor: {
       // All graphs of a page share the cursor, but only one reports a selection.
       sync: { key: "time", setSeries: false, filters: { pub: (type) => type !== "mouseup" && type !== "mousedown" } },
@@ -213,7 +223,7 @@ function optionsOf(
         grid: { show: false },
         size: 24,
         space: 54,
-        values: (_plot, splits, _i, _space, step) => splits.map((at) => clock(at * 1000).slice(0, step < 60 ? 8 : 5)),
+        values: (_plot, splits, _i, _space, step) => splits.map((at) => tickLabel(at * 1000, step)),
       },
       {
         ...axis,
@@ -229,7 +239,7 @@ function optionsOf(
       ...colours.map((stroke) => ({
         stroke,
         width: 1.5,
-        points: { show: false },
+        points: { show: false, filter: isolatedPoints, size: 4, fill: stroke },
         spanGaps: false,
       })),
     ],

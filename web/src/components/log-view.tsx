@@ -4,7 +4,7 @@ import { useEffect, useRef, useState } from "preact/hooks"
 import type { Resource } from "../api/http.ts"
 import { useLive } from "../api/polling.ts"
 import { listed, plural, time } from "../lib/format.ts"
-import { LogFollower, readable, type Log, type LogLine, type LogQuery } from "../lib/logs.ts"
+import { LogFollower, readable, SERVER_ERRORS, type Log, type LogLine, type LogQuery } from "../lib/logs.ts"
 import { link } from "../lib/router.ts"
 import { rangeParams } from "../lib/time-range.ts"
 import { Async } from "./async.tsx"
@@ -49,16 +49,12 @@ export function LogView({ query, rows }: { query: LogQuery; rows: number }) {
             onScroll={scrolled}
             tabIndex={0}
             role="log"
-            aria-label={`Output of ${query.role}`}
+            aria-label={`${query.access ? "Access log" : "Output"} of ${query.role}`}
             aria-live="off"
             style={`--lines:${rows}`}
           >
-            {lines.length === 0 && (
-              <p class="soft">
-                {pending > 0 ? "Searching …" : query.text ? `No line contains “${query.text}”.` : "No output."}
-              </p>
-            )}
-            {lines.slice(follows ? -ROWS_WHILE_FOLLOWING : 0).map((line) => renderLine(query.role, line))}
+            {lines.length === 0 && <p class="soft">{pending > 0 ? "Searching …" : emptyText(query)}</p>}
+            {lines.slice(follows ? -ROWS_WHILE_FOLLOWING : 0).map((line) => renderLine(query, line))}
           </div>
           <p class="small soft">
             {plural(lines.length, "line")} from {plural(query.nodes.length - pending, "node")}
@@ -72,17 +68,24 @@ export function LogView({ query, rows }: { query: LogQuery; rows: number }) {
   )
 }
 
+function emptyText({ text, access }: LogQuery): string {
+  if (access && text === SERVER_ERRORS) return "No server errors."
+  if (text) return `No line contains “${text}”.`
+  return access ? "No requests." : "No output."
+}
+
 /** A line never changes, and Preact skips a node that it has seen before. */
 const rendered = new WeakMap<LogLine, VNode>()
 
-function renderLine(role: string, line: LogLine): VNode {
+function renderLine({ role, access }: LogQuery, line: LogLine): VNode {
   if (!rendered.has(line)) {
-    const { at, node, text } = line
+    const { at, node } = line
+    const text = access ? line.text.replace(/^\d{4}-\S+ /, "") : line.text // the time has a column of its own
     const instance = line.instance.split("/").at(-1)
     const around = link("logs", {
       role,
       node,
-      instance,
+      ...(access ? { of: "access" } : { instance }),
       ...rangeParams({ from: at - CONTEXT_MS, to: at + CONTEXT_MS }),
     })
     const cut = text.length - LINE_CHARACTERS_MAX

@@ -1,66 +1,53 @@
 /** Graphs of the requests, resource usage and restarts of a role or project. */
+import { fetchGrid } from "../api/cantal.ts"
 import { useData } from "../api/polling.ts"
-import type { RoleInfo } from "../api/types.ts"
+import type { Project, RoleInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
 import { graphGroups, type Instance } from "../lib/cluster.ts"
-import type { Unit } from "../lib/format.ts"
-import type { TimeRange } from "../lib/time-range.ts"
+import { duration } from "../lib/format.ts"
+import {
+  linePerService,
+  oneLine,
+  TRAFFIC,
+  USAGE,
+  USAGE_PER_INSTANCE,
+  type GraphSpec,
+  type Lines,
+} from "../lib/graph-queries.ts"
+import { peakOf } from "../lib/incidents.ts"
+import { setParams } from "../lib/router.ts"
+import { gridOf, isCoarse, minuteParams, minutesOf, windowOf, type TimeRange } from "../lib/time-range.ts"
 import { TimeRangePicker } from "./controls.tsx"
 import { Graph } from "./graph.tsx"
+import { decisionMarkers, releaseMarkers } from "./markers.tsx"
 
-const requests = (matcher: string) => `rate(http_requests_total{${matcher}}[30s])`
-const NO_REQUESTS = "No data. Serve a domain, or export the counter http_requests_total with the label code."
+const CLICK_TOLERANCE_STEPS = 4 // a spike can be one pixel wide
 
-const ingressRequests = (matcher: string) => `sum by (daemon) (rate(manor_ingress_requests_total{${matcher}}[30s]))`
+function queriesOf({ query, ingress }: GraphSpec, role: string, lines: Lines[], seconds: number): string[] {
+  const queries = lines.map((line) => query(line, seconds))
+  if (!ingress) return queries
+  return [...queries, `label_replace(${ingress(role, seconds)}, "daemon", "$1 at the ingress", "daemon", "(.*)")`]
+}
 
-type Query = (matcher: string) => string
+function graphProps(spec: GraphSpec, role: string, lines: Lines[], range: TimeRange) {
+  const { title, unit, empty } = spec
+  const seconds = unit === "count" ? Math.max(60, windowOf(range)) : windowOf(range) // the archive counts whole minutes
+  return {
+    title: unit === "count" ? `${title} per ${duration(seconds * 1000)}` : title,
+    queries: queriesOf(spec, role, lines, seconds),
+    unit,
+    empty,
+    range,
+    height: 130,
+  }
+}
 
-/** `ingress` is the same as measured by the ingress, which needs nothing of the application but knows no versions. */
-const GRAPHS: { title: string; unit: Unit; query: Query; ingress?: Query; empty?: string }[] = [
-  {
-    title: "Request rate",
-    unit: "rate",
-    query: (m) => `sum(${requests(m)})`,
-    ingress: ingressRequests,
-    empty: NO_REQUESTS,
-  },
-  {
-    title: "Errors (5xx)",
-    unit: "rate",
-    // Zero only if the requests have a status at all.
-    query: (m) => {
-      const withStatus = (pattern: string) =>
-        `sum(${["code", "status"].map((label) => requests(`${m},${label}=~"${pattern}"`)).join(" or ")})`
-      return `${withStatus("5..")} or 0 * ${withStatus(".+")}`
-    },
-    ingress: (m) => `${ingressRequests(`${m},code=~"5.."`)} or 0 * ${ingressRequests(m)}`,
-    empty: NO_REQUESTS,
-  },
-  {
-    title: "Latency, 95th percentile",
-    unit: "seconds",
-    query: (m) =>
-      `histogram_quantile(0.95, sum by (le) (rate(http_request_duration_seconds_bucket{${m}}[30s]) or rate(http_request_seconds_bucket{${m}}[30s])))`,
-    ingress: (m) =>
-      `histogram_quantile(0.95, sum by (daemon, le) (rate(manor_ingress_request_duration_seconds_bucket{${m}}[30s])))`,
-    empty: "No data. Serve a domain, or export the histogram http_request_duration_seconds.",
-  },
-  { title: "CPU per instance", unit: "cores", query: (m) => `avg(rate(container_cpu_usage_seconds_total{${m}}[30s]))` },
-  { title: "Memory, largest instance", unit: "bytes", query: (m) => `max(container_memory_working_set_bytes{${m}})` },
-  {
-    title: "Restarts per minute",
-    unit: "count",
-    query: (m) => `round(sum(increase(lithos_failures_total{${m}}[1m]))) or 0 * sum(lithos_starts_total{${m}})`,
-  },
-]
+type Props = { name: string; instances: Instance[]; range: TimeRange }
 
-type Props = { name: string; role: RoleInfo; instances: Instance[]; range: TimeRange }
-
-export function Performance({ name, role, instances, range }: Props) {
-  const groups = graphGroups(role, instances)
-  const atIngress = (query: Query) =>
-    `label_replace(${query(`role=${JSON.stringify(name)}`)}, "daemon", "$1 at the ingress", "daemon", "(.*)")`
-  const markers = useData(api.decisions({ role: name }, range))?.decisions
+export function Performance({ name, role, instances, range }: Props & { role: RoleInfo }) {
+  const groups = graphGroups(isCoarse(range) ? { ...role, update: null } : role, instances)
+  const lines = groups.map((group) => oneLine(group.matcher))
+  const markers = decisionMarkers(useData(api.decisions({ role: name }, range))?.decisions)
   return (
     <section aria-labelledby="performance">
       <div class="title">
@@ -68,18 +55,46 @@ export function Performance({ name, role, instances, range }: Props) {
         <TimeRangePicker range={range} />
       </div>
       <div class="graphs three">
-        {GRAPHS.map(({ query, ingress, ...graph }) => (
+        {[...TRAFFIC, ...(isCoarse(range) ? USAGE : USAGE_PER_INSTANCE)].map((spec) => (
           <Graph
-            key={graph.title}
-            {...graph}
-            queries={[...groups.map((one) => query(one.matcher)), ...(ingress ? [atIngress(ingress)] : [])]}
-            names={groups.map((one) => one.name)}
-            range={range}
+            key={spec.title}
+            {...graphProps(spec, name, lines, range)}
+            names={groups.map((group) => group.name)}
             markers={markers}
-            height={130}
           />
         ))}
       </div>
     </section>
+  )
+}
+
+type ProjectProps = Props & { project: Project; of: "traffic" | "usage"; minute?: number }
+
+/** A click selects the minute nearby in which the graph is highest. */
+export function ProjectGraphs({ name, project, instances, range, of, minute }: ProjectProps) {
+  const comparesVersions = project.role.update !== null && range.span !== undefined && !isCoarse(range)
+  const groups = comparesVersions ? graphGroups(project.role, instances) : undefined
+  const sandbox = project.role.sandbox || name
+  const lines = groups?.map((group) => oneLine(group.matcher)) ?? [linePerService(sandbox)]
+  const markers = releaseMarkers(project.releases)
+  const select = async (spec: GraphSpec, at: number) => {
+    const tolerance = CLICK_TOLERANCE_STEPS * gridOf(range).step * 1000
+    const steps = minutesOf({ from: at - tolerance, to: at + tolerance })
+    const grid = await fetchGrid(queriesOf(spec, name, lines, steps.step), steps).catch(() => undefined)
+    setParams(minuteParams(grid ? peakOf(grid, at) : at), "push")
+  }
+  return (
+    <div class="graphs three">
+      {(of === "traffic" ? TRAFFIC : comparesVersions ? USAGE_PER_INSTANCE : USAGE).map((spec) => (
+        <Graph
+          key={spec.title}
+          {...graphProps(spec, name, lines, range)}
+          names={groups?.map((group) => group.name)}
+          markers={markers}
+          selected={minute}
+          select={(at) => void select(spec, at)}
+        />
+      ))}
+    </div>
   )
 }

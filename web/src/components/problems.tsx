@@ -5,6 +5,7 @@ import type { Problem, RoleInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
 import { headlineOf, isKind, withProblems, type Instance } from "../lib/cluster.ts"
 import { duration } from "../lib/format.ts"
+import { SERVER_ERRORS } from "../lib/logs.ts"
 import { link } from "../lib/router.ts"
 import { Command } from "./dialog.tsx"
 import { assignRoleColours } from "./instance-blocks.tsx"
@@ -92,7 +93,8 @@ export function RoleProblems({ name, instances }: { name: string; instances: Ins
 function logsOf(problem: Problem): string | null {
   const [role, node] = [problem.role, problem.nodes[0] ?? ""]
   if (isKind(problem, "render_failed")) return link("logs", { role, node, of: "deployments" })
+  if (isKind(problem, "requests_failing")) return link("logs", { role, of: "access", text: SERVER_ERRORS })
   if (isKind(problem, "job_failed")) return link("logs", { role, node, instance: `cmd.${problem.subject}` })
-  if (!isKind(problem, "crash_loop", "not_ready", "update_rolled_back")) return null
+  if (!isKind(problem, "crash_loop", "not_ready", "update_rolled_back", "release_worse")) return null
   return link("logs", { role, node, instance: problem.instances[node]?.[0]?.split("/").at(-1) })
 }

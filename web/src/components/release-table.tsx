@@ -1,16 +1,11 @@
 /** A project's releases, as `manor releases` lists them, with a rollback to each that the nodes keep. */
 import { useState } from "preact/hooks"
-import type { Origin, Project, ReleaseInfo } from "../api/types.ts"
+import type { Project, ReleaseInfo } from "../api/types.ts"
 import { time } from "../lib/format.ts"
 import { ActionButton } from "./dialog.tsx"
+import { Changes, Commit, Result, WatchVerdict } from "./release-details.tsx"
 
 const SHOWN_AT_FIRST = 5
-const TONES: Partial<Record<ReleaseInfo["result"], string>> = {
-  failed: "critical",
-  refused: "critical",
-  replaced: "soft",
-  inactive: "soft",
-}
 
 export function ReleaseTable({ name, project: { releases, role } }: { name: string; project: Project }) {
   const [all, setAll] = useState(false)
@@ -24,7 +19,7 @@ export function ReleaseTable({ name, project: { releases, role } }: { name: stri
             <tr>
               <th>Version</th>
               <th class="rare">Deployed</th>
-              <th class="rare">Commit</th>
+              <th class="rare">Commit and changes</th>
               <th class="rare">By</th>
               <th>Result</th>
               <th>
@@ -42,6 +37,7 @@ export function ReleaseTable({ name, project: { releases, role } }: { name: stri
                     {origin && (
                       <div class="narrow-only small breaks">
                         {origin.commit && <Commit origin={origin} />}
+                        <Changes release={release} />
                         <div class="soft">
                           {time(origin.deployed_at)}, {origin.deployer}
                         </div>
@@ -49,10 +45,14 @@ export function ReleaseTable({ name, project: { releases, role } }: { name: stri
                     )}
                   </td>
                   <td class="rare nowrap">{origin ? time(origin.deployed_at) : "–"}</td>
-                  <td class="rare breaks">{origin?.commit ? <Commit origin={origin} /> : "–"}</td>
+                  <td class="rare breaks">
+                    {origin?.commit ? <Commit origin={origin} /> : !release.changes?.length && "–"}
+                    <Changes release={release} />
+                  </td>
                   <td class="rare">{origin?.deployer ?? "–"}</td>
                   <td>
                     <Result release={release} />
+                    {release.verdict && <WatchVerdict verdict={release.verdict} />}
                   </td>
                   <td class="right">{role.update === null && <RollBack name={name} release={release} />}</td>
                 </tr>
@@ -67,28 +67,6 @@ export function ReleaseTable({ name, project: { releases, role } }: { name: stri
         </p>
       )}
     </section>
-  )
-}
-
-function Commit({ origin: { commit, subject, branch, dirty } }: { origin: Origin }) {
-  return (
-    <>
-      <span class="mono soft" title={branch ? `${commit} on ${branch}` : commit!}>
-        {commit!.slice(0, 8)}
-      </span>{" "}
-      <span>{subject}</span>
-      {dirty && <div class="small warning">with uncommitted changes</div>}
-    </>
-  )
-}
-
-function Result({ release: { result, reason, kept } }: { release: ReleaseInfo }) {
-  return (
-    <span class={TONES[result]}>
-      {result === "current" ? <strong>{result}</strong> : result}
-      {result === "replaced" && !kept && ", no longer kept"}
-      {reason && <span class="breaks">: {reason}</span>}
-    </span>
   )
 }
 

@@ -75,7 +75,7 @@ function Row({ status, image, isOpen }: { status: ServiceStatus; image: ImageSou
     <tr>
       <td>
         {isJob ? (
-          <span class="job breaks">{service}</span>
+          <span class="job">{service}</span>
         ) : (
           <button
             class="plain opener"

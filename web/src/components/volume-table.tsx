@@ -20,7 +20,7 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
               <th>Size</th>
               <th class="rare">Used by</th>
               <th>Last backup</th>
-              <th class="rare">Next in cluster</th>
+              <th class="rare">Next backup in the cluster</th>
             </tr>
           </thead>
           <tbody>
@@ -50,7 +50,7 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
         </table>
       </div>
       <p class="small soft">
-        To save, load or move one, see <code>manor volumes --help</code>.
+        To save, load or move one, see <code class="nowrap">manor volumes --help</code>.
       </p>
     </section>
   )
@@ -59,7 +59,7 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
 /** The newest backup of each kind. */
 function LastBackups({ volume: { off_site: offSite, backups, saved } }: { volume: VolumeInfo }) {
   const stored = backups?.[0]
-  if (!offSite && !stored && !saved) return <>never</>
+  if (!offSite && !stored && !saved) return <span class="warning">never</span>
   return (
     <>
       {offSite && (

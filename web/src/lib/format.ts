@@ -29,7 +29,8 @@ export function count(value: number): string {
 
 export const percent = (share: number): string =>
   `${share >= 0.1 ? Math.round(share * 100) : short(Math.round(share * 1000) / 10)} %`
-export const cores = (value: number): string => `${short(value)} ${short(value) === "1" ? "core" : "cores"}`
+export const cores = (value: number): string =>
+  `${short(Number(value.toFixed(5)))} ${short(value) === "1" ? "core" : "cores"}`
 
 /** Two units at most: "3 s", "4 min", "2 h 5 min", "3 d 4 h". */
 export function duration(ms: number): string {
@@ -53,6 +54,15 @@ const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" })
 export function time(ms: number, now = Date.now()): string {
   const day = DAY.format(ms)
   return day === DAY.format(now) ? CLOCK.format(ms) : `${day} ${CLOCK.format(ms)}`
+}
+
+/** The same without seconds. */
+export const minuteTime = (ms: number, now = Date.now()): string => time(ms, now).slice(0, -3)
+
+/** A tick of a time axis whose ticks are `step` seconds apart. Midnight is named by its day. */
+export function tickLabel(ms: number, step: number): string {
+  const text = clock(ms)
+  return step >= 86_400 || text === "00:00:00" ? DAY.format(ms) : text.slice(0, step < 60 ? 8 : 5)
 }
 
 export const clock = (ms: number): string => CLOCK.format(ms)

@@ -1,7 +1,7 @@
 /** Fetches a role's output from all of its nodes and merges it by time. The nodes do the searching. */
 import { RequestError, type Params } from "../api/http.ts"
 import type { OutputLine, OutputPage } from "../api/types.ts"
-import { output } from "../api/verwalter.ts"
+import { accessLog, output } from "../api/verwalter.ts"
 import { bounds, type TimeRange } from "./time-range.ts"
 
 export type LogQuery = {
@@ -12,7 +12,13 @@ export type LogQuery = {
   instance?: string
   text?: string
   context?: number
+  access?: boolean // the ingress's access log instead of the output
 }
+
+/** In an access log, the status follows the quoted request. */
+export const SERVER_ERRORS = '" 5'
+
+const readerOf = (query: LogQuery) => (query.access ? accessLog : output)
 
 /** `number` counts lines in order of arrival. */
 export type LogLine = OutputLine & { node: string; number: number }
@@ -81,7 +87,10 @@ export class LogFollower {
     const fetchNode = async (node: string) => {
       try {
         const signal = AbortSignal.any([stop, AbortSignal.timeout(NODE_TIMEOUT_MS)])
-        const page = filtered(await output({ ...this.params, node, after: this.cursors.get(node) }, signal), this.query)
+        const page = filtered(
+          await readerOf(this.query)({ ...this.params, node, after: this.cursors.get(node) }, signal),
+          this.query,
+        )
         this.cursors.set(node, page.next)
         this.errors.delete(node)
         if (page.warnings?.length) this.warnings.set(node, page.warnings.join("; "))
@@ -119,7 +128,7 @@ export async function exportLog(query: LogQuery): Promise<string> {
     try {
       let page: OutputPage | undefined
       do {
-        page = filtered(await output({ ...params, node, after: page?.next }), query)
+        page = filtered(await readerOf(query)({ ...params, node, after: page?.next }), query)
         for (const { at, instance, text } of page.lines)
           lines.push({ at, text: `${new Date(at).toISOString()} ${node} ${instance} | ${readable(text)}\n` })
         for (const warning of page.warnings ?? []) notes.add(`${node}: ${warning}`)

@@ -9,6 +9,7 @@ export type Grid = {
   count: number
   series: { query: number; labels: Labels; values: (number | null)[] }[]
   warnings: string[]
+  infos?: string[]
 }
 
 /** The part of the old grid that is still in the window, overwritten by what is new. */

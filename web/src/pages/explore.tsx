@@ -6,6 +6,7 @@ import { decisions } from "../api/verwalter.ts"
 import { LoadError, Loading } from "../components/async.tsx"
 import { TimeRangePicker } from "../components/controls.tsx"
 import { Graph, textOf } from "../components/graph.tsx"
+import { decisionMarkers } from "../components/markers.tsx"
 import { plural, withUnit } from "../lib/format.ts"
 import { completions, FUNCTIONS, placeAt, unitOf, type Place } from "../lib/promql.ts"
 import { link, setParams } from "../lib/router.ts"
@@ -57,7 +58,7 @@ function Examples() {
 function Result({ query, range }: { query: string; range: TimeRange }) {
   const now = useLive(instant(query))
   const values = now.data
-  const markers = useData(isStandalone() ? null : decisions({}, range))?.decisions
+  const markers = decisionMarkers(useData(isStandalone() ? null : decisions({}, range))?.decisions)
   if (now.error !== undefined && values === undefined)
     return (
       <p class="critical mono" role="alert">

@@ -1,8 +1,8 @@
-/** The Logs page: search, follow and download the output of instances and jobs, or read a node's deployment logs. */
+/** The Logs page: search, follow and download the output of instances and jobs and the access log, or read a node's deployment logs. */
 import { useState } from "preact/hooks"
 import { useData, useLive } from "../api/polling.ts"
 import type { RoleInfo } from "../api/types.ts"
-import { deploymentLog, deployments, instances, project, roles, whoami } from "../api/verwalter.ts"
+import { briefNodes, deploymentLog, deployments, instances, project, roles, whoami } from "../api/verwalter.ts"
 import { Async } from "../components/async.tsx"
 import { SearchField, Select, TimeRangePicker } from "../components/controls.tsx"
 import { LogView } from "../components/log-view.tsx"
@@ -16,13 +16,17 @@ import { parseRange } from "../lib/time-range.ts"
 
 export function LogsPage({ params }: { params: URLSearchParams }) {
   const showsOutput = params.get("of") !== "deployments"
+  const access = params.get("of") === "access"
   return (
     <section>
       <div class="title">
         <h1>Logs</h1>
         <span class="choice">
-          <button aria-pressed={showsOutput} onClick={() => setParams({ of: null })}>
+          <button aria-pressed={showsOutput && !access} onClick={() => setParams({ of: null })}>
             Output
+          </button>
+          <button aria-pressed={access} onClick={() => setParams({ of: "access", instance: null })}>
+            Access log
           </button>
           <button aria-pressed={!showsOutput} onClick={() => setParams({ of: "deployments" })}>
             Deployments
@@ -34,7 +38,7 @@ export function LogsPage({ params }: { params: URLSearchParams }) {
           Object.keys(all).length === 0 ? (
             <p class="quiet">Nothing is deployed yet.</p>
           ) : (
-            <Logs roles={all} params={params} showsOutput={showsOutput} />
+            <Logs roles={all} params={params} showsOutput={showsOutput} access={access} />
           )
         }
       </Async>
@@ -42,21 +46,25 @@ export function LogsPage({ params }: { params: URLSearchParams }) {
   )
 }
 
-type Props = { roles: Record<string, RoleInfo>; params: URLSearchParams; showsOutput: boolean }
+type Props = { roles: Record<string, RoleInfo>; params: URLSearchParams; showsOutput: boolean; access: boolean }
 
-function Logs({ roles, params, showsOutput }: Props) {
+function Logs({ roles, params, showsOutput, access }: Props) {
   const [caller, nouns] = [useData(whoami()), useRoleNouns()]
   const names = Object.keys(roles).filter((name) => !isRemoved(roles[name]!))
   // A limited token may be unable to read the logs of other projects.
   const role = params.get("role") ?? names.find((name) => mayActOn(caller, name)) ?? names[0] ?? Object.keys(roles)[0]!
   const isProject = useProjects()?.has(role)
   const services = useData(isProject ? project(role) : null)?.services.map((one) => one.service)
-  const nodes = (roles[role]?.nodes ?? []).toSorted(naturally)
+  const range = parseRange(params)
+  // Any node's ingress serves the role, and any node may have run it earlier.
+  const allNodes = useData(access || isProject || Object.values(range).some(Boolean) ? briefNodes() : null)
+  const nodes = (showsOutput && allNodes ? Object.keys(allNodes) : (roles[role]?.nodes ?? [])).toSorted(naturally)
   const node = params.get("node") ?? (showsOutput ? "" : (nodes[0] ?? ""))
   const query = {
     role,
     nodes: node ? [node] : nodes,
-    range: parseRange(params),
+    range,
+    access,
     service: params.get("service") ?? "",
     instance: params.get("instance") ?? "",
     text: params.get("text") ?? "",
@@ -99,13 +107,15 @@ function Logs({ roles, params, showsOutput }: Props) {
         />
         {showsOutput && (
           <>
-            <Select
-              label="Instance"
-              all="All instances and jobs"
-              value={query.instance}
-              options={sources}
-              choose={(instance) => setParams({ instance })}
-            />
+            {!access && (
+              <Select
+                label="Instance"
+                all="All instances and jobs"
+                value={query.instance}
+                options={sources}
+                choose={(instance) => setParams({ instance })}
+              />
+            )}
             <SearchField label="Search text" value={query.text} />
             {query.text && (
               <Select
@@ -135,7 +145,10 @@ function Download({ query }: { query: LogQuery }) {
   const download = async () => {
     setBusy(true)
     const href = URL.createObjectURL(new Blob([await exportLog(query)], { type: "text/plain" }))
-    Object.assign(document.createElement("a"), { href, download: `${query.role}.log` }).click()
+    Object.assign(document.createElement("a"), {
+      href,
+      download: `${query.role}${query.access ? "-access" : ""}.log`,
+    }).click()
     setTimeout(() => URL.revokeObjectURL(href), 60_000)
     setBusy(false)
   }

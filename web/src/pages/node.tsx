@@ -1,18 +1,19 @@
 /** The node page: problems, drain and maintenance, instances, resource graphs and processes. */
 import * as cantal from "../api/cantal.ts"
 import { useData, useLive } from "../api/polling.ts"
-import type { Decision, NodeInfo } from "../api/types.ts"
+import type { NodeInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
 import { Async, Loading } from "../components/async.tsx"
 import { TimeRangePicker } from "../components/controls.tsx"
 import { ActionButton } from "../components/dialog.tsx"
 import { Graph } from "../components/graph.tsx"
+import { decisionMarkers, type Marker } from "../components/markers.tsx"
 import { InstanceTable } from "../components/instance-table.tsx"
 import { modeLabel, NodeTiles } from "../components/node-tiles.tsx"
 import { ProblemList, useInstances } from "../components/problems.tsx"
 import { ProcessTable } from "../components/process-table.tsx"
 import { bytes, cores, duration, listed } from "../lib/format.ts"
-import { parseRange, type TimeRange } from "../lib/time-range.ts"
+import { isCoarse, parseRange, windowOf, type TimeRange } from "../lib/time-range.ts"
 
 export function NodePage({ params }: { params: URLSearchParams }) {
   const [name, range] = [params.get("name") ?? "", parseRange(params, "1 h")]
@@ -20,7 +21,7 @@ export function NodePage({ params }: { params: URLSearchParams }) {
   const node = nodes.data && Object.hasOwn(nodes.data, name) ? nodes.data[name] : undefined
   const isGone = nodes.data !== undefined && node === undefined
   const instances = useInstances()?.filter((one) => one.node === name)
-  const markers = useData(api.decisions({ host: name }, range))?.decisions
+  const markers = decisionMarkers(useData(api.decisions({ host: name }, range))?.decisions)
   return (
     <>
       <header>
@@ -146,11 +147,16 @@ function NodeActions({ name, nodes }: { name: string; nodes: Record<string, Node
   )
 }
 
-function Resources({ name, ...shared }: { name: string; range: TimeRange; markers?: Decision[] }) {
+function Resources({ name, ...shared }: { name: string; range: TimeRange; markers?: Marker[] }) {
   const here = `instance=${JSON.stringify(name)}`
-  const rate = (metric: string, more = "") => `(rate(node_${metric}_total{${here}${more}}[30s]))`
-  const bytes = (metric: string) => `node_${metric}_bytes{${here}}`
-  const diskUsed = `(${bytes("filesystem_size")} - ${bytes("filesystem_free")})` // without reserved blocks, as in df
+  const window = `[${windowOf(shared.range)}s]`
+  const rate = (metric: string, more = "") => `(rate(node_${metric}_total{${here}${more}}${window}))`
+  // lithos has small mounts for each image, which come and go with deployments.
+  const bytes = (metric: string) => `node_${metric}_bytes{${here},mountpoint!~"/run/lithos/.*"}`
+  // A long step shows its fullest moment.
+  const least = (metric: string) =>
+    isCoarse(shared.range) ? `min_over_time(${bytes(metric)}${window})` : bytes(metric)
+  const diskUsed = `(${least("filesystem_size")} - ${least("filesystem_free")})` // without reserved blocks, as in df
   return (
     <section aria-labelledby="resources">
       <div class="title">
@@ -170,7 +176,7 @@ function Resources({ name, ...shared }: { name: string; range: TimeRange; marker
           unit="share"
           most={1}
           names={["in use"]}
-          queries={[`1 - ${bytes("memory_MemAvailable")} / ${bytes("memory_MemTotal")}`]}
+          queries={[`1 - ${least("memory_MemAvailable")} / ${least("memory_MemTotal")}`]}
         />
         <Graph
           {...shared}
@@ -191,7 +197,7 @@ function Resources({ name, ...shared }: { name: string; range: TimeRange; marker
           title="Disk space used"
           unit="share"
           most={1}
-          queries={[`max by (mountpoint) (${diskUsed} / (${diskUsed} + ${bytes("filesystem_avail")}))`]}
+          queries={[`max by (mountpoint) (${diskUsed} / (${diskUsed} + ${least("filesystem_avail")}))`]}
         />
       </div>
     </section>

@@ -1,12 +1,15 @@
-/** The page of a Compose project: URLs, problems, services, volumes, releases, graphs and live output. */
+/** The page of a Compose project: problems, URLs, traffic, services, releases, resource usage, volumes and live output. */
 import { useEffect } from "preact/hooks"
 import { useData, useLive } from "../api/polling.ts"
 import type { Endpoint, Project } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
 import { Async, Loading } from "../components/async.tsx"
+import { TimeRangePicker } from "../components/controls.tsx"
+import { Incidents } from "../components/incidents.tsx"
 import { Blocks, colourOf } from "../components/instance-blocks.tsx"
 import { LogView } from "../components/log-view.tsx"
-import { Performance } from "../components/performance.tsx"
+import { Minute } from "../components/minute.tsx"
+import { ProjectGraphs } from "../components/performance.tsx"
 import { RoleProblems, useInstances } from "../components/problems.tsx"
 import { SiteLink, useProjects } from "../components/projects.tsx"
 import { ReleaseTable } from "../components/release-table.tsx"
@@ -18,7 +21,7 @@ import { isRemoved, newerVersion } from "../lib/cluster.ts"
 import { describeEndpoint, publicHost, urlOf } from "../lib/endpoints.ts"
 import { listed } from "../lib/format.ts"
 import { go, link } from "../lib/router.ts"
-import { parseRange } from "../lib/time-range.ts"
+import { parseRange, parseTime } from "../lib/time-range.ts"
 import { RolePage } from "./role.tsx"
 
 type PageProps = { params: URLSearchParams }
@@ -65,6 +68,9 @@ function Deployed({ name, params }: PageProps & { name: string }) {
   const instances = useInstances()?.filter((one) => one.role === name) ?? []
   const project = live.data
   const role = project?.role
+  const range = parseRange(params, "1 h")
+  const minute = parseTime(params, "at")
+  const graphs = { name, instances, range, minute }
   return (
     <>
       <header>
@@ -80,6 +86,7 @@ function Deployed({ name, params }: PageProps & { name: string }) {
             </div>
           )}
         </div>
+        <RoleProblems name={name} instances={instances} />
         <Async of={live}>
           {({ role, services }) => (
             <p class="soft">
@@ -90,24 +97,37 @@ function Deployed({ name, params }: PageProps & { name: string }) {
         </Async>
         {instances.length > 0 && <Blocks instances={instances} newer={role && newerVersion(role)} />}
         {project && <Endpoints endpoints={project.endpoints} />}
-        <RoleProblems name={name} instances={instances} />
         {role && <RolloutProgress name={name} role={role} instances={instances} />}
       </header>
       {project && role && (
         <>
+          <section aria-labelledby="traffic">
+            <div class="title">
+              <h2 id="traffic">Traffic</h2>
+              <TimeRangePicker range={range} />
+            </div>
+            <ProjectGraphs {...graphs} project={project} of="traffic" />
+            <p class="small soft">
+              Triangles mark releases. Click a spike for that minute’s release and logs, or drag to zoom.
+            </p>
+            <Incidents name={name} releases={project.releases} range={range} />
+          </section>
+          {minute && <Minute name={name} releases={project.releases} from={minute} />}
           <ServiceTable project={project} instances={instances} open={params.get("service")} />
-          <VolumeTable name={name} project={project} />
           <ReleaseTable name={name} project={project} />
+          <section aria-labelledby="resources">
+            <h2 id="resources">Resources</h2>
+            <ProjectGraphs {...graphs} project={project} of="usage" />
+          </section>
+          <VolumeTable name={name} project={project} />
           <section aria-labelledby="output">
             <div class="title">
               <h2 id="output">Logs</h2>
+              <a href={link("logs", { role: name, of: "access" })}>Access log</a>
               <a href={link("logs", { role: name })}>Search and download</a>
             </div>
             <LogView query={{ role: name, nodes: role.nodes, range: {} }} rows={12} />
           </section>
-          {instances.length > 0 && (
-            <Performance name={name} role={role} instances={instances} range={parseRange(params, "15 min")} />
-          )}
         </>
       )}
     </>

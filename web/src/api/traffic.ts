@@ -1,0 +1,51 @@
+/** A project's requests and server errors, as the ingress has counted them. */
+import { ingressCount } from "../lib/graph-queries.ts"
+import type { Interval, Served } from "../lib/incidents.ts"
+import { minutesOf, resolve, type TimeRange } from "../lib/time-range.ts"
+import { fetchGrid, QUEUED_TIMEOUT_MS, type Grid } from "./cantal.ts"
+import type { Resource } from "./http.ts"
+
+const counts = (role: string, seconds: number, by = "") =>
+  (["failed", "all"] as const).map((which) => `sum${by}(${ingressCount(role, seconds, which)})`)
+
+/** Errors and requests, minute by minute. */
+export function errorsAndRequests(role: string, range: TimeRange): Resource<Grid> {
+  const { from, to } = resolve(range)
+  return {
+    key: `errors ${JSON.stringify([role, range])}`,
+    label: "errors",
+    every: Math.max(15_000, (to - from) / 5000),
+    timeout: QUEUED_TIMEOUT_MS,
+    load(_before, stop) {
+      const steps = minutesOf(resolve(range))
+      return fetchGrid(counts(role, steps.step), steps, stop)
+    },
+  }
+}
+
+/** By service and version, the most errors first. */
+export function served(role: string, { from, to }: Interval): Resource<Served[]> {
+  return {
+    key: `served ${JSON.stringify([role, from, to])}`,
+    label: "errors by release",
+    every: to > Date.now() ? 5000 : 60_000,
+    timeout: QUEUED_TIMEOUT_MS,
+    async load(_before, stop) {
+      const step = (to - from) / 1000
+      const grid = await fetchGrid(
+        counts(role, step, " by (daemon, version) "),
+        { start: to / 1000, step, count: 1 },
+        stop,
+      )
+      const rows = new Map<string, Served>()
+      for (const { query, labels, values } of grid.series) {
+        const { daemon: service = "", version = "" } = labels
+        const key = `${service} ${version}`
+        const row = rows.get(key) ?? { service, versions: version.split(","), errors: 0, requests: 0 }
+        row[query === 0 ? "errors" : "requests"] = Math.round(values[0] ?? 0)
+        rows.set(key, row)
+      }
+      return [...rows.values()].filter((row) => row.requests > 0).sort((a, b) => b.errors - a.errors)
+    },
+  }
+}

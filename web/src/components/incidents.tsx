@@ -1,0 +1,102 @@
+/** The periods in which a project's requests failed, each with its release. */
+import { useState } from "preact/hooks"
+import { useLive } from "../api/polling.ts"
+import * as traffic from "../api/traffic.ts"
+import type { ReleaseInfo } from "../api/types.ts"
+import { count, duration, listed, minuteTime, percent } from "../lib/format.ts"
+import {
+  ERROR_SHARE_MIN,
+  findIncidents,
+  mostFailing,
+  total,
+  valuesOf,
+  type Incident,
+  type Served,
+} from "../lib/incidents.ts"
+import { linkHere } from "../lib/router.ts"
+import { MINUTE_MS, minuteParams, rangeParams, SPANS, type TimeRange } from "../lib/time-range.ts"
+import { LoadError } from "./async.tsx"
+import { MissingData } from "./graph.tsx"
+import { ReleaseSummary } from "./release-details.tsx"
+
+const SHOWN_AT_ONCE = 3
+const SERVED_ROWS_MAX = 4
+const ZOOM_MARGIN_MS = 15 * MINUTE_MS
+
+type Props = { name: string; releases: ReleaseInfo[] }
+
+/** Covers at least a day unless the range is fixed, so that last night shows without being searched for. */
+export function Incidents({ name, releases, range }: Props & { range: TimeRange }) {
+  const span = range.span && Math.max(range.span, SPANS["24 h"])
+  const live = useLive(traffic.errorsAndRequests(name, span ? { span } : range))
+  const [limit, setLimit] = useState(SHOWN_AT_ONCE)
+  const grid = live.data
+  if (grid === undefined || grid.series.length === 0) return <LoadError of={live} />
+  const errors = Math.round(total(valuesOf(grid, 0)))
+  const requests = Math.round(total(valuesOf(grid, 1)))
+  const incidents = findIncidents(grid).sort((a, b) => b.errors - a.errors)
+  const period = !span ? "this time range" : `the last ${span === SPANS["24 h"] ? "24 h" : duration(span)}`
+  return (
+    <div class="incidents">
+      <p>
+        <strong>Server errors in {period}:</strong> {errors === 0 ? "none" : count(errors)} of {count(requests)}{" "}
+        requests
+        {errors > 0 && incidents.length === 0 && `, always below ${percent(ERROR_SHARE_MIN)}`}.
+      </p>
+      <LoadError of={live} />
+      <MissingData warnings={grid.warnings} infos={grid.infos} />
+      {incidents.length > 0 && (
+        <ul aria-label="Periods with errors, the worst first">
+          {incidents.slice(0, limit).map((incident) => (
+            <IncidentRow key={incident.from} name={name} releases={releases} incident={incident} />
+          ))}
+        </ul>
+      )}
+      {incidents.length > limit && (
+        <p>
+          <button onClick={() => setLimit(limit + 3 * SHOWN_AT_ONCE)}>
+            Show smaller ones ({incidents.length - limit})
+          </button>
+        </p>
+      )}
+    </div>
+  )
+}
+
+function IncidentRow({ name, releases, incident }: Props & { incident: Incident }) {
+  const { from, to, errors, peak } = incident
+  const served = useLive(traffic.served(name, incident))
+  const release = served.data && mostFailing(releases, served.data, incident)
+  const now = Math.ceil(Date.now() / MINUTE_MS) * MINUTE_MS
+  const zoomed = rangeParams({ from: from - ZOOM_MARGIN_MS, to: Math.min(to + ZOOM_MARGIN_MS, now) })
+  return (
+    <li>
+      <div>
+        <strong>
+          {minuteTime(from)} to {to > Date.now() ? "now" : minuteTime(to, from)}
+        </strong>
+        <div class="critical">{count(Math.max(1, Math.round(errors)))} failed</div>
+        <a href={linkHere({ ...zoomed, ...minuteParams(peak) })}>Graphs and logs</a>
+      </div>
+      <div>
+        <LoadError of={served} />
+        <ServedList rows={served.data ?? []} />
+      </div>
+      {release && <ReleaseSummary release={release} />}
+    </li>
+  )
+}
+
+export function ServedList({ rows }: { rows: Served[] }) {
+  return (
+    <ul>
+      {rows.slice(0, SERVED_ROWS_MAX).map(({ service, versions, errors, requests }) => (
+        <li key={`${service} ${versions}`} class={errors === 0 ? "soft" : undefined}>
+          {service} on {listed(versions)}: {count(errors)} of {count(requests)} failed
+          {errors > 0 && ` (${percent(errors / requests)})`}
+        </li>
+      ))}
+      {rows.length > SERVED_ROWS_MAX && <li class="soft">and {rows.length - SERVED_ROWS_MAX} more</li>}
+    </ul>
+  )
+}

@@ -1,0 +1,108 @@
+/** The facts of one release: its commit, changes, result, and the verdict of the watch. */
+import type { Evidence, Origin, ReleaseInfo, Verdict } from "../api/types.ts"
+import { listed, plural, time } from "../lib/format.ts"
+import { Prose } from "./prose.tsx"
+
+const CHANGES_MAX = 6
+const TONES: Partial<Record<ReleaseInfo["result"], string>> = {
+  failed: "critical",
+  refused: "critical",
+  replaced: "soft",
+  inactive: "soft",
+}
+
+export function ReleaseSummary({ release }: { release: ReleaseInfo }) {
+  const { version, origin } = release
+  return (
+    <div>
+      <strong>Release {version}</strong> {origin?.commit && <Commit origin={origin} />}
+      {origin && (
+        <div class="small soft">
+          deployed {time(origin.deployed_at)} by {origin.deployer}
+        </div>
+      )}
+      <Changes release={release} />
+      <div class="small">
+        <Result release={release} />
+      </div>
+    </div>
+  )
+}
+
+export function Changes({ release: { changes, follows } }: { release: ReleaseInfo }) {
+  if (!changes?.length) return null
+  const texts = changes.map(({ kind, service, detail }) => `${kind} ${service}${detail ? ` (${detail})` : ""}`)
+  return (
+    <div class="small soft breaks" title={`${follows ? `Since ${follows}: ` : ""}${texts.join(", ")}`}>
+      {listed(texts, CHANGES_MAX)}
+    </div>
+  )
+}
+
+export function WatchVerdict({ verdict }: { verdict: Verdict }) {
+  const { outcome = "watching", compared_with: older, until, reason, kept_because: kept, evidence = [] } = verdict
+  const summary = {
+    watching: `being compared with ${older}${until ? ` until ${time(until)}` : ""}`,
+    passed: `no worse than ${older}`,
+    worse: `worse than ${older}, not rolled back`,
+    "rolled back": `worse than ${older}, rolled back`,
+    inconclusive: `too little data to compare with ${older}`,
+    superseded: `replaced while being compared with ${older}`,
+  }[outcome]
+  return (
+    <details class="small breaks">
+      <summary class={outcome === "worse" || outcome === "rolled back" ? "critical" : "soft"}>{summary}</summary>
+      {reason && outcome !== "rolled back" && (
+        <p>
+          <Prose text={reason} />
+        </p>
+      )}
+      {evidence.map((counts) => (
+        <p key={counts.service}>{describeEvidence(counts)}</p>
+      ))}
+      {evidence.length === 0 && <p>Nothing was counted.</p>}
+      {kept && (
+        <p>
+          Not rolled back, because <Prose text={kept} />.
+        </p>
+      )}
+    </details>
+  )
+}
+
+function describeEvidence({
+  service,
+  old,
+  new: { requests = 0, errors = 0, crashes = 0, oom_kills },
+}: Evidence): string {
+  const failed = `${errors} of ${requests} requests failed (before: ${old.errors ?? 0} of ${old.requests ?? 0}), `
+  const killed = oom_kills ? `, ${oom_kills} out of memory` : ""
+  const crashed = `${plural(crashes, "crash", "crashes")}${killed} (before: ${old.crashes ?? 0})`
+  return `${service}: ${requests || old.requests ? failed : ""}${crashed}`
+}
+
+export function Commit({ origin: { commit, subject, branch, dirty } }: { origin: Origin }) {
+  return (
+    <>
+      <span class="mono soft" title={branch ? `${commit} on ${branch}` : commit!}>
+        {commit!.slice(0, 8)}
+      </span>{" "}
+      <span>{subject}</span>
+      {dirty && <div class="small warning">with uncommitted changes</div>}
+    </>
+  )
+}
+
+export function Result({ release: { result, reason, kept } }: { release: ReleaseInfo }) {
+  return (
+    <span class={TONES[result]}>
+      {result === "current" ? <strong>{result}</strong> : result}
+      {result === "replaced" && !kept && ", no longer kept"}
+      {reason && (
+        <span class="breaks">
+          : <Prose text={reason} />
+        </span>
+      )}
+    </span>
+  )
+}

@@ -1,0 +1,75 @@
+/** Finds the periods in which requests failed, and the releases of a period. Times are in milliseconds. */
+import type { Period, ReleaseInfo } from "../api/types.ts"
+import type { Grid } from "./series.ts"
+
+export type Interval = { from: number; to: number }
+
+/** `peak` is the start of the step with the most errors. */
+export type Incident = Interval & { errors: number; peak: number }
+
+export const ERROR_SHARE_MIN = 0.01
+const QUIET_STEPS_MAX = 2 // within one incident
+
+export const total = (values: (number | null)[]): number => values.reduce<number>((sum, value) => sum + (value ?? 0), 0)
+
+export const valuesOf = (grid: Grid, query: number) =>
+  grid.series.find((series) => series.query === query)?.values ?? []
+
+/** The grid's first query counts each step's errors, and the second its requests. */
+export function findIncidents(grid: Grid): Incident[] {
+  const requests = valuesOf(grid, 1)
+  const stepMs = grid.step * 1000
+  const incidents: Incident[] = []
+  let most = 0
+  valuesOf(grid, 0).forEach((errors, index) => {
+    if (!errors || errors < ERROR_SHARE_MIN * (requests[index] ?? 0)) return
+    const to = grid.start * 1000 + index * stepMs
+    const step = { from: to - stepMs, to }
+    let incident = incidents.at(-1)
+    if (incident === undefined || step.from - incident.to > QUIET_STEPS_MAX * stepMs) {
+      incident = { ...step, errors: 0, peak: step.from }
+      incidents.push(incident)
+      most = 0
+    }
+    incident.to = to
+    incident.errors += errors
+    if (errors > most) incident.peak = step.from
+    most = Math.max(most, errors)
+  })
+  return incidents
+}
+
+/** The start of the step with the highest value; of equal ones, the nearest to a time. */
+export function peakOf(grid: Grid, near: number): number {
+  const steps = Array.from({ length: grid.count }, (_, index) => ({
+    from: (grid.start + (index - 1) * grid.step) * 1000,
+    value: Math.max(0, ...grid.series.map((series) => series.values[index] ?? 0)),
+  }))
+  const distance = (from: number) => Math.abs(from + grid.step * 500 - near)
+  return steps.sort((a, b) => b.value - a.value || distance(a.from) - distance(b.from))[0]!.from
+}
+
+/** When each release ran, oldest first. Older nodes record no periods. */
+export const runsOf = (releases: ReleaseInfo[]): (Period & { release: ReleaseInfo })[] =>
+  releases
+    .flatMap((release) => (release.periods ?? []).map((period) => ({ ...period, release })))
+    .sort((a, b) => a.since - b.since)
+
+/** The releases that ran in an interval, newest first. */
+export const runningIn = (releases: ReleaseInfo[], { from, to }: Interval): ReleaseInfo[] =>
+  releases.filter((release) => release.periods?.some(({ since, until }) => since < to && (until ?? Infinity) > from))
+
+/** The ingress names two versions during an update, because it cannot tell which one responded. */
+export type Served = { service: string; versions: string[]; errors: number; requests: number }
+
+/**
+ * The release that served the most errors; of two that only served together, the newer.
+ * A service that a deployment left unchanged may keep an older version, so only releases that ran are considered.
+ */
+export function mostFailing(releases: ReleaseInfo[], served: Served[], interval: Interval): ReleaseInfo | undefined {
+  const errorsOf = ({ version }: ReleaseInfo) =>
+    total(served.filter((row) => row.versions.includes(version)).map((row) => row.errors))
+  const running = runningIn(releases, interval)
+  const candidates = running.length > 0 ? running : releases.filter(errorsOf)
+  return candidates.toSorted((a, b) => errorsOf(b) - errorsOf(a))[0]
+}
