@@ -450,6 +450,8 @@ NAMES: Final[dict[str, str]] = {
     "delivery.progress:wording": "format_state",
     "demo.screen:picture": "render_dashboard",
     "demo.load_generator:who_answers": "fetch_whoami",
+    "cli.doctor.firewall:CONNECT_TIMEOUT_S": "lithos.network.peer_checks:CONNECT_TIMEOUT_S",
+    "cli.doctor.firewall:NODES_AT_ONCE": "lithos.network.peer_checks:PEERS_MAX",
     "cli.doctor.resource_limits:control_groups": "check_cgroups",
     "delivery.manifest:noted_hashes": "read_cached_hashes",
     "vagga.steps.uv:lend_uv": "mount_uv",

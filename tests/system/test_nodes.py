@@ -87,6 +87,8 @@ def inspect(operator):
     )
     operator.cluster.run("node2", "mv", "/usr/bin/bwrap", "/usr/bin/bwrap.hidden")
     (report,) = operator.follow("Checking machines", status=1)
+    failed = operator.manor("setup", status=1)
+    assert re.search("node2: .*(bwrap|bubblewrap)", failed.stderr) and ": ready" not in failed.stdout
     operator.cluster.run("node2", "mv", "/usr/bin/bwrap.hidden", "/usr/bin/bwrap")
     assert re.findall(r"(?m)^lacking +(\S+ \S+)", report) == ["node2: bubblewrap", "node2: container"], report
     (listing,) = operator.follow("Nodes")

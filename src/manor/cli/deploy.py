@@ -20,7 +20,7 @@ from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wan
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.compose.parser.loader import NoComposeFile
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, visible
 from manor.delivery.names import check_role_version
 from manor.delivery.progress import Display, QuietDisplay, end_rows, show_step
 from manor.deployment.build_images import build_roles, needs_node
@@ -29,7 +29,7 @@ from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.directory_lock import lock_generated_files
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.preflight import check_native_roles, check_project, require_right_to_deploy
-from manor.deployment.published_routes import check_routes, describe_ports, is_in_roles_file, site_urls
+from manor.deployment.published_routes import check_routes, is_in_roles_file, routes_of
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes, differs
 from manor.deployment.rollback import dismiss_rollback, start_rollbacks
@@ -221,7 +221,7 @@ def _roll_out(
     agent, present = reads.agent, reads.get("/v1/roles")
     for one in releases:
         declare_role(reads, one, present.get(one.name) or {}, display)
-    domains = check_routes(reads, releases, present)
+    check_routes(reads, releases, present)
     for one in (one for one in releases if one.name in present):
         schedule = schedule_of(reads.get("/v1/schedule"))
         for warning in describe_manual_counts(schedule, one.name, set(one.metadata.get("daemons") or ())):
@@ -255,12 +255,21 @@ def _roll_out(
         begin(agent, release, display)
     status = _follow(options, cluster, agent, {one.name: one.version for one in changed}, display)
     _report_shipped_files(options, agent, changed, display)
-    for one in (one for one in changed if not is_in_roles_file(present.get(one.name) or {})):
-        for line in describe_ports(one):
-            display.say(line)
-    for url in site_urls(agent, domains) if status == 0 else ():
-        display.say(url)
+    if status == 0:
+        declaring = [release for release in releases if not is_in_roles_file(present.get(release.name) or {})]
+        _report_routes(options, agent, declaring, display)
     return status
+
+
+def _report_routes(options: argparse.Namespace, agent: Client, releases: list[Release], display: Display) -> None:
+    from manor.deployment.served_routes import describe_served
+
+    routes = [route for release in releases for route in routes_of(release)]
+    if not options.no_follow:
+        for line in describe_served(agent, routes):
+            display.say(visible(line))
+    elif routes:
+        display.say("`manor status` will name any port or domain that is not served")
 
 
 def _report_shipped_files(

@@ -22,7 +22,7 @@ COMPRESS_FORMAT: Final = 3
 def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
     """Return the releases' domains. Raises DeployFailed with every conflict and everything the sandbox forbids."""
     declaring = [one for one in releases if not is_in_roles_file(roles.get(one.name) or {})]
-    wanted = [route for release in declaring for route in _routes(release)]
+    wanted = [route for release in declaring for route in routes_of(release)]
     if problems := route_problems(agent, {one.name for one in declaring}, wanted):
         raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
     return list(dict.fromkeys(route.domain for route in wanted if route.domain and "*" not in route.domain))
@@ -65,12 +65,16 @@ def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
 
 
 def describe_ports(release: Release) -> list[str]:
+    return describe_routes(routes_of(release))
+
+
+def describe_routes(routes: Sequence[Route]) -> list[str]:
     """A line for each service that publishes ports, and for each route in the long form."""
     ports: dict[str, list[str]] = {}
-    for route in _routes(release):
+    for route in routes:
         if route.domain is None:
             ports.setdefault(route.service, []).append(f"{route}{' (loopback only)' * route.loopback}")
-    served = [f"{route.service} serves {route.summary}" for route in _routes(release) if route.options]
+    served = [f"{route.service} serves {route.summary}" for route in routes if route.options]
     return [*(f"{service} is published on {', '.join(texts)}" for service, texts in ports.items()), *served]
 
 
@@ -78,7 +82,7 @@ def is_in_roles_file(role: Mapping[str, Any]) -> bool:
     return bool(role.get("version")) and role.get("declared_by") != "release"
 
 
-def _routes(release: Release) -> list[Route]:
+def routes_of(release: Release) -> list[Route]:
     role = release.metadata.get("role")
     daemons = (role.get("daemons") or {}) if isinstance(role, dict) else {}
     if any(isinstance(daemon, dict) and daemon.get("routes") for daemon in daemons.values()):

@@ -29,6 +29,8 @@ class Kind(StrEnum):
     NODE_UNMANAGED = "node_unmanaged"
     NODE_FORGOTTEN = "node_forgotten"
     VERWALTER_ERROR = "verwalter_error"
+    NETWORK_BROKEN = "network_broken"
+    PORT_CLOSED = "port_closed"
     ROLE_FROZEN = "role_frozen"
     RELEASE_UNUSABLE = "release_unusable"
     DAEMON_MISSING = "daemon_missing"

@@ -230,6 +230,8 @@ class Daemon:
         self.volume_workers = VolumeWorkers(lambda: self.node.transport.stable, self.reporter.look_at_images_soon)
         if settings.tls.cert is None and peers.cluster_keys is not None and identity.port == VERWALTER_PORT:
             self.reporter.volume_workers = self.volume_workers  # otherwise they cannot reach this daemon
+        self.reporter.ingress_status = lambda: self.ingress.status
+        self.ingress.on_change.append(self.reporter.woken.set)
         self.delivered.reporter = self.reporter
         self.indirect_reports = IndirectReports(self.node, self.rounds.reports, peers, self.rounds.wake_for_report)
         self.indirect_schedules = IndirectSchedules(self.network, peers)

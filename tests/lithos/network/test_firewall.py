@@ -34,6 +34,7 @@ def test_doctor_names_the_missing_rule(guest):
             (finding,) = a.call(list, firewall.firewall(a.machine.config))
             return finding
 
+        a.machine.kill()  # or it would turn forwarding on again
         for name, script in FIREWALLS.items():
             a.run("sh", "-ec", script)
             assert web.fetch(web.resolve("db"), timeout=0.2) != "shop/db.0"
@@ -41,8 +42,20 @@ def test_doctor_names_the_missing_rule(guest):
             assert finding.verdict is Verdict.LACKING and finding.text.startswith(name)
             a.run("sh", "-ec", re.search("run `(.*?)`", finding.text)[1])
             assert check().verdict is Verdict.GOOD and web.fetch(web.resolve("db")) == "shop/db.0"
-        b.run("iptables", "-A", "INPUT", "-j", "REJECT", "--reject-with", "icmp-host-prohibited")
-        assert "services on b; allow TCP and UDP ports 61001-65535" in check().text
+        b.run(
+            "iptables",
+            "-A",
+            "INPUT",
+            "-p",
+            "tcp",
+            "--dport",
+            "61001:",
+            "-j",
+            "REJECT",
+            "--reject-with",
+            "icmp-host-prohibited",
+        )
+        assert f"does not reach b (TCP from {a.address} to {b.address}:" in check().text
 
 
 def test_doctor_finds_a_closed_tunnel_port(guest):
@@ -55,7 +68,9 @@ def test_doctor_finds_a_closed_tunnel_port(guest):
         assert [one.verdict for one in a.call(list, firewall.firewall(a.machine.config))] == [Verdict.GOOD]
         b.run("iptables", "-A", "INPUT", "-p", "udp", "-j", "DROP")
         (finding,) = a.call(list, firewall.firewall(a.machine.config))
-        assert f"reach b; allow UDP port {lan.schedule['network']['tunnel_port']}" in finding.text
+        assert (
+            f"b (VXLAN, UDP from {a.address} to {b.address}:{lan.schedule['network']['tunnel_port']})" in finding.text
+        )
 
 
 def test_a_final_rule_lets_containers_through_and_still_closes_published_ports(guest):

@@ -72,6 +72,16 @@ class World:
         verdict = {"version": "v2", "compared_with": "v1", "outcome": "worse", "since": OLD, "reason": "web failed"}
         self.state["site"] = {"watch": {"verdict": verdict | {"fallback": "v1", "kept_because": "it ran migrate"}}}
 
+    def lose_packets(self):
+        """n3 is too old to count as a peer."""
+        self.reports["n1"]["network"] = {"peer_faults": [{"peer": "n3", "text": "lost"}]}
+        self.reports["n2"]["network"] = {"peer_faults": [{"peer": "n1", "text": "lost"}]}
+
+    def close_port(self):
+        closed = {"port": "80/tcp", "cause": "a rule", "remedy": "open it"}
+        self.reports["n1"]["network"] = {"closed_ports": [closed | {"is_deliberate": True}]}
+        self.reports["n2"]["network"] = {"closed_ports": [closed]}
+
     def miss_backup(self):
         """n2 has the volume, and says nothing about it."""
         self.state["_cluster"] = {
@@ -127,6 +137,8 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("clock_skew critical - n2", "3600 s off", lambda w: w.measure("clock", NOW / 1000 + 3600)),
     ("node_drained warning - n2", "over a day",
      lambda w: w.state.update(_cluster={"modes": {"n2": {"mode": "drain", "ts": OLD}}})),
+    ("network_broken critical - n2", "fails on n2: lost", lambda w: w.lose_packets()),
+    ("port_closed warning - n2", "80/tcp is closed on n2: a rule", lambda w: w.close_port()),
     ("version_skew warning - n2", "1.0 on n1 and n3; 0.9 on n2", lambda w: w.reports["n2"].update(version="0.9")),
     ("data_missing warning - -", "n1, n2 and n3 have not", lambda w: [n.update(report=None) for n in w.nodes.values()]),
     ("data_missing warning - n2", "cantal on n2", lambda w: w.usage.missing.add("n2.lan")),

@@ -13,6 +13,7 @@ from prometheus_client.multiprocess import MultiProcessCollector
 
 from manor.lithos.formats.ingress_ports import read_ingress_ports
 from manor.verwalter.ingress.routes import declared_routes
+from manor.verwalter.ingress.status import routes_digest
 from tests.lithos.machine import PATIENCE_S, wait_until
 from tests.verwalter.ingress.nginx import Ingress
 
@@ -124,6 +125,9 @@ def test_published_ports_work_although_one_is_in_use(ingress):
     with ingress.network.call(socket.create_server, ("", 82)):
         ingress.serve(SHOP + ports)
         assert "blog/web: cannot open port 82" in wait_until(ingress.problems)[0]
+        status = json.loads((ingress.directory / "serving.json").read_text())
+        assert status["routes"] == routes_digest(ports + SHOP)
+        assert [fault["port"] for fault in status["faults"]] == ["82/tcp"]
         wait_until(lambda: ingress.request("other.test")[0] == ingress.request("any", port=81)[0] == 200)
         assert ingress.network.fetch("127.0.0.3", 81) == "refused"
         with ingress.network.socket(socket.SOCK_DGRAM) as server, ingress.network.socket(socket.SOCK_DGRAM) as client:

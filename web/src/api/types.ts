@@ -53,7 +53,7 @@ export type Responses = {
   "/v1/logout": Ok
 }
 
-export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "verwalter_error" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "release_worse" | "crash_loop" | "not_ready" | "requests_failing" | "update_rolled_back" | "update_stuck" | "job_failed" | "backup_late" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
+export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "verwalter_error" | "network_broken" | "port_closed" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "release_worse" | "crash_loop" | "not_ready" | "requests_failing" | "update_rolled_back" | "update_stuck" | "job_failed" | "backup_late" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
 
 export type ActionQueued = {
   registered: number
@@ -135,6 +135,13 @@ export type ChangeLine = {
   at: number
   hash: string
   text: string
+}
+
+export type ClosedPort = {
+  port: string
+  cause: string
+  remedy: string
+  is_deliberate?: boolean
 }
 
 export type CommandContainer = {
@@ -299,6 +306,19 @@ export type ImageSource = {
   build?: string | null
 }
 
+export type IngressFault = {
+  text: string
+  port?: string | null
+  domain?: string | null
+  roles?: Array<string>
+}
+
+export type IngressStatus = {
+  routes?: number | null
+  faults?: Array<IngressFault>
+  is_enabled?: boolean
+}
+
 export type Instance = {
   state: string
   since: number
@@ -363,6 +383,13 @@ export type Leader = {
   address: string | null
 }
 
+export type NetworkStatus = {
+  error?: string | null
+  peer_faults?: Array<PeerFault>
+  checked_ports?: Array<string>
+  closed_ports?: Array<ClosedPort>
+}
+
 export type NodeInfo = {
   id: string
   name: string
@@ -409,6 +436,8 @@ export type NodeReport = {
   container_format?: number
   routes_generation?: number
   ingress_format?: number
+  ingress?: IngressStatus | null
+  network?: NetworkStatus | null
   prepared_images?: Array<string> | null
   backups?: BackupReport | null
   volume_operations?: Record<string, Progress> | null
@@ -463,6 +492,11 @@ export type Partition = {
   responsive: number
   majority: boolean
   minority_allowed: boolean
+}
+
+export type PeerFault = {
+  peer: string
+  text: string
 }
 
 export type Period = {

@@ -6,27 +6,23 @@ read; each finding names the rule to add.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import re
-import socket
 import subprocess
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.lithos import process_config as lithos
-from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.services import read_service_map
-from manor.lithos.network.links import FORWARDING
-from manor.lithos.network.routing import node_subnet
+from manor.lithos.network.links import is_forwarding
+from manor.lithos.network.peer_checks import NODE_PORTS_NEEDED, find_peer_faults
 from manor.lithos.network.ruleset import LINK_PREFIX, TABLE
 
 COMMAND_TIMEOUT_S: Final = 30.0
-CONNECT_TIMEOUT_S: Final = 3.0
-NODES_AT_ONCE: Final = 32
 LINKS: Final = f"{LINK_PREFIX}+"
 
 
@@ -45,11 +41,12 @@ def firewall(master: Path = lithos.DEFAULT_MASTER_CONFIG) -> Iterator[Finding]:
     opens_later = config.open_firewall and TABLE not in tables  # lithos adds its rules with the first service
     problems = [*(() if opens_later else _iptables_problems()), *_nftables_problems(tables)]
     if TABLE in tables:
-        if FORWARDING.read_text().strip() != "1":
+        if not is_forwarding():
             problems.append("IP forwarding is off; run `sysctl net.ipv4.ip_forward=1`, and check /etc/sysctl.d")
         with contextlib.suppress(OSError, ValueError):  # lithos logs an invalid map
             services = read_service_map(Path(config.services_file))
-            problems += [*_blocked_nodes(services), *_blocked_tunnels(config, services)]
+            faults = asyncio.run(find_peer_faults(config, services)).values()
+            problems += [f"{fault.text}; {NODE_PORTS_NEEDED}" for fault in faults]
     for text in dict.fromkeys(problems):
         yield Finding("firewall", Verdict.LACKING if TABLE in tables else Verdict.WARNING, text)
     if not problems:
@@ -107,47 +104,3 @@ def _nftables_problems(tables: list[str]) -> Iterator[str]:
             if missing and (table, chain) != ("ip filter", "FORWARD"):  # that one belongs to iptables
                 rules = "; ".join(f'insert rule {table} {chain} {match} "{LINK_PREFIX}*" accept' for match in missing)
                 yield f"nftables drops the traffic of containers; run `nft '{rules}'`, and update /etc/nftables.conf"
-
-
-def _blocked_nodes(services: lithos.ServiceMap) -> Iterator[str]:
-    """Connect to one node port of each other member. A refusal proves that packets arrive."""
-    ports = [(one, port) for one in services.services.values() for key, port in one.ports.items() if "udp" not in key]
-    nodes = {name: node.address for name, node in services.nodes.items() if node.address and not node.dead}
-    own_address = nodes.pop(services.node, None)
-    if not ports or own_address is None:
-        return
-
-    def is_blocked(name: str) -> bool:
-        port = min(ports, key=lambda pair: name in pair[0].backends)[1]  # if possible, disturb no instance
-        return _is_blocked(own_address, nodes[name], port)
-
-    with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
-        blocked = [name for name, result in zip(nodes, pool.map(is_blocked, nodes), strict=True) if result]
-    if blocked:
-        span = f"{lithos.NODE_PORTS[0]}-{lithos.NODE_PORTS[-1]}"
-        yield f"cannot reach services on {', '.join(blocked)}; allow TCP and UDP ports {span} between the nodes"
-
-
-def _blocked_tunnels(config: MasterConfig, services: lithos.ServiceMap) -> Iterator[str]:
-    """Connect to the other members' addresses on the overlay network, where every node port is refused."""
-    port, nodes = services.tunnel_port, services.nodes
-    inner = {
-        name: str(node_subnet(config, node.subnet)[1])
-        for name, node in nodes.items()
-        if node.subnet is not None and node.address and not node.dead
-    }
-    if port is None or (own_address := inner.pop(services.node, None)) is None:
-        return
-    with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
-        results = pool.map(lambda address: _is_blocked(own_address, address, port), inner.values())
-        blocked = [name for name, result in zip(inner, results, strict=True) if result]
-    if blocked:
-        yield f"the overlay network does not reach {', '.join(blocked)}; allow UDP port {port} between the nodes"
-
-
-def _is_blocked(source: str, address: str, port: int) -> bool:
-    try:
-        socket.create_connection((address, port), CONNECT_TIMEOUT_S, (source, 0)).close()
-    except OSError as error:
-        return not isinstance(error, ConnectionRefusedError)
-    return False

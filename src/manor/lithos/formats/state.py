@@ -17,6 +17,7 @@ from manor.kernel.files import write_whole
 from manor.lithos.errors import RecordError
 from manor.lithos.formats.container import ContainerConfig, Hook
 from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.network_status import NetworkStatus
 from manor.lithos.formats.processes import entry_of_instance
 
 # --- records ----------------------------------------------------------------------------------------------------------
@@ -317,6 +318,7 @@ class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):
     instances: tuple[InstanceStatus, ...]
     routes_generation: int = 0  # of the service map in force
     prepared_images: list[str] | None = None  # `SANDBOX/IMAGE`, of its `upcoming_images`
+    network: NetworkStatus | None = None
 
 
 def read_status(path: Path) -> MasterStatus | None:

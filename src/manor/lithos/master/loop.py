@@ -148,6 +148,7 @@ class Master:
             self._look,
             lambda: self._network.generation,
             lambda: self._preparer.prepared,
+            self._network.status,
         )
         self._pidfds: dict[str, int] = {}  # of the inits, by container
         self._draining: set[str] = set()  # the containers whose connections are watched

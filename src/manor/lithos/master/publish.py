@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.kernel.files import append_whole, write_whole
+from manor.lithos.formats.network_status import NetworkStatus
 from manor.lithos.formats.processes import ProcessEntry, config_log_document
 from manor.lithos.formats.state import InstanceStatus, MasterStatus
 from manor.lithos.log import log
@@ -34,13 +35,15 @@ class StatusPublisher:
         look: Callable[[], tuple[InstanceStatus, ...]],
         routes_generation: Callable[[], int] = int,
         prepared_images: Callable[[], list[str]] = list,
+        network: Callable[[], NetworkStatus] = NetworkStatus,
     ) -> None:
         self._path = path
         self._boot_id = boot_id
         self._look = look
         self._routes_generation = routes_generation
         self._prepared_images = prepared_images
-        self._written: tuple[tuple[InstanceStatus, ...], int, list[str]] | None = None
+        self._network = network
+        self._written: tuple[tuple[InstanceStatus, ...], int, list[str], NetworkStatus] | None = None
         self._last_at = float("-inf")
         self._timer: asyncio.TimerHandle | None = None
         self._failed = False
@@ -62,7 +65,8 @@ class StatusPublisher:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        content = statuses, generation, prepared = self._look(), self._routes_generation(), self._prepared_images()
+        content = self._look(), self._routes_generation(), self._prepared_images(), self._network()
+        statuses, generation, prepared, network = content
         if content == self._written:
             return
         self._last_at, self._written = asyncio.get_running_loop().time(), content
@@ -74,6 +78,7 @@ class StatusPublisher:
             instances=statuses,
             routes_generation=generation,
             prepared_images=prepared,
+            network=network,
         )
         try:
             write_whole(self._path, msgspec.json.encode(status) + b"\n")

@@ -41,13 +41,13 @@ def _accept(saved: str, chain: str, matches: Iterable[str]) -> list[str]:
     return [f"{chain} {match} {_ACCEPT}" for match in matches] if is_closed else []
 
 
-def _rules_of(saved: str, chain: str) -> list[str]:
+def rules_of(saved: str, chain: str) -> list[str]:
     return re.findall(rf"(?m)^-A ({re.escape(chain)} .*)$", saved)
 
 
 def _final_rule_number(saved: str, chain: str) -> int | None:
     """The position of the first rule that refuses every packet, counted from 1."""
-    rules = enumerate(_rules_of(saved, chain), start=1)
+    rules = enumerate(rules_of(saved, chain), start=1)
     return next((number for number, rule in rules if _REFUSE_ALL.fullmatch(rule)), None)
 
 
@@ -55,21 +55,21 @@ def open_firewall(tunnel_port: int | None, published: Iterable[tuple[str, int]] 
     """Add the missing rules, and delete those that are no longer needed. Failures are logged."""
     ports = [_port_match(protocol, port) for protocol, port in published]
     for program in (*PROGRAMS, *IPV6_PROGRAMS):
-        saved = _filter_table(program)
+        saved = filter_table(program)
         for_containers = wanted_rules(saved, tunnel_port) if program in PROGRAMS else ()
         _change(program, saved, [*for_containers], _accept(saved, "INPUT", ports))
 
 
 def close_firewall() -> None:
     for program in (*PROGRAMS, *IPV6_PROGRAMS):
-        _change(program, _filter_table(program), [], [])
+        _change(program, filter_table(program), [], [])
 
 
 def _own_rules(saved: str) -> list[str]:
     return re.findall(rf"(?m)^-A (.* {_ACCEPT})$", saved)
 
 
-def _filter_table(program: str) -> str:
+def filter_table(program: str) -> str:
     """Empty if the program is not installed. Naming no table keeps the kernel from loading one."""
     try:
         saved = subprocess.run([f"{program}-save"], capture_output=True, timeout=TIMEOUT_S).stdout
@@ -84,7 +84,7 @@ def _commands(saved: str, wanted: list[str], appended: list[str]) -> Iterator[st
     for rule in wanted:
         chain, _, match = rule.partition(" ")
         final = _final_rule_number(saved, chain)
-        if rule not in _rules_of(saved, chain)[:final]:
+        if rule not in rules_of(saved, chain)[:final]:
             if rule in present:
                 yield f"-D {rule}"
             yield f"-A {rule}" if final is None else f"-I {chain} {final} {match}"

@@ -19,6 +19,7 @@ from typing import Final
 from manor.kernel import namespaces, netlink
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.log import log
 from manor.lithos.network.routing import gateway_address
 from manor.lithos.network.ruleset import LINK_PREFIX
 
@@ -52,6 +53,20 @@ def claim_ranges(config: MasterConfig) -> None:
     """Route both ranges to this host: packets must reach nftables without a default route, and never leave."""
     netlink.route_to_loopback((config.routed_addresses, config.service_addresses), source=gateway_address(config))
     enable_forwarding()
+
+
+def are_routed(networks: Iterable[str]) -> bool:
+    return {route for route, _ in netlink.route_links()}.issuperset(map(ipaddress.IPv4Network, networks))
+
+
+def restore_claims(config: MasterConfig) -> None:
+    """`sysctl --system` can turn forwarding off, and a network manager can delete routes that it does not know."""
+    if not is_forwarding():
+        log.warning("IP forwarding was turned off; turning it on. Look for `ip_forward` in /etc/sysctl.d")
+        enable_forwarding()
+    if not are_routed((config.routed_addresses, config.service_addresses)):
+        log.warning("The routes to containers and services were deleted; restoring them")
+        claim_ranges(config)
 
 
 def create_namespace(config: MasterConfig, group: int) -> tuple[int, str]:

@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel import namespaces, process
+from manor.kernel import cgroups, namespaces, process
 from manor.kernel.files import write_whole
 from manor.lithos.formats.state import Record
 from manor.lithos.network import dns, name_server, resolver
@@ -116,6 +116,7 @@ class NameService:
                 exited = select.poll()
                 exited.register(server, select.POLLIN)
                 exited.poll(TIMEOUT_S * 1000)
+            cgroups.remove(self._cgroup)
 
     def _hand_over(self, files: Path, namespace: int, *, shared: bool) -> None:
         if not self.is_running():

@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import math
 import os
+import re
 import shutil
 import socket
 import time
@@ -176,7 +177,7 @@ class Router:
                 prepare_hosts(self._hosts_of(record), {}, names)
 
     def reconcile(self, *, verify: bool = False) -> Routes:
-        """Apply what has changed. With `verify`, first check that the table is still in the kernel."""
+        """Apply what has changed. With `verify`, also restore the rules, routes and settings that are gone."""
         with self._locked():
             if not self._is_needed() and not any(self._directory.iterdir()):  # a self-test has just undone everything
                 self._directory.rmdir()
@@ -233,13 +234,15 @@ class Router:
     def _reconcile(self, old: _Applied, *, verify: bool) -> tuple[_Applied, Routes]:
         stamp, records = self.map_stamp(), self._live_records()
         services = self._service_map(stamp)
-        if verify and old.ruleset.rules and not _table_is_intact():
+        if verify and old.ruleset.rules and not _table_is_intact(old.ruleset):
             log.warning("The nftables table `%s` was deleted or flushed; restoring it", TABLE)
             old = msgspec.structs.replace(old, ruleset=Ruleset())
         new, routes = self._plan(services, stamp, records, old)
         if new != old or verify:
             self._applied_file.unlink(missing_ok=True)  # after a failure from here on, the kernel's state is unknown
             self._load(old.ruleset, new.ruleset, routes)
+            if verify:
+                links.restore_claims(self._config)
             if verify or new.overlay != old.overlay:
                 new = msgspec.structs.replace(new, overlay_error=self._connect_nodes(old, new.overlay))
             is_first = not old.ruleset.rules
@@ -256,6 +259,7 @@ class Router:
             if record.networks:
                 forward_hosts(self._places.files_of(record.id), record)
                 self._restore_name_service(record)
+        routes.overlay_error = new.overlay_error
         return new, routes
 
     def _plan(self, services: ServiceMap, stamp: str, records: list[Record], old: _Applied) -> tuple[_Applied, Routes]:
@@ -268,6 +272,8 @@ class Router:
         groups = {Access.of(record): record.link_group for record in records if record.link_group is not None}
         routes.host_ports = {group: self._sandbox(access.sandbox).allow_host_ports for access, group in groups.items()}
         ingress_ports = read_ingress_ports(Path(self._config.ingress_ports_file))
+        routes.cluster_map = self._cluster_map(stamp)
+        routes.ingress_ports = sorted({(port.protocol, port.port) for port in ingress_ports})
         if temporary := read_temporary(self._temporary_file):
             ingress_ports = [*temporary.ports, *ingress_ports]
         routes.published = plan_published_ports(self._config, services, routes, ingress_ports, self._sandbox)
@@ -297,7 +303,8 @@ class Router:
     def _connect_nodes(self, old: _Applied, overlay: Overlay | None) -> str:
         """Apply the overlay network and return why that failed. Containers without `networks` do not need it."""
         try:
-            apply_overlay(self._config, None if old.overlay_error else old.overlay, overlay)
+            is_intact = not old.overlay_error and _has_routes(old.overlay)
+            apply_overlay(self._config, old.overlay if is_intact else None, overlay)
         except OSError as error:
             text = f"cannot set up the overlay network: {error.strerror}"
             if text != old.overlay_error:
@@ -402,11 +409,18 @@ def _delete_stale_flows(routes: Routes) -> None:
         log.error("cannot delete stale conntrack entries: %s", error)
 
 
-def _table_is_intact() -> bool:
+def _has_routes(overlay: Overlay | None) -> bool:
+    return overlay is None or links.are_routed(endpoint.subnet for endpoint in (overlay.local, *overlay.peers))
+
+
+def _table_is_intact(ruleset: Ruleset) -> bool:
+    """Whether all its chains exist, and none has been flushed."""
     try:
-        return "drop" in nftables.run(f"list chain {TABLE} filter_forward")
+        listed = nftables.run(f"list table {TABLE}")
     except OSError:
         return False
+    filled = re.findall(r"chain (\w+) \{(?!\s*(?:type .*)?\s*\})", listed)
+    return set(re.findall(r"chain (\w+) \{", ruleset.rules)) <= set(filled)
 
 
 @lru_cache(maxsize=1)

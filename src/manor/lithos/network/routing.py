@@ -64,6 +64,7 @@ class Routes:
         service_of: the service of each of `instances`.
         withdrawn: the ids of the stopping containers that no node with this map sends new connections to.
         generation, confirmed_generation: of the map.
+        cluster_map, ingress_ports, overlay_error: for `monitor.py`; without what a self-test has added.
     """
 
     node_address: str | None
@@ -86,6 +87,9 @@ class Routes:
     withdrawn: set[str] = field(default_factory=set)
     generation: int = 0
     confirmed_generation: int = 0
+    cluster_map: ServiceMap | None = None
+    ingress_ports: list[tuple[str, int]] = field(default_factory=list)
+    overlay_error: str = ""
 
     def is_stale(self, flow: Flow) -> bool:
         """Whether to forget a tracked flow. TCP may finish on a removed instance; UDP would stick to it for ever."""

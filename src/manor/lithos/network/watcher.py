@@ -13,12 +13,14 @@ import msgspec
 
 from manor.kernel import inotify, process
 from manor.lithos.formats.master_config import MasterConfig, Places
+from manor.lithos.formats.network_status import NetworkStatus
 from manor.lithos.formats.services import parse_service_port, standby_path
 from manor.lithos.formats.state import Drain, InstanceStatus, Record
 from manor.lithos.log import log
 from manor.lithos.network import nftables
 from manor.lithos.network.draining import DrainProgress, open_connections
 from manor.lithos.network.listeners import is_listening, is_overdue
+from manor.lithos.network.monitor import NetworkMonitor
 from manor.lithos.network.router import Router
 from manor.lithos.network.routing import Routes
 
@@ -39,6 +41,7 @@ class NetworkWatcher:
 
     def __init__(self, config: MasterConfig, places: Places) -> None:
         self._config, self._router = config, Router(config, places)
+        self._monitor = NetworkMonitor(config)
         self._wake = asyncio.Event()
         self._routes = Routes(None, [], [])  # as last applied
         self._unrouted: dict[str, Record] = {}  # by name: ready, but not yet in the table
@@ -62,6 +65,9 @@ class NetworkWatcher:
     @property
     def generation(self) -> int:
         return self._routes.generation
+
+    def status(self) -> NetworkStatus:
+        return self._monitor.status(self._error)
 
     def plan_drain(self, record: Record, now: float) -> Drain | None:
         service = self._routes.service_of.get(record.name)
@@ -101,6 +107,7 @@ class NetworkWatcher:
             while not self._router.in_use:
                 await self._wait(poll=not is_watched and Path(self._config.services_file).parent.is_dir())
             self._watch_ruleset(resources)
+            resources.callback(asyncio.create_task(self._monitor.run(self._verify_soon)).cancel)
             while True:
                 batch, verify, self._verify = dict(self._unrouted), self._verify, False
                 update = asyncio.ensure_future(in_thread(partial(self._reconcile, verify=verify)))
@@ -113,6 +120,10 @@ class NetworkWatcher:
                 done()
                 await asyncio.sleep(BATCH_S)
                 await self._wait(poll=not is_watched or self._error is not None)
+
+    def _verify_soon(self) -> None:
+        self._verify = True
+        self._wake.set()
 
     async def _wait(self, *, poll: bool) -> None:
         while not self._wake.is_set() and self._router.map_stamp() == self._stamp:
@@ -142,6 +153,7 @@ class NetworkWatcher:
         self._stamp, self._ingress_stamp = self._router.map_stamp(), self._router.ingress_stamp()
         try:
             self._routes = self._router.reconcile(verify=verify or self._error is not None)
+            self._monitor.routes_applied(self._routes, verify=verify)
             self._error = None
         except Exception as error:  # supervision must go on, and this is retried
             text = f"cannot set up the service network: {getattr(error, 'strerror', None) or error}"
@@ -175,8 +187,7 @@ class NetworkWatcher:
 
         def changed() -> None:
             if nftables.saw_deletion(events):
-                self._verify = True
-                self._wake.set()
+                self._verify_soon()
 
         self._verify = True
         with contextlib.suppress(OSError):  # a kernel without netfilter, which reconciling reports

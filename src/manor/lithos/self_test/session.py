@@ -22,7 +22,7 @@ from manor.kernel.files import locked_transient_directory, remove_tree
 from manor.kernel.watchdog import undoing
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.ingress_ports import IngressPort
-from manor.lithos.formats.services import ServiceMap
+from manor.lithos.formats.services import NODE_PORTS, ServiceMap
 from manor.lithos.formats.state import RecordStore, read_status
 from manor.lithos.instance.host import Host
 from manor.lithos.network import links
@@ -108,11 +108,14 @@ class _Session:
             if any(record.link_group for record in RecordStore(self._host.places.records).read_all()[0]):
                 return View(no_network="a first service would restrict what its running containers can reach")
             return View(patience_s=_patience_s())
+        ports = [port for service in services.services.values() for port in service.ports.values()]
+        if len(ports) + 2 * len(request.nodes) >= len(NODE_PORTS):
+            return View(no_network="too few node ports are free")
         return View(
             nodes={name: node for name, node in services.nodes.items() if name in request.nodes},
             tunnel_port=services.tunnel_port,
             numbers=[service.number for service in services.services.values()],
-            ports=[port for service in services.services.values() for port in service.ports.values()],
+            ports=ports,
             patience_s=_patience_s(),
         )
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from manor.verwalter.health.backup_checks import check_backups
 from manor.verwalter.health.certificate_checks import check_certificates
+from manor.verwalter.health.network_checks import check_networks
 from manor.verwalter.health.node_checks import check_cluster, check_nodes
 from manor.verwalter.health.role_checks import check_roles
 from manor.verwalter.health.snapshot import Snapshot
@@ -25,6 +26,7 @@ def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[
     if snapshot.from_leader:
         found += [
             *check_nodes(snapshot),
+            *check_networks(snapshot),
             *check_roles(snapshot),
             *check_traffic(snapshot),
             *check_backups(snapshot),

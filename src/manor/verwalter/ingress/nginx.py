@@ -29,6 +29,10 @@ class Listener(NamedTuple):
     port: int
     udp: bool = False
 
+    @property
+    def protocol(self) -> str:
+        return "udp" if self.udp else "tcp"
+
     def __str__(self) -> str:
         return f"{'[::]' if self.address == '::' else self.address}:{self.port}{' udp' * self.udp}"
 

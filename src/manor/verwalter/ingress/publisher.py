@@ -21,11 +21,13 @@ from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
 from manor.verwalter.ingress.proxies import PROXIES_FILE, TrustedProxies
 from manor.verwalter.ingress.routes import sandbox_problem, scheduled_routes
+from manor.verwalter.ingress.status import SERVING_FILE, IngressFault, IngressStatus, routes_digest
 from manor.verwalter.ingress.stored_plan import encode_plan
 from manor.verwalter.schedule import Envelope, found_at
 from manor.verwalter.settings import Settings
 
 CHECK_INTERVAL_S: Final = 5.0  # for changed sandboxes and labels, and for the ingress' status
+PENDING_INTERVAL_S: Final = 0.1  # while the ingress has yet to apply new routes
 START_WITHIN_S: Final = 30.0
 
 
@@ -61,6 +63,8 @@ class IngressPublisher:
         self, settings: Settings, storage_dir: Path, errors: Errors, machine: Callable[[], Mapping[str, Any]]
     ) -> None:
         self.certificates: CertificateSource | None = None
+        self.status = IngressStatus()
+        self.on_change: list[Callable[[], None]] = []
         self._settings, self._errors, self._machine = settings, errors, machine
         self._path = Path(os.path.normpath(storage_dir / settings.ingress.plan_dir / PLAN_FILE))
         self._schedule: Mapping[str, Any] | None = None
@@ -78,22 +82,39 @@ class IngressPublisher:
     async def run(self) -> None:
         """Until cancelled. The stored plan stays in force until there is a schedule."""
         while True:
+            interval_s = PENDING_INTERVAL_S if self.status.routes is None else CHECK_INTERVAL_S
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL_S if scheduled_routes(self._schedule) else None):
+                async with asyncio.timeout(interval_s if scheduled_routes(self._schedule) else None):
                     await self._changed.wait()
             self._changed.clear()
             if self._schedule is None:
                 continue
-            try:
-                plan, problems = await asyncio.to_thread(self._plan, self._schedule)
-                problems += await asyncio.to_thread(self._publish, self._with_certificates(plan))
-            except (OSError, lithos.ConfigError, msgspec.MsgspecError) as error:
-                problems = [str(error).splitlines()[0]]
-            self._errors.set("config", f"ingress: {'; '.join(problems[:5])}" if problems else None, "ingress")
+            status = await self._update(self._schedule)
+            texts = "; ".join(fault.text for fault in status.faults[:5])
+            self._errors.set("config", f"ingress: {texts}" if texts else None, "ingress")
+            if status != self.status:
+                self.status = status
+                for callback in self.on_change:
+                    callback()
 
-    def _plan(self, schedule: Mapping[str, Any]) -> tuple[IngressPlan, list[str]]:
-        plan, routes, label = IngressPlan(), scheduled_routes(schedule), self._settings.ingress.label
-        if not routes or (label and found_at(self._machine(), "labels", label) in (None, False, "false")):
+    async def _update(self, schedule: Mapping[str, Any]) -> IngressStatus:
+        digest = routes_digest(scheduled_routes(schedule))
+        try:
+            plan, refused = await asyncio.to_thread(self._plan, schedule)
+            is_settled, faults = await asyncio.to_thread(self._publish, self._with_certificates(plan))
+        except (OSError, lithos.ConfigError, msgspec.MsgspecError) as error:
+            return IngressStatus(routes=digest, faults=[IngressFault(str(error).splitlines()[0])])
+        return IngressStatus(
+            routes=digest if is_settled else None, faults=refused + faults, is_enabled=self._has_label()
+        )
+
+    def _has_label(self) -> bool:
+        label = self._settings.ingress.label
+        return not label or found_at(self._machine(), "labels", label) not in (None, False, "false")
+
+    def _plan(self, schedule: Mapping[str, Any]) -> tuple[IngressPlan, list[IngressFault]]:
+        plan, routes = IngressPlan(), scheduled_routes(schedule)
+        if not routes or not self._has_label():
             return plan, []
         master = Path(self._settings.lithos.master)
         config = lithos.read_master(master).value
@@ -114,7 +135,8 @@ class IngressPublisher:
                 if route.is_http and route.service not in plan.versions:
                     plan.versions[route.service] = version_label(schedule, route.role, service)
             else:
-                problems.append(f"{route.service}: {problem}")
+                port = None if route.domain else route.ports[0]
+                problems.append(IngressFault(f"{route.service}: {problem}", port, route.domain, [route.role]))
         return msgspec.structs.replace(plan, proxies=_read_proxies()), problems
 
     def _with_certificates(self, plan: IngressPlan) -> IngressPlan:
@@ -123,20 +145,30 @@ class IngressPublisher:
         found = {one.domain: pem for one in plan.routes if one.domain and (pem := source.pem_for(one.domain))}
         return msgspec.structs.replace(plan, certificates=found, thumbprint=source.thumbprint)
 
-    def _publish(self, plan: IngressPlan) -> list[str]:
-        """Write the plan if it has changed, and return the problems that the ingress reports."""
+    def _publish(self, plan: IngressPlan) -> tuple[bool, list[IngressFault]]:
+        """Write the plan if it has changed. Return whether the wait for the ingress is over, and its faults."""
         path, text = self._path, encode_plan(plan)
         missing_since, self._missing_since = self._missing_since, None
         if not plan.routes:
             path.unlink(missing_ok=True)
-            return []
+            return True, []
         if not path.exists() or path.read_bytes() != text:
             write_whole(path, text, mode=0o640, durable=True)
-        try:
-            return msgspec.json.decode(
-                Path(self._settings.ingress.runtime_dir, STATUS_FILE).read_bytes(), type=list[str]
-            )
-        except FileNotFoundError:
-            self._missing_since = missing_since or time.monotonic()
-            is_late = time.monotonic() - self._missing_since > START_WITHIN_S
-            return ["it is not running; see `systemctl status manor-ingress` there"] if is_late else []
+        status = self._read_status()
+        if status is not None and status.routes in (None, routes_digest(plan.routes)):
+            return True, status.faults
+        self._missing_since = missing_since or time.monotonic()
+        if time.monotonic() - self._missing_since <= START_WITHIN_S:
+            return False, status.faults if status else []
+        cause = "it is not running" if status is None else "it does not apply its new routes"
+        return True, [IngressFault(f"{cause}; see `systemctl status manor-ingress` there")]
+
+    def _read_status(self) -> IngressStatus | None:
+        """Without a digest if the ingress cannot read its plan, or is still that of an older release."""
+        directory = Path(self._settings.ingress.runtime_dir)
+        with contextlib.suppress(FileNotFoundError):
+            return msgspec.json.decode((directory / SERVING_FILE).read_bytes(), type=IngressStatus)
+        with contextlib.suppress(FileNotFoundError):
+            texts = msgspec.json.decode((directory / STATUS_FILE).read_bytes(), type=list[str])
+            return IngressStatus(routes=None, faults=[IngressFault(text) for text in texts])
+        return None

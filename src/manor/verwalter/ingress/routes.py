@@ -71,6 +71,11 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.service.partition("/")[0]
 
     @property
+    def ports(self) -> list[str]:
+        """Those of the nodes, such as `80/tcp`."""
+        return [f"{port}/{'udp' if self.udp else 'tcp'}" for port in (HTTP_PORTS if self.domain else [self.port])]
+
+    @property
     def target_port(self) -> str:
         return f"{self.target}/{'udp' if self.udp else 'tcp'}"
 

@@ -44,12 +44,14 @@ from manor.verwalter.ingress.nginx import (
     public_ports,
     render,
 )
+from manor.verwalter.ingress.status import SERVING_FILE, IngressFault, IngressStatus, routes_digest
 from manor.verwalter.ingress.stored_plan import decode_plan
 
 NGINX: Final = Path("/usr/sbin/nginx")
 POLL_INTERVAL_S: Final = 0.25
 RETRY_S: Final = 2.0
 UPGRADE_WITHIN_S: Final = 10.0
+OPEN_WITHIN_S: Final = 10.0
 RETIRED_VERSIONS_MAX: Final = 30  # a process cannot drop series, so it is replaced when it has this many old labels
 _MAKE_PLACEHOLDER: Final = "from manor.verwalter.certificates import pem; print(pem.self_signed_placeholder())"
 
@@ -80,20 +82,25 @@ def main() -> int:
             except FileNotFoundError:
                 return 0
             if (found.st_ino, found.st_mtime_ns) != applied or time.monotonic() >= retry_at:
+                digest = None
                 try:
                     plan = _read_plan(plan_file)
+                    digest = routes_digest(plan.routes)
                     versions |= plan.versions
                     labels |= plan.versions.items()
                     in_maintenance |= plan.services_in_maintenance
-                    problems = nginx.apply(plan)
+                    problems = nginx.serve(plan)
                     in_maintenance &= plan.services_in_maintenance
                     if len(labels) - len(plan.versions) > RETIRED_VERSIONS_MAX:
                         subprocess.run([sys.executable, "-Im", __spec__.name, *sys.argv[1:3], str(os.getpid())])
                 except (OSError, msgspec.MsgspecError) as error:
-                    problems = [f"cannot apply {plan_file}: {error}"]
+                    problems = [IngressFault(f"cannot apply {plan_file}: {error}")]
                 applied = found.st_ino, found.st_mtime_ns
                 retry_at = time.monotonic() + RETRY_S if problems else float("inf")
-                write_whole(directory / STATUS_FILE, msgspec.json.encode(problems))
+                write_whole(
+                    directory / SERVING_FILE, msgspec.json.encode(IngressStatus(routes=digest, faults=problems))
+                )
+                write_whole(directory / STATUS_FILE, msgspec.json.encode([fault.text for fault in problems]))
             time.sleep(POLL_INTERVAL_S)
     return 1
 
@@ -127,6 +134,7 @@ class Nginx:
         self._master: int | None = None  # a pidfd
         self._config = ""
         self._bound: set[Listener] = set()
+        self._opening: set[Listener] = set()  # in nginx.conf, but not yet seen open
         self._ports: list[IngressPort] | None = None  # as last written for lithos
         self._half_taken: set[Listener] = set()  # another program has the port on IPv6
 
@@ -139,8 +147,7 @@ class Nginx:
         if (pid := self._read_pid()) is None:
             return
         self._master, self._config = pidfds.open_pidfd(pid), (self._directory / "nginx.conf").read_text()
-        listens = re.findall(r"listen \[?([0-9.]+|::)\]?:([0-9]+)( udp)?", self._config)
-        self._bound = {Listener(address, int(port), bool(udp)) for address, port, udp in listens}
+        self._bound = _listeners_in(self._config)
         if NGINX.exists() and not NGINX.samefile(f"/proc/{pid}/exe"):
             with locked_directory(self._directory):
                 self._upgrade(pid, self._master)
@@ -164,10 +171,14 @@ class Nginx:
         return None
 
     def apply(self, plan: IngressPlan) -> list[str]:
+        """`serve`, with the faults as text."""
+        return [fault.text for fault in self.serve(plan)]
+
+    def serve(self, plan: IngressPlan) -> list[IngressFault]:
         """Start or reload nginx if its configuration changes, and return what cannot be served."""
         if not NGINX.exists() or not STREAM_MODULE.exists():
-            return ["nginx or libnginx-mod-stream is not installed; run `manor setup`"]
-        problems: list[str] = []
+            return [IngressFault("nginx or libnginx-mod-stream is not installed; run `manor setup`")]
+        problems: list[IngressFault] = []
         available, files = self._available_listeners(plan, problems), self._write_certificates(plan, problems)
         for name, text in location_files(plan).items():
             write_whole(self._directory / name, text.encode(), mode=0o600)
@@ -178,8 +189,9 @@ class Nginx:
             roles = rejected_roles(plan, lambda trial: not self._rejection(render(trial, available, files)))
             config = render(without_roles(plan, roles), available, files)
             if not roles or self._rejection(config):
-                return [f"nginx rejects its configuration: {rejection}"]
-            problems.append(f"nginx rejects the routes of {', '.join(roles)}, which are not served: {rejection}")
+                return [IngressFault(f"nginx rejects its configuration: {rejection}")]
+            text = f"nginx rejects the routes of {', '.join(roles)}, which are not served: {rejection}"
+            problems.append(IngressFault(text, roles=list(roles)))
         if config != self._config:
             with locked_directory(self._directory):  # a successor takes nginx.conf for what nginx runs
                 (self._directory / "next.conf").rename(self._directory / "nginx.conf")
@@ -187,11 +199,25 @@ class Nginx:
             for path in [*self._directory.glob("*.pem"), *self._directory.glob(f"{FILE_PREFIX}*")]:
                 if path.name not in config and path.name not in self._config:
                     path.unlink()
+            self._opening |= _listeners_in(config) - self._bound
+            self._opening &= _listeners_in(config)
             self._config, self._bound = config, available
+        problems += self._wait_until_listening()
         if (ports := public_ports(plan, available - self._half_taken)) != self._ports:
             write_whole(self._directory / INGRESS_PORTS_FILE, msgspec.json.encode(ports))
             self._ports = ports
-        return list(dict.fromkeys(problems))
+        return list({(fault.text, fault.port): fault for fault in problems}.values())
+
+    def _wait_until_listening(self) -> list[IngressFault]:
+        """nginx does not tell whether a reload has worked."""
+        deadline = time.monotonic() + OPEN_WITHIN_S
+        while self._opening:
+            self._opening = _not_open(self._opening)
+            if not self._opening or self.has_exited or time.monotonic() > deadline:
+                break
+            time.sleep(0.02)
+        ports = sorted({f"{listener.port}/{listener.protocol}" for listener in self._opening})
+        return [IngressFault(f"nginx has not opened {port}; see `journalctl -u manor-ingress`", port) for port in ports]
 
     def _rejection(self, config: str) -> str | None:
         """Write next.conf, and return nginx's objection to it."""
@@ -216,7 +242,7 @@ class Nginx:
         while not self.has_exited and self._read_pid() is None:  # until then, SIGHUP would kill it
             time.sleep(0.01)
 
-    def _available_listeners(self, plan: IngressPlan, problems: list[str]) -> set[Listener]:
+    def _available_listeners(self, plan: IngressPlan, problems: list[IngressFault]) -> set[Listener]:
         available, self._half_taken = set(), set()
         wanted = {one: route for route in plan.routes for one in listeners_of(route)}
         for listener, route in wanted.items():
@@ -228,10 +254,11 @@ class Nginx:
                 if listener.address != "::" or error.errno == errno.EADDRINUSE:  # otherwise there is no IPv6
                     self._half_taken.add(listener._replace(address="0.0.0.0"))
                     remedy = "stop the program that uses it, or publish another"
-                    problems.append(f"{route.service}: cannot open port {listener.port}: {error.strerror}; {remedy}")
+                    text = f"{route.service}: cannot open port {listener.port}: {error.strerror}; {remedy}"
+                    problems.append(IngressFault(text, port=f"{listener.port}/{listener.protocol}"))
         return available
 
-    def _write_certificates(self, plan: IngressPlan, problems: list[str]) -> dict[str, str]:
+    def _write_certificates(self, plan: IngressPlan, problems: list[IngressFault]) -> dict[str, str]:
         """Files are named by content, so that a renewal changes the configuration."""
         files = {}
         for domain, pem in plan.certificates.items():
@@ -240,7 +267,8 @@ class Nginx:
             if (problem := _certificate_problem(path)) is None:
                 files[domain] = path.name
             else:
-                problems.append(f"the certificate of {domain} is unusable: {problem}; replace it")
+                text = f"the certificate of {domain} is unusable: {problem}; replace it"
+                problems.append(IngressFault(text, port="443/tcp", domain=domain))
         if plan.proxies.sources and any(route.domain and route.domain not in files for route in plan.routes):
             files[PLACEHOLDER] = self._write_placeholder()
         return files
@@ -254,6 +282,21 @@ class Nginx:
                 raise OSError(f"cannot make {path.name}: {made.stderr.decode(errors='replace')[-200:]}")
             write_whole(path, made.stdout, mode=0o600)
         return path.name
+
+
+def _listeners_in(config: str) -> set[Listener]:
+    listens = re.findall(r"listen \[?([0-9.]+|::)\]?:([0-9]+)( udp)?", config)
+    return {Listener(address, int(port), bool(udp)) for address, port, udp in listens}
+
+
+def _not_open(listeners: set[Listener]) -> set[Listener]:
+    """The IPv4 listeners without a socket. Binding to find out could take the port from nginx."""
+    found: set[tuple[str, int]] = set()
+    for protocol in {listener.protocol for listener in listeners}:
+        with open(f"/proc/thread-self/net/{protocol}") as sockets:
+            unconnected = (re.search(r":([0-9A-F]{4}) 0{8}:0000 ", line) for line in sockets)
+            found.update((protocol, int(match[1], 16)) for match in unconnected if match)
+    return {one for one in listeners if one.address != "::" and (one.protocol, one.port) not in found}
 
 
 def _certificate_problem(path: Path) -> str | None:

@@ -29,6 +29,7 @@ from manor.verwalter.backup_status import BackupReport, read_backup_status, repo
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 from manor.verwalter.health.instance_history import History, mark_crash_loops
+from manor.verwalter.ingress.status import IngressStatus
 from manor.verwalter.limits import scaled_timeout
 from manor.verwalter.metadata import open_watches
 from manor.verwalter.render.deployer import Deployer
@@ -186,6 +187,7 @@ class Reporter:
         """
         self.lithos: LocalLithos | None = None
         self.volume_workers: VolumeWorkers | None = None
+        self.ingress_status: Callable[[], IngressStatus] = IngressStatus
         self.woken = asyncio.Event()
         self._node, self._deployer, self._reports, self._peers = node, deployer, reports, peers
         self._image_id, self._incoming, self._wake_round = image_id, incoming, wake_round
@@ -305,6 +307,8 @@ class Reporter:
             reboot_pending=is_reboot_pending(),
             backups=_backup_report(self._sandboxes),
             default_sandbox=self.lithos is not None and self.lithos.default is not None,
+            ingress=self.ingress_status(),
+            network=None if status is None else status.network,
             routes_generation=0 if status is None else status.routes_generation,
             prepared_images=None if status is None else status.prepared_images,
             instances=None if self.lithos is None else self._instances(),

@@ -8,7 +8,9 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.lithos.formats.network_status import NetworkStatus
 from manor.verwalter.backup_status import BackupReport
+from manor.verwalter.ingress.status import IngressStatus
 from manor.volumes.operation import Progress
 
 REPORT_BYTES_MAX: Final = 256 * 1024
@@ -100,6 +102,8 @@ class NodeReport(msgspec.Struct, kw_only=True):
     container_format: int = 1  # the newest CONTAINER_FORMAT that its lithos reads
     routes_generation: int = 0  # of the service map that its lithos has applied
     ingress_format: int = 1  # the newest INGRESS_FORMAT that it serves
+    ingress: IngressStatus | None = None  # None: the node is too old
+    network: NetworkStatus | None = None  # likewise, or its lithos does not run
     prepared_images: list[str] | None = None  # of the service map's `upcoming_images`; None: its lithos is too old
     backups: BackupReport | None = None  # None: the node is too old
     volume_operations: dict[str, Progress] | None = None  # likewise, or it cannot run them

@@ -1,0 +1,117 @@
+"""After a rollout, list the ports and URLs that the nodes serve, and say why they do not serve the others."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from manor.deployment.published_routes import describe_routes, site_urls
+from manor.deployment.services import schedule_of
+from manor.http.client import Client, ClientError
+from manor.verwalter.health.snapshot import name_nodes
+from manor.verwalter.ingress.routes import Route, scheduled_routes
+from manor.verwalter.ingress.status import routes_digest
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.reports import NodeReport
+
+CONFIRMED_WITHIN_S: Final = 40.0  # a node reports an ingress that does not start after 30 s
+SCHEDULED_WITHIN_S: Final = 3.0  # the queried node's schedule may be behind the leader's
+POLL_S: Final = 0.1
+
+
+@dataclass(slots=True)
+class _Survey:
+    """`served`: routes, each with a port on which a node serves it. `causes`: (route, why not) -> nodes."""
+
+    served: list[tuple[Route, str]] = field(default_factory=list)
+    causes: dict[tuple[str, str], set[str]] = field(default_factory=lambda: defaultdict(set))
+    too_old: set[str] = field(default_factory=set)
+    patience_s: float = 0.0  # for what is still unconfirmed
+
+
+def describe_served(agent: Client, routes: Sequence[Route]) -> Iterator[str]:
+    """Nodes apply routes while the instances start, so there is usually nothing to wait for."""
+    if not routes:
+        return
+    try:
+        survey = _wait_for_nodes(agent, routes)
+    except ClientError as error:
+        yield f"warning: cannot tell whether the ports and domains are served: {error}; see `manor status`"
+        return
+    for (subject, cause), nodes in survey.causes.items():
+        yield f"warning: {subject} is not served{f' on {name_nodes(nodes)}' if nodes else ''}: {cause}"
+    if survey.too_old:
+        yield f"note: {name_nodes(survey.too_old)} cannot confirm ports and domains; upgrade with `manor setup`"
+    yield from describe_routes(
+        [route for route in routes if any((route, port) in survey.served for port in route.ports)]
+    )
+    open_ports = {(route.domain, port) for route, port in survey.served}
+    domains = list(dict.fromkeys(route.domain for route in routes if route.domain and "*" not in route.domain))
+    for domain, url in zip(domains, site_urls(agent, domains), strict=True):
+        if (domain, "443/tcp" if url.startswith("https:") else "80/tcp") in open_ports:
+            yield url
+
+
+def _wait_for_nodes(agent: Client, routes: Sequence[Route]) -> _Survey:
+    started_at = time.monotonic()
+    while True:
+        nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+        survey = _survey(routes, schedule_of(agent.get("/v1/schedule")), nodes)
+        waited_s = time.monotonic() - started_at
+        if waited_s >= survey.patience_s:
+            return survey
+        time.sleep(max(POLL_S, waited_s / 10))
+
+
+def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeInfo]) -> _Survey:
+    survey = _Survey()
+    scheduled = scheduled_routes(schedule)
+    granted = {(route.service, str(route)) for route in scheduled}
+    digest = routes_digest(scheduled)
+    reports = {name: node.report for name, node in nodes.items() if node.state == "alive" and _has_ingress(node.report)}
+    for route in routes:
+        subject = f"{route.service}: {route}"
+        if (route.service, str(route)) not in granted:
+            reason = found_at(schedule, "network", "errors", route.service) or "the schedule does not have it"
+            survey.causes[subject, str(reason)] = set()
+            survey.patience_s = max(survey.patience_s, SCHEDULED_WITHIN_S)
+        elif not reports:
+            survey.causes[subject, "no live node has the label that `ingress` in verwalter.yaml names"] = set()
+        else:
+            for port in route.ports:
+                causes = {name: _cause(route, port, report, digest, survey) for name, report in reports.items()}
+                for name, cause in causes.items():
+                    if cause is not None:
+                        survey.causes[subject, cause].add(name)
+                if None in causes.values():
+                    survey.served.append((route, port))
+    return survey
+
+
+def _has_ingress(report: NodeReport | None) -> bool:
+    return report is None or report.ingress is None or report.ingress.is_enabled
+
+
+def _cause(route: Route, port: str, report: NodeReport | None, digest: int, survey: _Survey) -> str | None:
+    """Why a node does not serve a route on a port. Notes in `survey` if it cannot tell, or cannot yet."""
+    if report is not None and report.ingress is None:
+        survey.too_old.add(report.hostname)
+        return None
+    if report is not None and report.ingress is not None and report.ingress.routes == digest:
+        for fault in report.ingress.faults:
+            is_of_role = not fault.roles or route.role in fault.roles
+            if is_of_role and fault.port in (None, port) and fault.domain in (None, route.domain):
+                return fault.text.removeprefix(f"{route.service}: ")
+        if route.loopback:
+            return None
+        if report.network is not None and report.network.error is not None:
+            return report.network.error
+        if report.network is not None and port in report.network.checked_ports:
+            closed = next((closed for closed in report.network.closed_ports if closed.port == port), None)
+            return None if closed is None else f"the firewall closes {port}: {closed.cause}; {closed.remedy}"
+    survey.patience_s = CONFIRMED_WITHIN_S
+    return f"no confirmation in {CONFIRMED_WITHIN_S:.0f} s; see `manor status`"

@@ -1,0 +1,139 @@
+"""Read the node's firewall to find the published ports that it closes to an outside IPv4 client.
+
+Only what is certain is reported: a rule that is not understood may accept the connection, but never refuses it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Collection, Iterator, Sequence
+from fnmatch import fnmatch
+from typing import Final, NamedTuple
+
+from manor.kernel import netlink
+from manor.lithos.formats.network_status import ClosedPort
+from manor.lithos.network import host_firewall, nftables
+from manor.lithos.network.ruleset import LINK_PREFIX
+
+_REFUSALS: Final = ("DROP", "REJECT")
+_PORT_OPTIONS: Final = ("--dport", "--dports")
+
+
+class Connection(NamedTuple):
+    """`links`: those on which it may arrive."""
+
+    port: int
+    protocol: str
+    links: Collection[str]
+
+    def __str__(self) -> str:
+        return f"{self.port}/{self.protocol}"
+
+
+class _Verdict(NamedTuple):
+    target: str
+    rule: str
+    names_port: bool = False
+
+
+def find_closed_ports(ports: Sequence[tuple[str, int]]) -> list[ClosedPort]:
+    """Blocking. `ports`: protocol and number."""
+    if not ports:
+        return []
+    routes = [
+        (route, link) for route, link in netlink.route_links() if link != "lo" and not link.startswith(LINK_PREFIX)
+    ]
+    links = {link for route, link in routes if route.prefixlen == 0} or {link for _, link in routes}
+    connections = [Connection(port, protocol, links) for protocol, port in ports]
+    found = []
+    for program in host_firewall.PROGRAMS:
+        saved = host_firewall.filter_table(program)
+        found += [closed_by_iptables(program, saved, connection) for connection in connections]
+    with contextlib.suppress(OSError):  # the firewall is being reloaded
+        for table, text in _dropping_tables():
+            found += [closed_by_nftables(table, text, connection) for connection in connections]
+    first = {closed.port: closed for closed in reversed(found) if closed is not None}
+    return [first[port] for port in sorted(first)]
+
+
+def closed_by_iptables(program: str, saved: str, connection: Connection) -> ClosedPort | None:
+    policy = _Verdict("DROP" if ":INPUT DROP" in saved else "ACCEPT", "-P INPUT DROP")
+    verdict = _follow(saved, "INPUT", connection) or policy
+    if verdict.target not in _REFUSALS:
+        return None
+    if "-j ufw-user-input" in saved:
+        cause, remedy = "ufw does not allow it", f"run `ufw allow {connection}`"
+    else:
+        cause = f"{program} has `{verdict.rule}`"
+        remedy = f"run `{program} -I INPUT -p {connection.protocol} --dport {connection.port} -j ACCEPT`, also at boot"
+    return ClosedPort(port=str(connection), cause=cause, remedy=remedy, is_deliberate=verdict.names_port)
+
+
+def _follow(saved: str, chain: str, connection: Connection) -> _Verdict | None:
+    for rule in host_firewall.rules_of(saved, chain):
+        plain = re.sub(r' --comment ("(\\.|[^"\\])*"|\S+)', "", rule)
+        if (parts := re.match(r"\S+(.*?) -[jg] (\S+)", plain)) is None:
+            continue
+        options, target = re.findall(r" (! )?(-\S+)(?: ([^-!\s]\S*))?", parts[1]), parts[2]
+        names_port = any(option in _PORT_OPTIONS for _, option, _ in options)
+        matches = {
+            None if negated else _matches(option, value, connection, names_port) for negated, option, value in options
+        }
+        if False in matches:
+            continue
+        if target == "RETURN":
+            return None
+        is_final = target in ("ACCEPT", *_REFUSALS)
+        verdict = _Verdict(target, f"-A {plain}", names_port) if is_final else _follow(saved, target, connection)
+        if verdict is not None and (verdict.target == "ACCEPT" or None not in matches):
+            return verdict
+    return None
+
+
+def _matches(option: str, value: str, connection: Connection, names_port: bool) -> bool | None:
+    """None if that depends on the client. A port that is opened by number to some clients counts as open."""
+    if option in _PORT_OPTIONS:
+        return _has_port(value, connection.port)
+    match option:
+        case "-m":
+            return True
+        case "-p":
+            return value == connection.protocol
+        case "--state" | "--ctstate":
+            return "NEW" in value.split(",")
+        case "-i" if any(fnmatch(link, value.replace("+", "*")) for link in connection.links):
+            return True
+        case "-i" | "-s" if not names_port:
+            return False
+    return None
+
+
+def _has_port(text: str, port: int) -> bool:
+    return any(int(low) <= port <= int(high or low) for low, high in re.findall(r"(\d+)(?:[:-](\d+))?", text))
+
+
+def _dropping_tables() -> Iterator[tuple[str, str]]:
+    for table, chains in re.findall(r"(?ms)^table ((?:ip|inet) \S+) \{(.*?)^\}", nftables.run("list chains")):
+        is_of_iptables = table == "ip filter" and "chain INPUT " in chains
+        if not is_of_iptables and re.search(r"hook input [^;]*; policy drop;", chains):
+            yield table, nftables.run(f"list table {table}")
+
+
+def closed_by_nftables(table: str, text: str, connection: Connection) -> ClosedPort | None:
+    """For a table whose input policy is `drop`: closed if no rule mentions the port or accepts new traffic broadly."""
+    for rule in text.splitlines():
+        links = re.findall(r'"(.*?)"', rule) if re.search(r'\biif(name)? [{"]', rule) else ["*"]
+        if ports := rule.partition("dport ")[2].partition(" counter ")[0]:
+            may_accept = _has_port(ports, connection.port) or bool(re.search("[@!<>]", ports))
+        else:
+            is_narrow = re.search(r"icmp|igmp|saddr [^!]|ct state (?!.*new)|policy |oif", rule)
+            is_from_outside = any(fnmatch(link, pattern) for link in connection.links for pattern in links)
+            may_accept = bool(re.search(r"\baccept\b|vmap @", rule)) and is_from_outside and not is_narrow
+        if may_accept:
+            return None
+    return ClosedPort(
+        port=str(connection),
+        cause=f"the nftables table `{table}` has the input policy `drop` and no rule for it",
+        remedy=f"add `{connection.protocol} dport {connection.port} accept` to its input chain",
+    )

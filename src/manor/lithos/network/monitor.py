@@ -1,0 +1,62 @@
+"""The cheap part of the self-test, which the supervisor repeats: its settings, peers and published ports."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.formats.network_status import ClosedPort, NetworkStatus, PeerFault
+from manor.lithos.formats.services import ServiceMap
+from manor.lithos.network import links
+from manor.lithos.network.closed_ports import find_closed_ports
+from manor.lithos.network.peer_checks import PeerProbe, find_peer_faults
+from manor.lithos.network.routing import Routes
+
+TICK_S: Final = 5.0
+TICKS_PER_CHECK: Final = 6  # while there is a fault, every tick checks
+FAILURES_LEAST: Final = 3  # in a row; a peer may be restarting, or have an older map
+
+
+class NetworkMonitor:
+    def __init__(self, config: MasterConfig) -> None:
+        self._config = config
+        self._routes = Routes(None, [], [])
+        self._closed: list[ClosedPort] = []
+        self._ports: tuple[list[str], list[ClosedPort]] = [], []  # replaced at once, because another thread reads it
+        self._failures: dict[PeerProbe, int] = {}
+        self._peer_faults: list[PeerFault] = []
+
+    def status(self, error: str | None) -> NetworkStatus:
+        checked, closed = self._ports
+        error = error or self._routes.overlay_error or None
+        return NetworkStatus(error=error, peer_faults=self._peer_faults, checked_ports=checked, closed_ports=closed)
+
+    def routes_applied(self, routes: Routes, *, verify: bool) -> None:
+        """Blocking. A connection that goes straight to a container does not pass the firewall's input rules."""
+        old = self._routes
+        if verify or (routes.ingress_ports, routes.published.keys()) != (old.ingress_ports, old.published.keys()):
+            self._closed = find_closed_ports(routes.ingress_ports)
+        self._routes = routes
+        direct = {f"{port}/{protocol}" for (protocol, port), endpoints in routes.published.items() if endpoints}
+        checked = [f"{port}/{protocol}" for protocol, port in routes.ingress_ports]
+        self._ports = checked, [closed for closed in self._closed if closed.port not in direct]
+
+    async def run(self, repair: Callable[[], None]) -> None:
+        """Until cancelled. `repair` has the settings verified, and the status published."""
+        while True:
+            for _ in range(TICKS_PER_CHECK):
+                await asyncio.sleep(TICK_S)
+                if self._routes.cluster_map is not None and not links.is_forwarding():
+                    repair()
+                if self._failures or any(not closed.is_deliberate for closed in self._ports[1]):
+                    break
+            if self._routes.cluster_map is not None:
+                await self.check_peers(self._routes.cluster_map)
+                repair()
+
+    async def check_peers(self, services: ServiceMap) -> None:
+        faults = await find_peer_faults(self._config, services)
+        self._failures = {probe: self._failures.get(probe, 0) + 1 for probe in faults}
+        self._peer_faults = [faults[probe] for probe, count in self._failures.items() if count >= FAILURES_LEAST]

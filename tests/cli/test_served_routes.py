@@ -1,0 +1,59 @@
+"""`manor deploy` prints only the ports and URLs that the nodes' reports confirm."""
+
+from types import SimpleNamespace
+
+import msgspec
+
+from manor.deployment import served_routes
+from manor.verwalter.ingress.routes import declared_routes
+from manor.verwalter.ingress.status import routes_digest
+
+ROUTES = declared_routes("shop/web", {"publish": ["8000:80"], "domains": ["shop.test:80"]})
+PORT, URL = "shop/web is published on port 8000", "https://shop.test"
+
+
+def node(*faults, closed=(), checked=("80/tcp", "443/tcp", "8000/tcp"), **ingress):
+    report = {"id": "a", "hostname": "a", "at": 0, "network": {"checked_ports": checked, "closed_ports": closed}}
+    return {"report": report | {"ingress": {"routes": routes_digest(ROUTES), "faults": faults} | ingress}}
+
+
+def printed(*polls):
+    """Each of `polls` is one response about the nodes. All must be requested, and no more."""
+    left = list(polls)
+    fixed = {"/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES)}}}, "/v1/certificates": []}
+
+    def get(path, kind=None):
+        return fixed[path] if path in fixed else msgspec.convert(left.pop(0), kind)
+
+    lines = list(served_routes.describe_served(SimpleNamespace(get=get), ROUTES))
+    assert not left
+    return lines
+
+
+def test_nothing_is_awaited_from_dead_nodes_or_those_without_an_ingress():
+    assert printed({"a": node(), "b": {"state": "dead"}, "c": node(is_enabled=False, checked=())}) == [PORT, URL]
+
+
+def test_it_waits_for_the_ingress_and_then_for_the_firewall_check():
+    closed = [{"port": "8000/tcp", "cause": "a rule", "remedy": "open it"}]
+    assert printed({"a": node(routes=0)}, {"a": node(checked=())}, {"a": node(closed=closed)}) == [
+        "warning: shop/web: port 8000 is not served on a: the firewall closes 8000/tcp: a rule; open it",
+        URL,
+    ]
+
+
+def test_a_fault_withholds_only_what_no_node_serves():
+    taken = node({"text": "in use", "port": "443/tcp"}, {"text": "rejected", "roles": ["blog"]})
+    warning = "warning: shop/web: domain shop.test is not served on a: in use"
+    assert printed({"a": taken}) == [warning, PORT]
+    assert printed({"a": taken, "b": node()}) == [warning, PORT, URL]
+
+
+def test_silence_confirms_nothing(monkeypatch):
+    monkeypatch.setattr(served_routes, "CONFIRMED_WITHIN_S", 0)
+    assert ["on a: no confirmation" in line for line in printed({"a": node(routes=None)})] == [True, True]
+
+
+def test_an_older_node_is_named():
+    note, *lines = printed({"a": {"report": {"id": "a", "hostname": "a", "at": 0}}})
+    assert note.startswith("note: a cannot confirm") and lines == [PORT, URL]
