@@ -49,6 +49,12 @@ def test_a_fault_withholds_only_what_no_node_serves():
     assert printed({"a": taken, "b": node()}) == [warning, PORT, URL]
 
 
+def test_a_port_that_a_load_balancer_may_reach_is_printed_with_a_warning():
+    closed = [{"port": "443/tcp", "cause": "a rule", "remedy": "open it", "open_to": "eth1"}]
+    warning = "warning: on a, 443/tcp is open only to eth1: a rule; for other clients, open it"
+    assert printed({"a": node(closed=closed)}) == [warning, PORT, URL]
+
+
 def test_silence_confirms_nothing(monkeypatch):
     monkeypatch.setattr(served_routes, "CONFIRMED_WITHIN_S", 0)
     assert ["on a: no confirmation" in line for line in printed({"a": node(routes=None)})] == [True, True]

@@ -29,6 +29,7 @@ class _Survey:
 
     served: list[tuple[Route, str]] = field(default_factory=list)
     causes: dict[tuple[str, str], set[str]] = field(default_factory=lambda: defaultdict(set))
+    restrictions: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     too_old: set[str] = field(default_factory=set)
     patience_s: float = 0.0  # for what is still unconfirmed
 
@@ -44,6 +45,8 @@ def describe_served(agent: Client, routes: Sequence[Route]) -> Iterator[str]:
         return
     for (subject, cause), nodes in survey.causes.items():
         yield f"warning: {subject} is not served{f' on {name_nodes(nodes)}' if nodes else ''}: {cause}"
+    for text, nodes in survey.restrictions.items():
+        yield f"warning: on {name_nodes(nodes)}, {text}"
     if survey.too_old:
         yield f"note: {name_nodes(survey.too_old)} cannot confirm ports and domains; upgrade with `manor setup`"
     yield from describe_routes(
@@ -112,6 +115,12 @@ def _cause(route: Route, port: str, report: NodeReport | None, digest: int, surv
             return report.network.error
         if report.network is not None and port in report.network.checked_ports:
             closed = next((closed for closed in report.network.closed_ports if closed.port == port), None)
-            return None if closed is None else f"the firewall closes {port}: {closed.cause}; {closed.remedy}"
+            if closed is None:
+                return None
+            if closed.open_to is None:
+                return f"the firewall closes {port}: {closed.cause}; {closed.remedy}"
+            text = f"{port} is open only to {closed.open_to}: {closed.cause}; for other clients, {closed.remedy}"
+            survey.restrictions[text].add(report.hostname)
+            return None
     survey.patience_s = CONFIRMED_WITHIN_S
     return f"no confirmation in {CONFIRMED_WITHIN_S:.0f} s; see `manor status`"

@@ -23,6 +23,7 @@ from manor.http.client import ClientError
 from manor.lithos.self_test.protocol import Check, Describe, Finding, Outcome, Probe, Request, Result, Start, View
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
+from manor.provision.joining import has_leader
 from manor.provision.proof_plan import agreeing_nodes, plan_services, split_into_groups
 from manor.verwalter.health.snapshot import name_nodes
 from manor.verwalter.models import NodeInfo
@@ -69,7 +70,9 @@ def run_self_test(cluster: Cluster, hosts: Sequence[Host]) -> dict[str, list[Fin
     def test(group: Sequence[str]) -> dict[str, list[Finding]]:
         commands = {name: cluster.remote(everybody[name].login).command(words) for name in group}
         addresses = {name: routable_ipv4(everybody[name].address) for name in group}
-        return run_group(commands, addresses, only_peers={peer.name for peer in peers})
+        return run_group(
+            commands, addresses, only_peers={peer.name for peer in peers}, has_leader=lambda: has_leader(cluster)
+        )
 
     pool = ThreadPoolExecutor(GROUPS_AT_ONCE)
     try:
@@ -98,14 +101,17 @@ def _skipped(text: str) -> Finding:
 
 
 def run_group(
-    commands: Mapping[str, Sequence[str]], addresses: Mapping[str, str | None], only_peers: Iterable[str] = ()
+    commands: Mapping[str, Sequence[str]],
+    addresses: Mapping[str, str | None],
+    only_peers: Iterable[str] = (),
+    has_leader: Callable[[], bool] = lambda: False,
 ) -> dict[str, list[Finding]]:
     """Test nodes against each other. `commands` run `lithos_cmd --self-test` on each.
 
     A deployment can change the service map under the test, so a failure in that case is tried again.
     """
     for _ in range(2):
-        with contextlib.closing(_Group(commands, addresses, set(only_peers))) as group:
+        with contextlib.closing(_Group(commands, addresses, set(only_peers), has_leader)) as group:
             if group.run():
                 break
     return group.findings
@@ -143,11 +149,16 @@ class _Connection:
 
 class _Group:
     def __init__(
-        self, commands: Mapping[str, Sequence[str]], addresses: Mapping[str, str | None], only_peers: set[str]
+        self,
+        commands: Mapping[str, Sequence[str]],
+        addresses: Mapping[str, str | None],
+        only_peers: set[str],
+        has_leader: Callable[[], bool],
     ) -> None:
         self.findings: dict[str, list[Finding]] = {name: [] for name in commands if name not in only_peers}
         self._addresses = addresses
         self._only_peers = only_peers
+        self._has_leader = has_leader
         self._connections = {name: _Connection(command) for name, command in commands.items()}
 
     def close(self) -> None:
@@ -165,7 +176,7 @@ class _Group:
         for name, result in started.items():
             self._note(name, *result.findings)
         addresses = {name: result.address for name, result in started.items() if result.address}
-        probe = Probe(addresses, max((view.patience_s for view in views.values()), default=0))
+        probe = Probe(addresses, _patience_s(views))
         results = self._exchange(addresses, lambda _: probe, Result)
         results |= self._exchange(_failed(results), lambda _: probe, Result)  # a peer may have stalled
         for name, result in results.items():
@@ -180,25 +191,28 @@ class _Group:
         return views
 
     def _wait_for_agreement(self) -> tuple[dict[str, View], list[str]]:
-        started_at = time.monotonic()
+        views = self._describe()
+        deadline = time.monotonic() + AGREED_WITHIN_S + 3 * _patience_s(views)
         while True:
-            views = self._describe()
             able = {name: view for name, view in views.items() if view.no_network is None and self._addresses[name]}
             together = agreeing_nodes(able, self._addresses)
-            if len(able) in (1, len(together)) or time.monotonic() - started_at > AGREED_WITHIN_S:
+            if len(able) in (1, len(together)) or time.monotonic() > deadline:
                 return views, together
             time.sleep(POLL_S)
+            views = self._describe()
 
     def _plan(self, name: str, views: Mapping[str, View], together: Sequence[str]) -> Start:
         if reason := views[name].no_network:
             self._note(name, _skipped(f"the network is not tested: {reason}"))
             return Start(None)
-        if name not in together and len(views) > 1:
+        has_peers = any(other != name and view.no_network is None for other, view in views.items())
+        if name not in together and has_peers:
             address = self._addresses[name]
             reason = (
                 f"their service maps do not agree that it is up at {address}" if address else "it has no IPv4 address"
             )
-            self._note(name, Finding(Check.NETWORK, Outcome.WARNING, f"not tested against other nodes: {reason}"))
+            outcome = Outcome.FAILED if address and self._has_leader() else Outcome.WARNING  # a leader updates maps
+            self._note(name, Finding(Check.NETWORK, outcome, f"not tested against other nodes: {reason}"))
         members = together if name in together else [name]
         services = plan_services({member: views[member] for member in members}, self._addresses)
         return Start(msgspec.structs.replace(services, node=name))
@@ -229,6 +243,10 @@ class _Group:
                 self.findings.setdefault(name, []).append(finding)
             elif finding.check in (Check.CONTAINER, Check.NETWORK):
                 self.findings.setdefault(name, []).append(_skipped(f"not tested as a peer: {finding.text}"))
+
+
+def _patience_s(views: Mapping[str, View]) -> float:
+    return max((view.patience_s for view in views.values()), default=0)
 
 
 def _failed(results: Mapping[str, Result]) -> list[str]:

@@ -16,10 +16,11 @@ from tests.lithos.network.lan import Lan
 pytestmark = pytest.mark.system
 
 USUAL = "-A INPUT -m state --state ESTABLISHED -j ACCEPT;-A INPUT -i lo -j ACCEPT;-A INPUT -s 192.0.2.9 -j ACCEPT"
-# Rules -> whether port 80 is closed deliberately; None if it is open.
+# Rules -> whether port 80 is closed deliberately, or to whom it is restricted; None if it is open.
 IPTABLES = {
     "-A INPUT -j LOG": None,
     "-P INPUT DROP": False,
+    "-A INPUT -s 192.0.2.0/24 -j ACCEPT;-A INPUT -i eth1 -j ACCEPT;-P INPUT DROP": "192.0.2.0/24, eth1",
     "-A INPUT -j REJECT;-A INPUT -p tcp --dport 80 -j ACCEPT": False,
     '-A INPUT -p udp --dport 80 -j ACCEPT;-A INPUT -m comment --comment "no -j ACCEPT" -j DROP': False,
     "-N own;-A INPUT -j own;-A own -p tcp -m multiport --dports 22,70:90 -j ACCEPT;-P INPUT DROP": None,
@@ -29,7 +30,12 @@ IPTABLES = {
     "-A INPUT -s 192.0.2.8 -p tcp --dport 80 -j DROP": None,
     "-A INPUT -p tcp --dport 80 -j DROP": True,
 }
-NFTABLES = {"tcp dport 8080 accept": False, "tcp dport { 22, 70-90 } accept": None, "iifname eth0 accept": None}
+NFTABLES = {
+    "ip saddr 192.0.2.0/24 accept": "192.0.2.0/24",
+    "tcp dport 8080 accept": False,
+    "tcp dport { 22, 70-90 } accept": None,
+    "iifname eth0 accept": None,
+}
 
 
 def test_which_rules_close_a_port(guest):
@@ -39,15 +45,15 @@ def test_which_rules_close_a_port(guest):
         def verdict():
             closed = host.call(find_closed_ports, [("tcp", 80)])
             host.run("nft", "flush ruleset")
-            return closed[0].is_deliberate if closed else None
+            return (closed[0].open_to or closed[0].is_deliberate) if closed else None
 
         for rules, expected in IPTABLES.items():
             host.run("sh", "-ec", f"iptables {USUAL};{rules}".replace(";", "; iptables "))
-            assert verdict() is expected, rules
+            assert verdict() == expected, rules
         chain = "type filter hook input priority 0; policy drop; iif lo accept; ct state established accept"
         for rule, expected in NFTABLES.items():
             host.run("nft", f"table inet own {{ chain arriving {{ {chain}; {rule}; }}; }}")
-            assert verdict() is expected, rule
+            assert verdict() == expected, rule
 
 
 def test_settings_are_repaired_and_faults_end_with_their_cause(guest, tmp_path):
@@ -75,6 +81,7 @@ def test_settings_are_repaired_and_faults_end_with_their_cause(guest, tmp_path):
         (closed,) = wait_until(lambda: a.machine.status().network.closed_ports)
         assert closed.cause.startswith("iptables has `-A INPUT -j REJECT")
         a.run("sh", "-c", closed.remedy.split("`")[1])
+        a.run("iptables", "-N", "other")  # a new chain triggers the check at once
         wait_until(lambda: not a.machine.status().network.closed_ports)
         a.run("iptables", "-F")
         assert (a.machine.log_dir / "master.log").read_text().count("deleted or flushed") == 1

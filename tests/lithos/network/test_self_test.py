@@ -52,6 +52,7 @@ def start_node(lan, name):
     resolv_conf.write_text(f"nameserver {lan.hosts['dns'].address}\n")
     change_sandbox(node, {"resolv-conf": str(resolv_conf)})
     node.run("sysctl", "net.ipv4.ip_forward=0", "net.ipv4.conf.all.rp_filter=1")
+    node.run("sysctl", "net.ipv4.conf.all.accept_redirects=0", "net.ipv4.conf.eth0.forwarding=1")
     node.call(node.machine.start)
     wait_until(node.machine.status)
     return node
@@ -79,6 +80,9 @@ def verdicts(findings):
 def traces(node):
     machine = node.machine
     network = node.run("sh", "-ec", "nft -s list ruleset; ip -4 -br address; ip route; sysctl net.ipv4.ip_forward")
+    network += node.run("sysctl", "net.ipv4.conf.all.accept_redirects", "net.ipv4.conf.eth0.forwarding").replace(
+        " ", ""
+    )
     patterns = ("network", "self-test", "containers/*", "ids/*", "layers/*")
     files = {path for pattern in patterns for path in machine.run_dir.glob(pattern) if not path.name.startswith(".")}
     files |= {*machine.images.iterdir(), *machine.root.glob("volumes")}
@@ -124,13 +128,23 @@ def test_lost_packets_are_reported_with_their_path(lan):
     assert f"on b (VXLAN, UDP from {a.address} to {b.address}:{tunnel_port}): no response" in undeclared.text
 
 
+def test_a_node_that_the_leader_lists_as_dead_fails(lan, monkeypatch):
+    a, b = start_node(lan, "a"), start_node(lan, "b")
+    lan.schedule["roles"] = {"blog": {"services": {"db": {"listen": [80]}}}}
+    b.state = "dead"
+    lan.publish()
+    monkeypatch.setattr("manor.provision.proof.AGREED_WITHIN_S", float("-inf"))
+    found = run_group({"a": command(a), "b": command(b)}, {"a": a.address, "b": b.address}, has_leader=lambda: True)
+    assert (found["a"], verdicts(found["b"])) == ([], [(Check.NETWORK, Outcome.FAILED)])
+
+
 def test_faults_of_one_node(lan):
     a, b = start_node(lan, "a"), start_node(lan, "b")
     b.run("iptables", "-A", "FORWARD", "-p", "udp", "--dport", "53", "-j", "REJECT")
     b.run("iptables", "-A", "FORWARD", "-i", "manor-test", "-j", "REJECT")
     found = prove(a, b, a=["sh", "-c", f"exit {TOO_OLD}"])
     assert verdicts(found["a"]) == [(Check.CONTAINER, Outcome.SKIPPED)]
-    assert verdicts(found["b"]) == [(Check.PUBLISHED_PORT, Outcome.WARNING), (Check.NAMES, Outcome.WARNING)]
+    assert verdicts(found["b"]) == [(Check.PUBLISHED_PORT, Outcome.WARNING), (Check.NAMES, Outcome.FAILED)]
     assert "at 192.0.2.1, but a container does not" in found["b"][1].text
 
     volumes = b.machine.root / "volumes"

@@ -142,6 +142,7 @@ export type ClosedPort = {
   cause: string
   remedy: string
   is_deliberate?: boolean
+  open_to?: string | null
 }
 
 export type CommandContainer = {
@@ -385,6 +386,7 @@ export type Leader = {
 
 export type NetworkStatus = {
   error?: string | null
+  overlay_error?: string | null
   peer_faults?: Array<PeerFault>
   checked_ports?: Array<string>
   closed_ports?: Array<ClosedPort>

@@ -19,12 +19,14 @@ class ClosedPort(msgspec.Struct, frozen=True, kw_only=True):
     cause: str
     remedy: str
     is_deliberate: bool = False
+    open_to: str | None = None  # a whole network or interface that passes; it may have a load balancer
 
 
 class NetworkStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The faults that lithos cannot repair. `checked_ports` are those of the ingress that it knows of."""
 
     error: str | None = None
+    overlay_error: str | None = None  # declared ports work without that network
     peer_faults: list[PeerFault] = []
     checked_ports: list[str] = []
     closed_ports: list[ClosedPort] = []

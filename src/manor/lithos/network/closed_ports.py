@@ -67,7 +67,19 @@ def closed_by_iptables(program: str, saved: str, connection: Connection) -> Clos
     else:
         cause = f"{program} has `{verdict.rule}`"
         remedy = f"run `{program} -I INPUT -p {connection.protocol} --dport {connection.port} -j ACCEPT`, also at boot"
-    return ClosedPort(port=str(connection), cause=cause, remedy=remedy, is_deliberate=verdict.names_port)
+    sources = re.findall(r"(?m)^-A (?:INPUT|ufw-user-input) -[si] (\S+) (?:-m comment .*)?-j ACCEPT$", saved)
+    open_to = None if verdict.names_port else _networks_among(sources)
+    return ClosedPort(
+        port=str(connection), cause=cause, remedy=remedy, is_deliberate=verdict.names_port, open_to=open_to
+    )
+
+
+def _networks_among(sources: Sequence[str]) -> str | None:
+    """Leave out single hosts, which are usually the other nodes, and the node's inner links."""
+    inner = ("lo", "127.", LINK_PREFIX, "manor0", "docker")
+    return (
+        ", ".join(source for source in sources if not source.endswith("/32") and not source.startswith(inner)) or None
+    )
 
 
 def _follow(saved: str, chain: str, connection: Connection) -> _Verdict | None:
@@ -136,4 +148,5 @@ def closed_by_nftables(table: str, text: str, connection: Connection) -> ClosedP
         port=str(connection),
         cause=f"the nftables table `{table}` has the input policy `drop` and no rule for it",
         remedy=f"add `{connection.protocol} dport {connection.port} accept` to its input chain",
+        open_to=_networks_among(re.findall(r'(?m)^\s*(?:iif(?:name)? "|ip saddr (?=\S+/))([^"\s]+)"? accept', text)),
     )

@@ -12,7 +12,7 @@ import ipaddress
 import os
 import random
 import zlib
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +34,22 @@ def is_forwarding() -> bool:
 def enable_forwarding() -> None:
     if not is_forwarding():
         FORWARDING.write_text("1")
+
+
+def forwarding_settings() -> dict[str, str]:
+    """By path: `ip_forward` and then what the kernel resets when that changes. Empty if it is on."""
+    conf = FORWARDING.with_name("conf")
+    settings = {}
+    for path in () if is_forwarding() else (FORWARDING, conf / "all/accept_redirects", *conf.glob("*/forwarding")):
+        with contextlib.suppress(FileNotFoundError):  # the link is gone
+            settings[str(path)] = path.read_text()
+    return settings
+
+
+def restore_settings(settings: Mapping[str, str]) -> None:
+    for path, value in settings.items():
+        with contextlib.suppress(FileNotFoundError):
+            Path(path).write_text(value)
 
 
 def check_ranges(config: MasterConfig, members: Iterable[str]) -> None:

@@ -15,7 +15,7 @@ from manor.lithos.network.peer_checks import PeerProbe, find_peer_faults
 from manor.lithos.network.routing import Routes
 
 TICK_S: Final = 5.0
-TICKS_PER_CHECK: Final = 6  # while there is a fault, every tick checks
+TICKS_PER_CHECK: Final = 6  # while a peer fails, every tick checks
 FAILURES_LEAST: Final = 3  # in a row; a peer may be restarting, or have an older map
 
 
@@ -30,8 +30,13 @@ class NetworkMonitor:
 
     def status(self, error: str | None) -> NetworkStatus:
         checked, closed = self._ports
-        error = error or self._routes.overlay_error or None
-        return NetworkStatus(error=error, peer_faults=self._peer_faults, checked_ports=checked, closed_ports=closed)
+        return NetworkStatus(
+            error=error,
+            overlay_error=self._routes.overlay_error or None,
+            peer_faults=self._peer_faults,
+            checked_ports=checked,
+            closed_ports=closed,
+        )
 
     def routes_applied(self, routes: Routes, *, verify: bool) -> None:
         """Blocking. A connection that goes straight to a container does not pass the firewall's input rules."""
@@ -50,7 +55,7 @@ class NetworkMonitor:
                 await asyncio.sleep(TICK_S)
                 if self._routes.cluster_map is not None and not links.is_forwarding():
                     repair()
-                if self._failures or any(not closed.is_deliberate for closed in self._ports[1]):
+                if self._failures:
                     break
             if self._routes.cluster_map is not None:
                 await self.check_peers(self._routes.cluster_map)

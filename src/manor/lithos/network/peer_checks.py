@@ -1,6 +1,6 @@
 """Check that this node's service traffic arrives at a few other nodes, without a container.
 
-A probe is a TCP connection that the peer's table refuses. So it disturbs no instance, and a refusal proves the path.
+A probe is a TCP connection that the peer's table refuses. So it disturbs no instance, and a refusal counts as arrival.
 """
 
 from __future__ import annotations

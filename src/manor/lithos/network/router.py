@@ -215,8 +215,8 @@ class Router:
                 if not any(record.networks for record in self._live_records()):
                     self._name_service.stop()
                 return
-            if not temporary.was_forwarding and self._config.bridge not in netlink.link_names():
-                links.FORWARDING.write_text("0")
+            if self._config.bridge not in netlink.link_names():
+                links.restore_settings(temporary.forwarding)
             self.remove()
 
     def remove(self) -> None:
@@ -239,7 +239,8 @@ class Router:
             old = msgspec.structs.replace(old, ruleset=Ruleset())
         new, routes = self._plan(services, stamp, records, old)
         if new != old or verify:
-            self._applied_file.unlink(missing_ok=True)  # after a failure from here on, the kernel's state is unknown
+            if has_changed := new != old:  # after a failure from here on, the kernel's state is unknown
+                self._applied_file.unlink(missing_ok=True)
             self._load(old.ruleset, new.ruleset, routes)
             if verify:
                 links.restore_claims(self._config)
@@ -252,7 +253,8 @@ class Router:
             self._update_names(records, old, new)
             if is_first or old.udp - new.udp or set(new.dead) - set(old.dead):
                 _delete_stale_flows(routes)
-            write_whole(self._applied_file, msgspec.json.encode(new))
+            if has_changed or new != old:
+                write_whole(self._applied_file, msgspec.json.encode(new))
         if verify:
             self._name_service.upgrade(installed_version())
         for record in records:
@@ -414,10 +416,12 @@ def _has_routes(overlay: Overlay | None) -> bool:
 
 
 def _table_is_intact(ruleset: Ruleset) -> bool:
-    """Whether all its chains exist, and none has been flushed."""
+    """Whether all its chains exist, and none has been flushed. Raises OSError if that is unknown."""
     try:
         listed = nftables.run(f"list table {TABLE}")
     except OSError:
+        if f"table {TABLE}" in nftables.run("list tables").splitlines():
+            raise
         return False
     filled = re.findall(r"chain (\w+) \{(?!\s*(?:type .*)?\s*\})", listed)
     return set(re.findall(r"chain (\w+) \{", ruleset.rules)) <= set(filled)

@@ -15,11 +15,11 @@ LIFETIME_S: Final = 600
 
 
 class TemporaryServices(msgspec.Struct, frozen=True):
-    """RUNTIME_DIR/self-test/services.json. `was_forwarding`: the kernel's setting before the test."""
+    """RUNTIME_DIR/self-test/services.json. `forwarding`: the kernel's settings before the test."""
 
     services: ServiceMap
     ports: list[IngressPort]
-    was_forwarding: bool
+    forwarding: dict[str, str]
 
 
 def read_temporary(path: Path, *, max_age_s: float = LIFETIME_S) -> TemporaryServices | None:

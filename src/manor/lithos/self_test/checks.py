@@ -15,6 +15,7 @@ from manor.lithos.formats.services import Service, ServiceMap
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.network import dns
 from manor.lithos.network.peer_checks import NODE_PORTS_NEEDED
+from manor.lithos.network.resolver import UPSTREAM_TIMEOUT_S
 from manor.lithos.network.routing import virtual_ip
 from manor.lithos.self_test import guest
 from manor.lithos.self_test.container import BuiltInContainer
@@ -62,7 +63,7 @@ def check_service_name(container: BuiltInContainer, name: str, address: str, pat
 
 
 def check_outside_names(container: BuiltInContainer, resolv_conf: Path, patience_s: float) -> Iterator[Finding]:
-    """These are warnings, because a cluster works without the internet."""
+    """A node that resolves none itself gets a warning, because a cluster works without the internet."""
     servers = re.findall(r"(?m)^nameserver\s+(\S+)", resolv_conf.read_text("latin-1")) if resolv_conf.exists() else []
     if not servers:
         yield Finding(Check.NAMES, Outcome.SKIPPED, f"outside names are not tested: {resolv_conf} has no name server")
@@ -75,9 +76,11 @@ def check_outside_names(container: BuiltInContainer, resolv_conf: Path, patience
         observed = "; ".join(f"{server}: {error}" for server, error in zip(servers, errors, strict=True))
         text = f"the node cannot resolve {OUTSIDE_NAME} ({observed}); containers use the servers in its {resolv_conf}"
         yield Finding(Check.NAMES, Outcome.WARNING, text)
-    elif error := container.run((guest.resolve, [dns.ADDRESS, OUTSIDE_NAME, None, 2 * patience_s]))[0]:
+        return
+    patience_s += UPSTREAM_TIMEOUT_S * len(servers)  # the resolver tries one after another
+    if error := container.run((guest.resolve, [dns.ADDRESS, OUTSIDE_NAME, None, 2 * patience_s]))[0]:
         text = f"the node resolves {OUTSIDE_NAME} at {servers[errors.index(None)]}, but a container does not: {error}"
-        yield Finding(Check.NAMES, Outcome.WARNING, text)
+        yield Finding(Check.NAMES, Outcome.FAILED, text)
 
 
 def check_peers(

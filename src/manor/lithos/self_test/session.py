@@ -20,7 +20,7 @@ from manor.container.launch import LaunchFailed
 from manor.kernel import process
 from manor.kernel.files import locked_transient_directory, remove_tree
 from manor.kernel.watchdog import undoing
-from manor.lithos.errors import StartRefused
+from manor.lithos.errors import Fatal, StartRefused
 from manor.lithos.formats.ingress_ports import IngressPort
 from manor.lithos.formats.services import NODE_PORTS, ServiceMap
 from manor.lithos.formats.state import RecordStore, read_status
@@ -48,18 +48,22 @@ from manor.lithos.self_test.protocol import (
 PATIENCE_S: Final = 2.0  # on an idle machine
 PATIENCE_MAX_S: Final = 30.0
 POLL_S: Final = 0.1
+LOCKED_WITHIN_S: Final = 90
+_NO_REQUEST: Final = "the client has sent no request"
 
 
 def serve(host: Host) -> None:
     """The lock is taken at the first request, so that a client can lock its nodes in a fixed order."""
     os.umask(0o022)
-    signal.alarm(LIFETIME_S)  # a client may vanish without closing its connection
+    _limit(LIFETIME_S, _NO_REQUEST)
     session = _Session(host)
     if not (first := sys.stdin.buffer.readline()):
         return
+    _limit(LOCKED_WITHIN_S, "another self-test still runs on this node; try again when it has ended")
     with locked_transient_directory(host.places.self_test) as is_still_ours:
 
         def finish() -> None:
+            signal.alarm(0)
             if is_still_ours():  # the watchdog calls this a second time
                 session.clean_up()
                 remove_tree(host.places.self_test)
@@ -68,8 +72,20 @@ def serve(host: Host) -> None:
         with undoing(finish):
             process.set_child_subreaper()
             for line in itertools.chain([first], sys.stdin.buffer):
+                _limit(LIFETIME_S, "a check hangs")
                 response = session.respond(msgspec.json.decode(line, type=Request))
                 print(msgspec.json.encode(response).decode(), flush=True)
+                _limit(LOCKED_WITHIN_S + 10 * _patience_s(), _NO_REQUEST)  # the client may be waiting for other nodes
+
+
+def _limit(within_s: float, cause: str) -> None:
+    """Raise Fatal in the main thread after that time, unless this is called again."""
+
+    def expire(*_: object) -> None:
+        raise Fatal(f"gave up after {within_s:.0f} s: {cause}")
+
+    signal.signal(signal.SIGALRM, expire)
+    signal.alarm(round(within_s))
 
 
 def _patience_s() -> float:
@@ -122,7 +138,7 @@ class _Session:
     def _start(self, request: Start) -> Result:
         _adopt_apparmor_profile(self._supervisor_pid())
         if (services := request.services) is not None:
-            self._temporary = TemporaryServices(services, self._publish(services), links.is_forwarding())
+            self._temporary = TemporaryServices(services, self._publish(services), links.forwarding_settings())
             self._router.add_temporary(self._temporary)
         address = self._container.start(routed=services is not None)
         findings = list(checks.check_volume(self._container))

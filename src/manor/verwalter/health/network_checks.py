@@ -24,7 +24,8 @@ def _broken(snapshot: Snapshot, networks: Mapping[str, NetworkStatus]) -> Iterat
     """A peer that is down, or too old to report on its network, is not expected to respond."""
     errors = {}
     for host, network in networks.items():
-        if text := network.error or "; ".join(fault.text for fault in network.peer_faults if fault.peer in networks):
+        peer_faults = "; ".join(fault.text for fault in network.peer_faults if fault.peer in networks)
+        if text := network.error or network.overlay_error or peer_faults:
             errors[host] = text
     if errors:
         yield snapshot.problem(
@@ -40,7 +41,7 @@ def _closed_ports(snapshot: Snapshot, networks: Mapping[str, NetworkStatus]) -> 
     by_port: dict[str, dict[str, ClosedPort]] = defaultdict(dict)
     for host, network in networks.items():
         for closed in network.closed_ports:
-            if not closed.is_deliberate:
+            if not closed.is_deliberate and closed.open_to is None:
                 by_port[closed.port][host] = closed
     for port, by_host in by_port.items():
         first = min(by_host)
