@@ -131,6 +131,8 @@ def test_a_release_that_lived_20_seconds_shows_on_a_two_week_graph(node, minutes
     assert np.nansum(node.values(query, **graph)) == 200
     assert np.nanmax(node.values(f"max(max_over_time({MEMORY}[84m]))", **graph)) == 900
     assert np.nansum(node.values(query.replace("84m", "1m"), START, node.now + MINUTE)) == 200
+    both_releases = node.values(f"sum(increase({REQUESTS}[10s]))", START + MINUTE + TICK, step=TICK)
+    assert both_releases.sum() == pytest.approx(200 + (node.now - START - MINUTE) / 200)
 
 
 def test_an_old_counter_that_appears_or_returns_is_no_spike(node):

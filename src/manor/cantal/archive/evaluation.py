@@ -31,6 +31,7 @@ from manor.cantal.store.store import View
 _LOOKBACK_MS: Final = RESOLUTION_MS + 1
 _RAW_SPACING_MS: Final = 10_000  # of the series that are read least often
 _BATCH_MS: Final = 12 * 3_600_000  # of steps whose samples are unpacked together
+_FEW_STEPS: Final = 16  # of one segment; with more, it is faster to add up its series first
 _COUNTER_FUNCTIONS: Final = ("rate", "increase")
 
 
@@ -152,11 +153,18 @@ def _from_summaries(reader: Reader, starts: Times, ends: Times, outer: Aggregati
             continue
         _check_size(len(piece.labels) * (steps.stop - steps.start))
         if reader.metric.is_counter:
-            found.add(piece.labels, steps, _increases(piece, starts[steps], ends[steps]), np.add)
+            counters = _summed(piece) if outer is not None and steps.stop - steps.start > _FEW_STEPS else piece
+            found.add(counters.labels, steps, _increases(counters, starts[steps], ends[steps]), np.add)
         else:
             found.add(piece.labels, steps, _maxima(piece, starts[steps], ends[steps]))
         _check_size(found.values.size)
     return found
+
+
+def _summed(piece: Piece) -> Piece:
+    sums = SeriesMatrix(piece.values.shape[1])
+    sums.add(piece.labels, slice(None), piece.values, np.add)
+    return Piece(piece.edges, sums.labels, sums.values)
 
 
 def _increases(piece: Piece, starts: Times, ends: Times) -> Floats:
@@ -169,7 +177,8 @@ def _increases(piece: Piece, starts: Times, ends: Times) -> Floats:
     beyond = np.maximum(edges[last + 1] - ends, 0) / widths[last]
     has_gaps = np.isnan(piece.values).any()
     values = np.fmax(piece.values, 0.0) if has_gaps else piece.values
-    sums = reduced(np.add, values, first, last + 1, 0.0) - values[:, first] * before - values[:, last] * beyond
+    sums = reduced(np.add, values, first, last + 1, 0.0)
+    sums -= values[:, first] * before + values[:, last] * beyond
     if not has_gaps:
         return sums
     return np.where(np.isnan(reduced(np.fmax, piece.values, first, last + 1, np.nan)), np.nan, sums)

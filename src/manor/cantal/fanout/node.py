@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import compress, islice
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 import numpy as np
@@ -197,7 +197,7 @@ def _archived_series(archive: Archive, question: NodeRequest, check: Callable[[]
             continue
         reader = Reader(archive, metric, selector.matchers, Annotations(), check)
         for piece in reader.pieces("summary", part.start, part.end, lambda name: question.label in (None, "", name)):
-            found.update(compress(piece.labels, ~np.isnan(piece.values).all(axis=1)))
+            found.update(piece.labels[row] for row in np.flatnonzero(~np.isnan(piece.values).all(axis=1)))
             if len(found) > SERIES_MAX:
                 raise QueryFailed(f"more than {SERIES_MAX} series match; narrow the selector or the period")
     return sorted(found)[: question.limit or None]
