@@ -14,7 +14,7 @@ from manor.provision import joining
 from manor.provision.clusters import Host
 from manor.provision.remote import RemoteFailed
 from manor.verwalter.views import describe_nodes
-from tests.verwalter.scheduler.simulated_cluster import answer_to, running, settle, simulate
+from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input, running, settle, simulate
 
 BOOT_MS = 40_000
 WEB = {"web": {"instances": 2}}
@@ -72,7 +72,7 @@ class World:
             raise RemoteFailed("no route to host")
         if "boot_id" in script:
             return str(name in self.interrupted)
-        if not self.refusal:
+        if "systemctl reboot" in script and not self.refusal:
             self.interrupted[name] = sorted(machine.instances)
             self.mode_at_reboot[name] = self.modes()[name]
             machine.instances.clear()
@@ -80,7 +80,7 @@ class World:
         return self.refusal
 
     def prove(self, cluster, hosts, display):
-        if hosts[0].name == self.broken:
+        if hosts[0].name == self.broken and self.broken in self.interrupted:
             raise ManorError("no container starts")
 
     def modes(self):
@@ -136,7 +136,7 @@ def test_small_clusters(cluster, count, notice):
 def test_the_first_failure_ends_it_and_the_database_runs_without_an_operator(cluster, fault, cause):
     world = cluster(WEB | DB | {"agent": {"instances": {"per-node": 1}}})
     setattr(world, fault, "n3")
-    with pytest.raises(ManorError, match=f"{cause}\nn3 stays drained.*\nnot rebooted: n1"):
+    with pytest.raises(ManorError, match=f"{cause}\nnot rebooted: n1"):
         world.reboot()
     assert list(world.interrupted) == ["n2", "n3"]
     assert world.modes() == {"n1": "active", "n2": "active", "n3": "drain"}
@@ -160,6 +160,33 @@ def test_a_pause_that_was_not_announced_needs_force(cluster):
     assert world.interrupted == {}
     assert world.modes()["n2"] == "active"
     world.reboot("n2", force=True)
+    assert list(world.interrupted) == ["n2"]
+
+
+def test_a_service_is_not_moved_away_from_its_host_path(cluster):
+    world = cluster({"files": {}})
+
+    def mount_a_path(document):
+        for node in document["nodes"].values():
+            for instance in node["report"]["instances"].values():
+                instance["writes_to_host"] = True
+
+    edit_input(world.play, mount_a_path)
+    with pytest.raises(ManorError, match="shop/files would move away from the host paths"):
+        world.reboot()
+    assert world.interrupted == {}
+
+
+def test_an_ingress_that_does_not_come_back_stops_it(cluster):
+    world = cluster(WEB)
+
+    def take_the_port(document):
+        for name in world.interrupted:
+            document["nodes"][name]["report"]["ingress"] = {"faults": [{"text": "port 80 is in use", "port": "80/tcp"}]}
+
+    edit_input(world.play, take_the_port)
+    with pytest.raises(ManorError, match="port 80 is in use"):
+        world.reboot()
     assert list(world.interrupted) == ["n2"]
 
 

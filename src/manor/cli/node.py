@@ -16,7 +16,7 @@ from manor.cli.node_removal import (
 )
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
-from manor.deployment.drain import Tie, describe_residents, runs_on
+from manor.deployment.drain import Tie, describe_residents, host_writers, runs_on
 from manor.deployment.services import ClusterView
 from manor.provision.forgetting import read_view
 from manor.provision.members import refresh_members
@@ -78,6 +78,8 @@ def _node_name(context: Context, name: str) -> str:
 
 def _drain(context: Context) -> None:
     agent, name = context.agent, _node_name(context, context.options.node)
+    for service in host_writers(ClusterView.fetch(agent), name):
+        print(f"warning: {service} moves, but what it has written to host paths stays on {name}")
     node_action(agent, "drain_node", name)
     if not context.options.no_wait:
         staying = wait_for_moves(agent, name)
@@ -142,7 +144,7 @@ def _reboot_arguments(parser: Parser) -> None:
     parser.add_argument("nodes", metavar="NODE", nargs="*", help="a node's name or login")
     parser.add_argument("--all", action="store_true", help="reboot every node, the leader last")
     parser.add_argument("--yes", action="store_true", help="do not ask before services pause")
-    text = "also interrupt jobs, and services that find no room on another node"
+    text = "also interrupt jobs and updates, pause what finds no room, and move services that write to host paths"
     parser.add_argument("--force", action="store_true", help=text)
     text = "how long each step may take (default: 600)"
     parser.add_argument("--timeout", type=float, default=DRAINED_WITHIN_S, metavar="SECONDS", help=text)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -19,7 +19,7 @@ from manor.cli.node_removal import node_action
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment import reboot_plan
-from manor.deployment.drain import describe_residents, runs_on
+from manor.deployment.drain import describe_residents, residents
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.provision.clusters import Cluster, Host
@@ -47,6 +47,7 @@ class RollingReboot:
     within_s: float  # of each step
     confirmed: bool = False
     force: bool = False
+    _announced: set[str] = field(default_factory=set, init=False)  # the services that may pause
 
     def run(self, chosen: Sequence[Host]) -> None:
         hosts = self._plan(chosen)
@@ -68,28 +69,37 @@ class RollingReboot:
         view = ClusterView.fetch(agent)
         hosts = {host.name: host for host in chosen}
         for host in hosts.values():
-            reboot_plan.require_rebootable(view, host.name)
+            self._check(view, host.name)
             if host.login == THIS_MACHINE or self._boot_id(host) == _own_boot_id():
                 raise SetupFailed(f"this command runs on {host.name} itself; run it on another computer")
         names = reboot_plan.order(view, hosts, leader.hostname)
         self.display.say(f"rebooting {', then '.join(names)}")
         pauses = reboot_plan.pauses(view, names)
-        for name, residents in pauses.items():
-            self.display.say(f"pauses while {name} reboots: {describe_residents(residents)}")
+        for name, pausing in pauses.items():
+            self.display.say(f"pauses while {name} reboots: {describe_residents(pausing)}")
+            self._announced.update(resident.name for resident in pausing)
         if not pauses:
             self.display.say("no service pauses")
-        elif not self.confirmed:
+        if inactive := ", ".join(name for name in names if view.nodes[name].mode.mode != "active"):
+            self.display.say(f"takes no instances now, and will be activated: {inactive}")
+        if (pauses or inactive) and not self.confirmed:
             confirm(refusal=None, error=SetupFailed)
         return [hosts[name] for name in names]
+
+    def _check(self, view: ClusterView, name: str) -> None:
+        reboot_plan.require_rebootable(view, name)
+        if not self.force:
+            reboot_plan.require_harmless(view, name)
 
     def _cycle(self, host: Host) -> None:
         name = host.name
         agent = self.cluster.agent(host)
         before = self._wait(agent, host, partial(self._awaited_work, node=name))
-        reboot_plan.require_rebootable(before, name)
+        self._check(before, name)
+        prove_nodes(self.cluster, [host], self.display)  # an earlier fault would leave it drained
         is_alone = len(before.nodes) == 1
         if not is_alone:
-            self._empty(agent, host, was_active=before.nodes[name].mode.mode == "active")
+            self._empty(agent, host, before.nodes[name].mode.mode)
         try:
             boot_id = self._reboot(host, before)
             self.display.node(host.login, "rejoining")
@@ -101,37 +111,38 @@ class RollingReboot:
             if not is_alone:
                 node_action(agent, "drain_node", name)
             prove_nodes(self.cluster, [host], self.display)
-        except ManorError as error:
-            if is_alone:
-                raise
-            raise SetupFailed(
-                f"{error}\n{name} stays drained; repair it, then run `manor doctor` and `manor node activate {name}`"
-            ) from error
+            self._wait(agent, host, partial(reboot_plan.awaited_ingress, node=name, before=before))
+        except (ManorError, KeyboardInterrupt):
+            if not is_alone:
+                self.display.say(f"{name} takes no instances until you run `manor node activate {name}`")
+                with contextlib.suppress(ManorError):
+                    node_action(self.cluster.any_agent(), "drain_node", name)
+            raise
         node_action(agent, "active_node", name)
         wait_for_view(agent, self.within_s, partial(awaited_mode, node=name, mode="active"))
         self._wait(agent, host, partial(reboot_plan.awaited_services, before=before))
         self.display.node(host.login, "rebooted, tested and active")
 
-    def _empty(self, agent: Client, host: Host, *, was_active: bool) -> None:
+    def _empty(self, agent: Client, host: Host, mode: str) -> None:
         """Move what can move. Maintenance mode then takes the traffic off the replicas that stay."""
         name = host.name
         self.display.node(host.login, "draining")
         node_action(agent, "drain_node", name)
         try:
-            staying = wait_for_moves(agent, name, self.within_s)
-            if unannounced := [resident for resident in staying if resident.tie is None and resident.pauses]:
+            wait_for_moves(agent, name, self.within_s)
+            staying = list(residents(self._wait(agent, host, partial(self._awaited_work, node=name)), name))
+            if unannounced := [one for one in staying if one.pauses and one.name not in self._announced]:
                 text = f"no other node takes {describe_residents(unannounced)}"
                 if not self.force:
                     raise SetupFailed(f"{name} was not rebooted: {text}; make room, or accept a pause with --force")
                 self.display.say(f"warning: {text}")
-            self._wait(agent, host, partial(self._awaited_work, node=name))
             if not all(resident.pauses for resident in staying):
                 node_action(agent, "maintenance_node", name)
                 wait_for_view(agent, self.within_s, partial(awaited_mode, node=name, mode="maintenance"))
             reboot_plan.require_rebootable(wait_for_view(agent, self.within_s, reboot_plan.awaited_routes), name)
         except (ManorError, KeyboardInterrupt):
             with contextlib.suppress(ManorError):
-                node_action(agent, "active_node" if was_active else "drain_node", name)
+                node_action(agent, f"{mode}_node", name)
             raise
 
     def _reboot(self, host: Host, view: ClusterView) -> str:
@@ -154,10 +165,9 @@ class RollingReboot:
                 if refusal:  # systemctl lost its connection to systemd
                     refusal = ""
                     deadline = time.monotonic() + self.within_s
-            is_late = time.monotonic() > deadline
-            if witness is not None and _end_maintenance(witness, host.name, at_once=is_late):
+            if witness is not None and _end_maintenance(witness, host.name):
                 witness = None
-            if is_late:
+            if time.monotonic() > deadline:
                 raise SetupFailed(f"{host.name}: {last}")
             time.sleep(POLL_S)
 
@@ -171,10 +181,7 @@ class RollingReboot:
         return self.cluster.remote(host).run(f"cat {_BOOT_ID}", timeout_s=_ANSWER_WITHIN_S).strip()
 
     def _awaited_work(self, view: ClusterView, node: str) -> str | None:
-        if updating := [name for name, role in view.projects.items() if role.update is not None]:
-            return f"the update of {', '.join(updating)}"
-        runs = [] if self.force else runs_on(view, node)
-        return f"{', '.join(runs)} to end (--force does not wait)" if runs else None
+        return None if self.force else reboot_plan.awaited_work(view, node)
 
     def _wait(self, agent: Client, host: Host, awaited: Callable[[ClusterView], str | None]) -> ClusterView:
         """Like `wait_for_view`, and show what is awaited."""
@@ -190,10 +197,10 @@ class RollingReboot:
         return wait_for_view(agent, self.within_s, show)
 
 
-def _end_maintenance(agent: Client, name: str, *, at_once: bool) -> bool:
+def _end_maintenance(agent: Client, name: str) -> bool:
     """Once the node is down, because one that returns in maintenance would not get the users of its volumes back."""
     with contextlib.suppress(ManorError):
-        if at_once or agent.get("/v1/nodes?brief=1")[name]["state"] in ("suspect", "dead"):
+        if agent.get("/v1/nodes?brief=1")[name]["state"] in ("suspect", "dead"):
             node_action(agent, "drain_node", name)
             return True
     return False

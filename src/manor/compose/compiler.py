@@ -110,7 +110,7 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     role["update"] = scheduling.declare_update(services.values(), first)
     for name, daemon in native.release["daemons"].items():
         daemon["patient"] = True
-        if not is_switched_on(services[name], "rebalance") or native.mounts[name].writes_to_host:
+        if not is_switched_on(services[name], "rebalance"):
             daemon["rebalance"] = False
         daemon |= given({"after_started": scheduling.only_started_daemons(services[name], services)})
         if "min-age" not in role["update"] and scheduling.is_paced_by_readiness(services[name]):

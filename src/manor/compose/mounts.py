@@ -95,10 +95,6 @@ class Mounts:
             self._add(target, self._file(key, use, declared))
 
     @property
-    def writes_to_host(self) -> bool:
-        return any(volume.tag == "Persistent" for volume in self.volumes.values())
-
-    @property
     def has_named_volume(self) -> bool:
         options = (volume.value for volume in self.volumes.values() if volume.tag == "Volume")
         return any("name" in option and "ship" not in option for option in options)

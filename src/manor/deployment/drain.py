@@ -69,6 +69,18 @@ def services_to_move(view: ClusterView, node: str) -> Iterator[str]:
     return (resident.name for resident in residents(view, node) if resident.tie not in (Tie.VOLUME, Tie.GLOBAL))
 
 
+def host_writers(view: ClusterView, node: str) -> list[str]:
+    """The services that run only on the node and write to its own paths, yet would move: their files would not."""
+    report = view.nodes[node].report if node in view.nodes else None
+    reported = (report.instances if report else None) or {}
+    writers = {
+        f"{instance.role}/{instance.daemon}"
+        for instance in view.instances
+        if instance.node == node and instance.name in reported and reported[instance.name].writes_to_host is True
+    }
+    return [one.name for one in residents(view, node) if one.name in writers and one.pauses and one.tie is None]
+
+
 def describe_residents(staying: Iterable[Resident]) -> str:
     return ", ".join(f"{resident.name} ({resident.tie or resident.obstacle})" for resident in staying)
 

@@ -7,10 +7,14 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
-from manor.deployment.drain import Resident, residents
+from manor.deployment.drain import Resident, host_writers, residents, runs_on
 from manor.deployment.services import ClusterView
+from manor.verwalter.ingress.routes import scheduled_routes
+from manor.verwalter.ingress.status import routes_digest
 from manor.verwalter.models import NodeMode
 from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.reports import NodeReport
+from manor.volumes.operation import read_operations
 
 
 def require_rebootable(view: ClusterView, node: str) -> None:
@@ -21,6 +25,24 @@ def require_rebootable(view: ClusterView, node: str) -> None:
     down = sorted(name for name, other in view.nodes.items() if other.state != "alive")
     if down and 2 * (len(view.nodes) - len(down) - 1) <= len(view.nodes):
         raise ManorError(f"without {node} the cluster would have no majority; first bring back {', '.join(down)}")
+
+
+def require_harmless(view: ClusterView, node: str) -> None:
+    """Raises ManorError for what `--force` overrides."""
+    if writers := ", ".join(host_writers(view, node)):
+        raise ManorError(
+            f"{writers} would move away from the host paths on {node} that it writes to; deploy it with the constraint "
+            f"`node.hostname == {node}`, or add --force if the nodes share those paths"
+        )
+    if paused := ", ".join(name for name, role in view.projects.items() if role.update and role.update.paused):
+        raise ManorError(f"the update of {paused} is paused; finish it or roll it back, or add --force")
+
+
+def awaited_work(view: ClusterView, node: str) -> str | None:
+    work = [f"the update of {name}" for name, role in view.projects.items() if role.update is not None]
+    work += [one.reason for one in read_operations(view.schedule).values() if node in one.nodes and not one.has_ended]
+    work += runs_on(view, node)
+    return f"{', '.join(work)} to end (--force does not wait)" if work else None
 
 
 def order(view: ClusterView, names: Iterable[str], leader: str) -> list[str]:
@@ -56,6 +78,30 @@ def awaited_return(view: ClusterView, node: str, boot_id: str) -> str | None:
     if info is None or info.state != "alive" or info.report is None or info.report.boot_id not in ("", boot_id):
         return f"{node} to rejoin the cluster"
     return None
+
+
+def awaited_ingress(view: ClusterView, node: str, before: ClusterView) -> str | None:
+    """The node must serve all that it served before. An older one cannot tell."""
+    report = view.nodes[node].report
+    if report is None:
+        return f"a report from {node}"
+    if report.ingress is None or not report.ingress.is_enabled:
+        return None
+    if report.ingress.routes != routes_digest(scheduled_routes(view.schedule)):
+        return "its ingress"
+    earlier = _ingress_faults(before.nodes[node].report)
+    new = [text for subject, text in _ingress_faults(report).items() if subject not in earlier]
+    return f"its ingress ({new[0]})" if new else None
+
+
+def _ingress_faults(report: NodeReport | None) -> dict[tuple[str | None, str | None], str]:
+    """By port and domain."""
+    faults: dict[tuple[str | None, str | None], str] = {}
+    if report is not None and report.network is not None:
+        faults |= {(one.port, None): f"{one.port} is closed: {one.cause}" for one in report.network.closed_ports}
+    if report is not None and report.ingress is not None:
+        faults |= {(fault.port, fault.domain): fault.text for fault in report.ingress.faults}
+    return faults
 
 
 def awaited_services(view: ClusterView, before: ClusterView) -> str | None:

@@ -180,6 +180,7 @@ class Slot:
             waits_for=self.waits_for,
             check_cannot_run=check_cannot_run or UNSET,
             hook_failed=bool(hook_failure) or UNSET,
+            writes_to_host=(instance is not None and instance.writes_to_host) or UNSET,
             drained=self.phase in (Phase.STOPPING, Phase.KILLED) or UNSET,
         )
 

@@ -207,6 +207,7 @@ def test_normal_exit_codes_are_no_failures(machine: Machine) -> None:
     machine.processes(WEB)
     machine.start()
     machine.wait_states(web_0="ready")
+    assert machine.instances()["shop/web.0"].writes_to_host is True
     wait_until(lambda: machine.metric("starts_total") == 4, machine.describe)
     assert machine.metric("deaths_total") == 3
     assert machine.metric("failures_total") == 1

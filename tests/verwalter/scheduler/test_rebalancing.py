@@ -73,6 +73,19 @@ def test_a_release_opts_out():
     assert all(spread(round) == {"n1": 2} for round in play.rounds(10))
 
 
+@pytest.mark.parametrize("is_old", [False, True])
+def test_an_instance_that_may_write_to_the_host_stays(is_old):
+    def edit(document):
+        report = document["nodes"]["n1"]["report"]
+        report["boot_id"] = "" if is_old else "1"
+        for instance in report["instances"].values():
+            instance["writes_to_host"] = not is_old
+
+    play = crowded(site(2))
+    edit_input(play, edit)
+    assert all(spread(round) == {"n1": 2} for round in play.rounds(10))
+
+
 def test_zones_count_before_hosts():
     roles = site(4, "placement: {spread: [zone, host]}") + "nodes: {'*': {labels: {zone: b}}, n1: {labels: {zone: a}}}"
     play = crowded(roles, CLUSTER.replace("count: 3", "count: 4"))

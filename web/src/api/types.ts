@@ -331,6 +331,7 @@ export type Instance = {
   error?: string | null
   exit_status?: number | null
   check_cannot_run?: boolean
+  writes_to_host?: boolean
   hook_failed?: boolean
   drained?: boolean
   crash_loop?: boolean

@@ -281,6 +281,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         pending: a configuration change that the running container has not picked up.
         waits_for: the service in `depends-on` that holds up its first start.
         check_cannot_run: present while the program of its readiness check is missing or not executable.
+        writes_to_host: present if it has a `!Persistent` volume.
         hook_failed: present while the last attempt of a `post-start` hook has failed.
         drained: present once it has been sent its stop signal.
     """
@@ -304,6 +305,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     pending: str | None = None
     waits_for: str | None = None
     check_cannot_run: bool | msgspec.UnsetType = msgspec.UNSET
+    writes_to_host: bool | msgspec.UnsetType = msgspec.UNSET
     hook_failed: bool | msgspec.UnsetType = msgspec.UNSET
     drained: bool | msgspec.UnsetType = msgspec.UNSET
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel.id_map import IdMap, to_outside
-from manor.lithos.formats.container import ContainerConfig, Probe, Volume, capability_names
+from manor.lithos.formats.container import ContainerConfig, Persistent, Probe, Volume, capability_names
 from manor.lithos.formats.field_types import InstanceName, OptionPath
 from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.formats.sandbox import SandboxConfig
@@ -165,6 +165,10 @@ class Instance:
     health: ResolvedProbe | None
     after: tuple[str, ...]
     sandbox_settings: Mapping[str, str] = field(default_factory=dict)  # see `sandbox_changes.py`
+
+    @property
+    def writes_to_host(self) -> bool:
+        return any(isinstance(volume, Persistent) for volume in self.container.volumes.values())
 
     @property
     def memory_limit(self) -> int | None:

@@ -50,6 +50,7 @@ class Instance(msgspec.Struct, kw_only=True):
     error: str | None = None
     exit_status: int | None = None  # of its last exit; 128 + N after signal N
     check_cannot_run: bool | msgspec.UnsetType = msgspec.UNSET  # so it will never be ready
+    writes_to_host: bool | msgspec.UnsetType = msgspec.UNSET  # to a path that is no named volume
     hook_failed: bool | msgspec.UnsetType = msgspec.UNSET  # one of `post-start`
     drained: bool | msgspec.UnsetType = msgspec.UNSET  # it has been sent its stop signal
     crash_loop: bool | msgspec.UnsetType = msgspec.UNSET  # whatever `state` is at this moment

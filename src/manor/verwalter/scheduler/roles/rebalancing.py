@@ -6,9 +6,9 @@ a surplus, and a move that is given up loses the new instance, never the old one
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from manor.verwalter.scheduler.roles import pacing
 from manor.verwalter.scheduler.roles.nodes import READY, Node
@@ -71,7 +71,7 @@ class Rebalancer:
             else:
                 counts[move.target] = move.target_count
                 self.room.take(move.target, request.needs[slot])
-        if max(counts.values(), default=0) > 1 and not placed.unplaced and _is_movable(this, request.daemon):
+        if max(counts.values(), default=0) > 1 and not placed.unplaced and this.state.update is None:
             self._crowded.append((this, request))
 
     def plan(self, rounds: Container[str], wake: Callable[[int], None]) -> None:
@@ -106,7 +106,7 @@ class Rebalancer:
     def _find(self, this: RoleRound, request: Request, targets: set[str]) -> Move | None:
         counts = this.placed(request.daemon, this.state.slot)
         found = find_move(request, this.state.slot, counts, self.nodes, self.room, targets)
-        if found is None:
+        if found is None or not _is_movable(this, request.daemon):
             return None
         source, target = found
         return Move(
@@ -135,17 +135,23 @@ def _is_movable(this: RoleRound, daemon: str) -> bool:
     process = None if release is None else release.daemons.get(daemon)
     if process is None or not process.rebalance or this.state.update is not None or daemon not in this.wanted:
         return False
-    return not pacing.stops_first(this, daemon)
+    counts = this.placed(daemon, this.state.slot)
+    if not all(host in this.nodes and this.nodes[host].reports_host_writers for host in counts):
+        return False
+    writes_to_host = any(instance.get("writes_to_host") for instance in _reported(this, daemon, counts))
+    return not writes_to_host and not pacing.stops_first(this, daemon)
 
 
 def _all_serve(this: RoleRound, daemon: str, counts: Mapping[str, int], *, since: int = 0) -> bool:
     """An instance that has completed does not: moving it would run it again."""
-    slot = this.state.slot
+    if any(instance.get("state") != READY for instance in _reported(this, daemon, counts)):
+        return False
+    return this.ready(daemon, this.state.slot, counts, since=since) == sum(counts.values())
+
+
+def _reported(this: RoleRound, daemon: str, counts: Mapping[str, int]) -> Iterator[Mapping[str, Any]]:
     for host, count in counts.items():
         instances = this.nodes[host].instances
-        if instances is None or this.sandbox is None:
-            continue
-        for name in this.instance_names(daemon, slot, host, count):
-            if instances.get(f"{this.sandbox}/{name}", {}).get("state") != READY:
-                return False
-    return this.ready(daemon, slot, counts, since=since) == sum(counts.values())
+        if instances is not None and this.sandbox is not None:
+            names = this.instance_names(daemon, this.state.slot, host, count)
+            yield from (instances.get(f"{this.sandbox}/{name}", {}) for name in names)
