@@ -73,6 +73,9 @@ def test_placement(cluster, service, expected):
 
 def test_a_placement_that_may_yet_work_is_built(cluster):
     assert BUILDS in cluster.error_of(on_disk("tape"), "--no-follow")
+    cluster.role["unplaced"] = {"web": 1}
+    assert BUILDS in cluster.error_of(on_disk("tape"))
+    cluster.role["unplaced"] = {}
     cluster.responses["/v1/placement"]["node2"].reported = False
     assert BUILDS in cluster.error_of(on_disk("tape"))
 

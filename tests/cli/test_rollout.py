@@ -179,7 +179,7 @@ def test_a_failure_is_not_explained_with_the_output_of_an_earlier_release():
     assert "b web-b.0: old" in process_log_lines(Nodes(), "shop", "ab", [""], since_ms=40), "there is nothing newer"
 
 
-READY = {"version": "v2", "ready": 1, "wanted": 1}
+READY = {"version": "v2", "ready": 1, "wanted": 1, "rollback_to": None}
 
 
 def follow(role_at):
@@ -230,6 +230,8 @@ def migrating(run):
     ("role_at", "ends_at"),
     [
         (looping, 20),
+        (lambda now: looping(3 + now // 45), 45),
+        (lambda now: {"ready": 0}, 181),  # its health check never passes
         (lambda now: looping(now, wanted=2, ready=int(now >= 100)), 160),  # its database takes 100 s
         (lambda now: migrating(now // 5), 65),
     ],
@@ -242,7 +244,7 @@ def test_a_first_deployment_fails_soon_once_nothing_else_is_starting(role_at, en
 
 def test_a_crash_loop_that_has_stopped_fails_nothing():
     assert follow(lambda now: looping(min(now, 15)) if now < 35 else {}) == (35, "v2, 1 of 1 ready")
-    assert follow(lambda now: looping(3)) == (
+    assert follow(lambda now: looping(3, update=None if now else UPDATE)) == (
         20,
         "v2, 0 of 1 ready; the crash loop of web began earlier; see `manor status`",
     )

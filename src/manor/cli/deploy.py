@@ -120,7 +120,7 @@ def _check_options(
 def _refuse_unplaceable(options: argparse.Namespace, lines: list[str], display: Display) -> None:
     """Whoever does not wait for the result may be about to add the node."""
     if lines and not (options.no_follow or options.dry_run):
-        raise DeployFailed("\n".join(lines))
+        raise DeployFailed("\n".join(lines) + " (--no-follow deploys it anyway)")
     for line in lines:
         display.say(f"warning: {line}")
 

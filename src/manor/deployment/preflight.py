@@ -110,7 +110,10 @@ def _obstacles(
         if error.status not in (404, 503):  # an older leader, a custom scheduler, or an election
             raise
         return
+    unplaced = (reads.get("/v1/roles").get(role) or {}).get("unplaced") or ()
     for name, daemon in declared_role(declaration, (), ()).daemons.items():
+        if name in unplaced:  # as after the loss of a node, which must not keep a fix from the other services
+            continue
         count = _least_count(daemon, overrides[name].count if name in overrides else None)
         if obstacle := find_obstacle(daemon, count, nodes, volume_hosts.get(name, ())):
             yield name, obstacle

@@ -47,7 +47,7 @@ class Attempts:
     """Follows the restarts and failed migrations of a role, to tell a slow start from one that cannot succeed."""
 
     _began_at: float = 0.0
-    _inherited: dict[str, int] | None = None  # the restarts of the crash loops that were there at first
+    _inherited: dict[str, int] | None = None  # the restarts of the crash loops that precede the update
     _failures: tuple[object, ...] = ()
     _failed_at: float = 0.0
     _blocked_since: float | None = None
@@ -58,7 +58,7 @@ class Attempts:
         """`failed_runs` are the ids of the migrations that hold it up, and `problems` are the role's."""
         restarts = _restarts(role)
         if self._inherited is None:
-            self._inherited = restarts
+            self._inherited = restarts if role.update else {}  # otherwise they are this very release's
             self._began_at = now
         if role.unproven != self._unproven or role.ready < role.wanted:
             self._unproven = role.unproven

@@ -158,8 +158,9 @@ def destination(role: Mapping[str, Any]) -> str | None:
 
 def unsettled_version(role: Mapping[str, Any]) -> str | None:
     """What a deployment without a change has to follow, so that repeating a failed one does not make it succeed."""
-    jobs = (role.get("jobs") or {}).values()
-    migrations = [job["last"] for job in jobs if job.get("last") and not job.get("schedule")]
-    is_retrying = role.get("waits_for") and any(run["status"] != "done" for run in migrations)
-    is_unsettled = is_retrying or any(role.get(key) for key in ("update", "cutover", "crash_loops", "given_up"))
+    is_first = "rollback_to" in role and role["rollback_to"] is None
+    is_starting = role.get("ready", 0) < role.get("wanted", 0) or role.get("waits_for") or role.get("unproven")
+    is_unsettled = (is_first and is_starting) or any(
+        role.get(key) for key in ("update", "cutover", "crash_loops", "given_up")
+    )
     return destination(role) if is_unsettled else None
