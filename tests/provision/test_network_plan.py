@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from manor.cli.doctor.addresses import check_encryption, lost_addresses
+from manor.cli.doctor.addresses import check_encryption, lost_addresses, stale_endpoints
 from manor.delivery.progress import LinesDisplay
 from manor.provision import network_plan
 from manor.provision.clusters import Cluster, ClusterFile, Host
@@ -162,3 +162,4 @@ def test_a_changed_address_is_reported_and_replaced(servers):
     cluster.file.wireguard_network = "10.0.0.0/24"
     assert servers.plan(survey=members(PRIVATE)) == NetworkPlan(endpoints={"b": PUBLIC["b"]})
     assert not list(check_encryption(cluster, ()))
+    assert [finding.what for finding in stale_endpoints(cluster, servers.facts())] == ["b: address"]

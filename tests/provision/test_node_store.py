@@ -1,13 +1,16 @@
 """The record and the files derived from it on real disks, and its way to a node that was down."""
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from manor.cantal.alerting.config import Receiver, read_added_receivers
 from manor.delivery.build_protocol import ENABLED_FILE
+from manor.http.client import Client
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY, DEFAULT_SANDBOX_TEXT
-from manor.provision import credentials, local_copy, planning
+from manor.provision import credentials, local_copy, node_store, planning
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import TwoClusters
 from manor.provision.key_files import generate_identity, parse_identities, public_key_of
@@ -17,6 +20,7 @@ from manor.provision.node_store import RECEIVERS, SEALED, NodeStore
 from manor.provision.record import (
     AlertReceiver,
     parse_tokens,
+    with_member,
     with_node_builds,
     with_proxies,
     with_receiver,
@@ -26,7 +30,7 @@ from manor.provision.record import (
 )
 from manor.provision.sealed_record import open_record, public_node_key, seal_record
 from manor.provision.sync import catch_up
-from manor.trust.keys import generate_key
+from manor.trust.keys import REMOVED_FILE, generate_key
 from manor.trust.tokens import Tokens, make_token
 from manor.verwalter.ingress.proxies import PROXIES_FILE, TrustedProxies, parse_proxies
 
@@ -84,6 +88,31 @@ def test_a_removed_node_can_neither_read_nor_send_a_record(stores):
     forged = seal_record(rotated(removed.read_record()), removed.node_key())
     for response in (forged, b"<html>", None):
         assert catch_up(member, "a", lambda _, response=response: response) == []
+
+
+def test_a_removed_node_that_missed_a_rotation_learns_only_of_its_removal(stores):
+    member, removed = stores["a"], stores["c"]
+    before = removed.read_record()
+    member.install(without_member(before, "c"))
+    assert catch_up(removed, "c", {"a": member.path(SEALED).read_bytes()}.get) == [], "it still hears the leader"
+    member.install(rotated(member.read_record()))
+    assert catch_up(removed, "c", {"a": seal_record(member.read_record(), b"x" * 32)}.get) == [], "from a stranger"
+    fetch = {"a": member.path(SEALED).read_bytes()}.get
+    assert catch_up(removed, "c", fetch) == [str(REMOVED_FILE)]
+    assert removed.read_record() == before
+
+    removed.path(str(REMOVED_FILE)).unlink()
+    removed.install(with_member(without_member(before, "c"), "c", before.members["c"]))
+    assert catch_up(removed, "c", fetch) == [], "it was added again"
+
+
+def test_a_reload_waits_until_both_daemons_accept_the_key(monkeypatch):
+    ask = Mock(side_effect=[Mock(status=status) for status in (401, 401, 200, 401, 200)])
+    monkeypatch.setattr(Client, "ask", ask)
+    monkeypatch.setattr(node_store, "MACHINE_ID_FILE", Mock())
+    monkeypatch.setattr(node_store, "_systemctl", lambda *_: Mock(returncode=0))
+    node_store.reload_agents([generate_key()])
+    assert ask.call_count == 5
 
 
 def test_the_daemons_are_reloaded_after_a_crash_that_left_only_the_files(stores, tmp_path, reloads):

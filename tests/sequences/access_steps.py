@@ -70,7 +70,6 @@ def rotate(run, step):
     old_keys = set().union(*map(run.bed.cluster_keys, model.up))
     with run.writing():
         done = run.attempt("key", "rotate")
-    model.missed_rotation |= model.forgotten
     for project in model.projects.values():
         project.has_old_key = True
     if done.returncode == 0:

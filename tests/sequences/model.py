@@ -79,7 +79,6 @@ class Model:
         self.members, self.running, self.drained = set(), set(), set()
         self.current = set()  # running members that have had the leader's schedule since they booted
         self.forgotten = set()  # machines that still have their keys
-        self.missed_rotation = set()  # of those: the ones that cannot hear the leader
         self.reinstalled = set()  # members that are blank until the next setup
         self.projects = {name: Project(name) for name in PORTS}
         self.volumes = {}  # by PROJECT/NAME

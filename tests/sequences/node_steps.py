@@ -38,7 +38,7 @@ def add(run, step):
         run.manor("setup", "--package", run.bed.package, step.node)
     model.members.add(step.node)
     model.running.add(step.node)
-    for nodes in (model.forgotten, model.missed_rotation, model.reinstalled):
+    for nodes in (model.forgotten, model.reinstalled):
         nodes.discard(step.node)
     run.require(step.node in run.observe().get("/v1/nodes"), f"{step.node} is not a member")
 
@@ -111,7 +111,7 @@ def kill(run, step):
 
 
 def boot(run, step):
-    """A forgotten machine must hear that it is, before a key rotation can cut it off."""
+    """A forgotten machine must hear that it is, also if it has missed a key rotation."""
     run.bed.boot(step.node)
     run.model.running.add(step.node)
     if step.node in run.model.forgotten:

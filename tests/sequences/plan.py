@@ -120,7 +120,7 @@ def _failures(model):
             yield Step("kill", node=node)
         if node in model.down - model.reinstalled:
             yield Step("boot", node=node)
-        if node in model.forgotten - model.running - model.missed_rotation and model.has_majority:
+        if node in model.forgotten - model.running and model.has_majority:
             yield Step("boot", node=node)
         if node in (model.down | model.forgotten) - model.running - model.reinstalled:
             yield Step("reinstall", node=node)

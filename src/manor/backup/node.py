@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import socket
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -20,6 +19,7 @@ from manor.backup.restic import Restic
 from manor.config.errors import ManorError
 from manor.kernel.files import locked_directory, write_whole
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, is_plain_name
+from manor.trust.node_name import node_name
 from manor.verwalter.backup_status import STATUS_FILE, NodeBackups, VolumeBackupStatus, read_backup_status
 from manor.verwalter.volume_files import find_volume
 from manor.volumes.pin import VolumePin, read_pins
@@ -34,7 +34,7 @@ def now_ms() -> int:
 
 def _name_in_cluster() -> str:
     """verwalter keeps its name when the machine gets another one."""
-    return read_own_volumes(_STORAGE / OWN_VOLUMES_FILE).node or socket.gethostname()
+    return read_own_volumes(_STORAGE / OWN_VOLUMES_FILE).node or node_name()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

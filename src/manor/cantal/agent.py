@@ -9,7 +9,6 @@ import logging
 import os
 import re
 import resource
-import socket
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -25,6 +24,7 @@ from manor.config.units import parse_duration
 from manor.kernel.threads import preload_msgspec_types, shorten_gil_interval
 from manor.ports import VERWALTER_PORT
 from manor.trust.keys import CLUSTER_KEY_FILE, RECEIVERS_FILE
+from manor.trust.node_name import node_name
 from manor.trust.tokens import TOKENS_FILE
 
 NAME: Final = re.compile(r"[A-Za-z0-9._-]+")
@@ -135,7 +135,7 @@ def _level(given: str | None) -> int:
 
 
 def _host_name() -> str:
-    name = socket.gethostname()
+    name = node_name()
     if not name or not name.isprintable():
         raise ManorError("this machine has no usable host name; `hostname NAME` sets one")
     return name

@@ -33,7 +33,7 @@ DRAINED_WITHIN_S: Final = 600.0
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
 WIPE: Final = """
 cd /etc/manor
-rm -f proxies.json receivers.json
+rm -f proxies.json receivers.json node.id removed
 rm -f cluster.key tokens.yaml cluster.json cluster.sealed node.key setup.json /etc/default/cantal /etc/default/verwalter
 systemctl stop manor-backup 'manor-transfer@*' 2>/dev/null || true
 rm -rf backup.json /var/lib/manor/backup /var/lib/manor/backup-status.json /var/lib/manor-transfer/*

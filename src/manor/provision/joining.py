@@ -60,7 +60,12 @@ def _wait_joined(cluster: Cluster, everybody: set[str], host: Host) -> None:
     def sees_everybody() -> bool:
         missing.clear()
         peers = cluster.agent(host, CANTAL_PORT).get("/v1/peers")["peers"]
-        missing.update(everybody - {host.name} - {peer["hostname"] for peer in peers if peer["available"]})
+        available = [peer for peer in peers if peer["available"]]
+        missing.update(everybody - {host.name} - {peer["hostname"] for peer in available})
+        for peer in available:
+            if peer["hostname"] not in everybody:  # an older release announces a changed host name
+                addresses = {address.rpartition(":")[0].strip("[]") for address in peer["addresses"]}
+                missing.difference_update(other.name for other in cluster.file.hosts if other.address in addresses)
         return not missing
 
     try:

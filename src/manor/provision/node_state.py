@@ -23,13 +23,13 @@ from manor.provision.keyring import (
     with_file,
 )
 from manor.provision.record import Record, merge_records, parse_tokens, with_tokens, without_tokens
+from manor.trust.node_name import SETUP_OPTIONS as SETUP_OPTIONS
 from manor.trust.tokens import TokenEntry
 
 RECORD: Final = "/etc/manor/cluster.json"
 CLUSTER_KEY: Final = "/etc/manor/cluster.key"
 TOKENS: Final = "/etc/manor/tokens.yaml"
 NODE_PUBLIC_KEY: Final = "/etc/manor/node.pub"
-SETUP_OPTIONS: Final = "/etc/manor/setup.json"
 
 
 class Peer(msgspec.Struct, frozen=True):
@@ -38,10 +38,12 @@ class Peer(msgspec.Struct, frozen=True):
     hostname: str
     addresses: tuple[str, ...]
     available: bool
+    id: str = ""  # its machine id
 
 
 class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     name: str
+    hostname: str = ""  # differs from `name` if it has changed since the node joined
     machine_id: str = ""
     record: Record | None = None  # None until this release has set it up
     cluster_keys: tuple[str, ...] = ()
@@ -62,6 +64,10 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     def is_blank(self) -> bool:
         """A machine without a cluster key belongs to no cluster, whatever else is left on it."""
         return not self.cluster_keys
+
+    @property
+    def is_renamed(self) -> bool:
+        return self.hostname not in ("", self.name)
 
     @property
     def stores_record(self) -> bool:

@@ -12,7 +12,6 @@ import fcntl
 import os
 import pwd
 import secrets
-import socket
 import stat
 import subprocess
 import sys
@@ -26,7 +25,7 @@ import msgspec
 from manor.backup import config as backup
 from manor.config.errors import ManorError
 from manor.delivery.build_protocol import ENABLED_FILE
-from manor.http.client import Client, ClientError, Refused
+from manor.http.client import Client, ClientError
 from manor.kernel.files import write_whole
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
@@ -44,8 +43,9 @@ from manor.provision.node_state import (
     parse_record,
 )
 from manor.provision.record import Record, cluster_key_file, live_tokens, tokens_file, tokens_file_for_older_releases
-from manor.provision.sealed_record import public_node_key, seal_record
-from manor.trust.keys import RECEIVERS_FILE, SEALED_RECORD_FILE, ClusterKeys
+from manor.provision.sealed_record import RemovalNotice, public_node_key, seal_record
+from manor.trust.keys import RECEIVERS_FILE, REMOVED_FILE, SEALED_RECORD_FILE, ClusterKeys
+from manor.trust.node_name import node_name
 from manor.trust.requests import MACHINE_ID_FILE, sign
 from manor.verwalter.ingress.proxies import PROXIES_FILE
 
@@ -82,10 +82,9 @@ def _rejects(port: int, purpose: str, secret: str) -> bool:
         return sign(keys, method=method, path=path, body=body, node_id=node, to=node, now=time.time())
 
     try:
-        Client(f"127.0.0.1:{port}", None, signer, port).get("/v1/status")
-    except ClientError as error:
-        return isinstance(error, Refused) and error.status == 401
-    return False
+        return Client(f"127.0.0.1:{port}", None, signer, port).ask("GET", "/v1/status").status == 401
+    except ClientError:
+        return False
 
 
 class NodeStore:
@@ -104,7 +103,7 @@ class NodeStore:
         sandboxes = {str(path.relative_to(etc)): path.read_bytes() for path in found if path.is_file()}
         paths = [RECORD, CLUSTER_KEY, TOKENS, NODE_PUBLIC_KEY, *sandbox_key_paths(sandboxes).values(), *key_paths]
         files = {path: self.path(path).read_bytes() for path in paths if self.path(path).is_file()}
-        return parse_files(socket.gethostname(), files | {f"/etc/{path}": text for path, text in sandboxes.items()})
+        return parse_files(node_name(self._root), files | {f"/etc/{path}": text for path, text in sandboxes.items()})
 
     def read_record(self) -> Record | None:
         is_member = self.path(CLUSTER_KEY).exists() and self.path(RECORD).exists()
@@ -161,6 +160,20 @@ class NodeStore:
                 self._reload(keys if len(keys) > 1 else ())  # in a rotation, the next step relies on it
             if record != state.record or not self.path(SEALED).exists():
                 changed += self._write_record(record)
+            return changed
+
+    def note_removal(self, notice: RemovalNotice) -> list[str]:
+        """Make verwalter stop this node's containers, unless the node has joined again or can hear the leader."""
+        with self._locked():
+            record = self.read_record()
+            member = record.members.get(notice.name) if record else None
+            if record is None or member is None or member.serial > notice.serial:
+                return []
+            if notice.signing_key in record.cluster_keys:
+                return []
+            text = b"The cluster has forgotten this node. `manor setup HOST` adds it again.\n"
+            if changed := self._write(str(REMOVED_FILE), text, mode=0o644):
+                self._reload(())
             return changed
 
     def prepare_downgrade(self) -> list[str]:

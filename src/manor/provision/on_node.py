@@ -26,6 +26,9 @@ from manor.packaging.sources import SHARE, walk
 from manor.provision.default_sandbox import SANDBOX, default_sandbox_files, reset_sandbox
 from manor.provision.node_store import NodeStore
 from manor.provision.record import Record
+from manor.trust.keys import REMOVED_FILE
+from manor.trust.node_name import NAME_OWNER
+from manor.trust.requests import MACHINE_ID_FILE
 
 ETC: Final = Path("/etc")
 NEVER_DELETED: Final = ("lithos/processes", "lithos/keys", "verwalter/runtime", "verwalter/machine", "default")
@@ -94,6 +97,10 @@ def apply(wanted: Request, told: Result) -> None:
         stored = [os.path.relpath(path, ETC) for path in paths]
         wanted = with_default_sandbox_key(wanted)
     configure(wanted, told)
+    replace(Path(NAME_OWNER), MACHINE_ID_FILE.read_bytes(), Result())
+    if REMOVED_FILE.exists():
+        REMOVED_FILE.unlink()
+        told.changed.append(os.path.relpath(REMOVED_FILE, ETC))
     replace_etc(wanted, told)
     try:
         reload_daemons(told.changed + stored if is_new else told.changed)  # the store reloads a running node itself

@@ -12,6 +12,7 @@ from manor.packaging.targets import MACHINES, SYSTEMS, is_supported
 from manor.provision.clusters import CANTAL_PORT, VERWALTER_PORT, Remote
 from manor.provision.errors import SetupFailed as SetupFailed
 from manor.provision.packages import Package
+from manor.trust.node_name import PRINT_NODE_NAME
 
 CLOCK_WARNING_S: Final = 2.0
 CLOCK_REFUSED_S: Final = 60.0
@@ -27,7 +28,7 @@ echo "architecture=$(dpkg --print-architecture 2>/dev/null || uname -m)"
 echo "python=$(dpkg-query -W -f '${Version}' python3 2>/dev/null)"
 echo "free_mib=$(df -Pm /var /usr | awk 'NR > 1 && (!least || $4 < least) { least = $4 } END { print least }')"
 echo "time=$(date +%s.%N)"
-echo "name=$(hostname)"
+echo "name=$(@NODE_NAME@)"
 [ -s /etc/machine-id ] || systemd-machine-id-setup >/dev/null 2>&1 || true
 echo "machine_id=$(cat /etc/machine-id)"
 echo "package=$(dpkg-query -W -f '${db:Status-Status} ${Version}' manor 2>/dev/null | sed -n 's/^installed //p')"
@@ -49,7 +50,7 @@ echo "ufw=$(PATH="$PATH:/usr/sbin" command -v ufw >/dev/null && grep -sx ENABLED
 for file in /proc/net/tcp /proc/net/tcp6; do
     awk 'NR > 1 && $4 == "0A" { n = split($2, part, ":"); print "listening=" part[n] }' $file 2>/dev/null || true
 done
-"""
+""".replace("@NODE_NAME@", PRINT_NODE_NAME)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,7 +139,8 @@ def problems_of(one: Facts, all_: Sequence[Facts], packages: Sequence[Package]) 
                 "`rm /etc/machine-id && systemd-machine-id-setup`, then reboot it"
             )
         if other.login < one.login and other.name == one.name:
-            yield f"{one.login}: is called {one.name}, as {other.login} is; `hostnamectl hostname NAME` renames it"
+            new, old = (other, one) if one.key else (one, other)  # a member keeps its name
+            yield f"{new.login}: is called {one.name}, as {old.login} is; `hostnamectl hostname NAME` renames it"
     if not one.package and not one.half_installed:
         for port in sorted(PORTS.keys() & one.listening):
             yield f"{one.login}: port {port} is in use, which {PORTS[port]} needs; stop what listens there"

@@ -204,6 +204,9 @@ class _Setup:
         known = {host.name for host in self.cluster.file.hosts}
         if found := [name for name in survey.logins if name not in known]:
             say(f"found {', '.join(found)} in the existing cluster; its keys, tokens and settings are kept")
+        for name, state in survey.reached.items():
+            if state.is_renamed:
+                say(f"{survey.logins[name]}: has the host name {state.hostname} now, and remains the node {name}")
         for login in survey.dropped:
             say(f"{login} is no longer in the cluster; `manor setup {login}` adds it again")
         for name, reason in survey.unlisted.items():

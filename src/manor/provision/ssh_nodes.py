@@ -23,6 +23,7 @@ from manor.provision.node_state import NodeState, Peer, parse_files
 from manor.provision.record import Record, live_tokens, tokens_file_for_older_releases
 from manor.provision.remote import RemoteFailed, connection_errors
 from manor.provision.survey import Survey
+from manor.trust.node_name import PRINT_NODE_NAME
 
 NODE_STORE: Final = "/usr/lib/manor/bin/python3 -Im manor.provision.node_store"
 READ_TIMEOUT_S: Final = 120.0
@@ -40,7 +41,8 @@ for file in ${{own:-}} $sandboxes $keys /etc/default/cantal; do
     [ ! -f "$file" ] || put "$file" < "$file"
 done
 exec 9<&-
-hostname | put name
+hostname | put hostname
+{PRINT_NODE_NAME} | put name
 cat /etc/machine-id 2>/dev/null | put machine_id
 ip -o address show 2>/dev/null | awk '{{ sub("/.*", "", $4); print $4 }}' | put addresses
 grep -sv PrivateKey /etc/wireguard/manor0.conf | put wireguard
@@ -201,6 +203,7 @@ def parse_state(output: str) -> NodeState:
         peers = ()
     return replace(
         parse_files(text("name"), {path: content for path, content in values.items() if path.startswith("/")}),
+        hostname=text("hostname"),
         machine_id=text("machine_id"),
         addresses=tuple(text("addresses").split()),
         peers=peers,

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from manor.provision.adoption import adopt, is_same_cluster
+from manor.provision.clones import clone_problems
 from manor.provision.clusters import ClusterFile, Host
-from manor.provision.errors import SetupFailed, TwoClusters
+from manor.provision.errors import SetupFailed, TwoClusters, refuse_if
 from manor.provision.joining import FAILURE_DETECTED_WITHIN_S, POLL_S
 from manor.provision.node_state import CLUSTER_KEY, NodeState
 from manor.provision.record import Record, without_member
@@ -85,7 +86,7 @@ def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) 
 
     Raises:
         TwoClusters: the machines belong to different clusters.
-        SetupFailed: a named machine cannot be read.
+        SetupFailed: a named machine cannot be read, or is a copy of a node.
     """
     start = list(dict.fromkeys([*named, *(host.login for host in saved.hosts)]))
     read = dict(nodes.read(start))
@@ -99,7 +100,10 @@ def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) 
             [login for login in logins if login not in read] for name, logins in candidates.items() if name not in found
         )
         if not (pending := list(dict.fromkeys(logins[0] for logins in untried if logins))):
-            return _describe(record, read, ours, candidates, saved, named)
+            survey = _describe(record, read, ours, candidates, saved, named)
+            states = {login: state for login, state in read.items() if isinstance(state, NodeState)}
+            refuse_if(clone_problems(named, states, {name: survey.logins[name] for name in survey.unreachable}))
+            return survey
         read |= nodes.read(pending)
     return Survey(
         unreachable={host.name: reason for host in saved.hosts if isinstance(reason := read[host.login], str)},
@@ -152,8 +156,9 @@ def _candidate_logins(
     for name, member in record.live_members.items():
         address = member.wireguard.host if member.wireguard else member.address
         candidates[name] = [user + member.login.rpartition("@")[2], member.login, user + (address or name), user + name]
+    renamed = {state.hostname for state in ours.values() if state.is_renamed}  # an older cantal announces these
     for state in ours.values():
-        for peer in state.peers:
+        for peer in (peer for peer in state.peers if peer.hostname not in renamed):
             if peer.available and peer.hostname not in record.members and state.name in record.live_members:
                 addresses = [address.rpartition(":")[0].strip("[]") for address in peer.addresses[:1]]
                 candidates[peer.hostname] = [user + host for host in (peer.hostname, *addresses)]
@@ -178,11 +183,11 @@ def _describe(
             continue
         login = login_of.get(name, candidates[name][0])
         state = read[login]
-        is_renamed = login in ours and ours[login].name != name and any(host.login == login for host in saved.hosts)
+        is_replaced = login in ours and ours[login].name != name and any(host.login == login for host in saved.hosts)
         if name not in record.members:
             if login not in named:
                 survey.unlisted[name] = state if isinstance(state, str) else f"{login}: is not a recorded member"
-        elif is_renamed or (login in blank and not has_records):  # an older release's removal leaves no tombstone
+        elif is_replaced or (login in blank and not has_records):  # an older release's removal leaves no tombstone
             survey.record = record = without_member(record, name)
         elif name in login_of:
             assert isinstance(state, NodeState)

@@ -1,12 +1,12 @@
 """Fetch the cluster record from other nodes, so that one that was down learns of revoked tokens and new keys.
 
+A node that was forgotten meanwhile learns only that.
 manor-sync.timer runs this as root, at boot and every two minutes.
 """
 
 from __future__ import annotations
 
 import random
-import socket
 import sys
 from collections.abc import Callable
 from functools import reduce
@@ -17,7 +17,8 @@ from manor.http.client import Client, ClientError
 from manor.ports import CANTAL_PORT
 from manor.provision.node_store import NodeStore
 from manor.provision.record import Record, merge_records
-from manor.provision.sealed_record import open_record
+from manor.provision.sealed_record import open_notice, open_record
+from manor.trust.node_name import node_name
 
 ATTEMPTS_MAX: Final = 10
 RESPONSES_WANTED: Final = 3
@@ -43,19 +44,28 @@ def catch_up(store: NodeStore, name: str, fetch: Callable[[str], bytes | None] =
         return []
     addresses = [member.address for other, member in own.live_members.items() if other != name and member.address]
     records: list[Record] = []
+    unreadable: list[bytes] = []
     for address in random.sample(addresses, min(len(addresses), ATTEMPTS_MAX)):
-        if (sealed := fetch(address)) is not None and (record := open_record(sealed, own, store.node_key())):
+        if (sealed := fetch(address)) is None:
+            continue
+        if record := open_record(sealed, own, store.node_key()):
             records.append(record)
-            if len(records) == RESPONSES_WANTED:
-                break
+        else:
+            unreadable.append(sealed)
+        if len(records) == RESPONSES_WANTED:
+            break
     merged = reduce(merge_records, records, own)
-    return store.install(merged) if merged != own else []
+    changed = store.install(merged) if merged != own else []
+    for sealed in unreadable:  # after the merge, which may show that the sender is no member any more
+        if (notice := open_notice(sealed, merged, store.node_key())) and notice.name == name:
+            changed += store.note_removal(notice)
+    return changed
 
 
 def main() -> str | None:
     """Return an error message, or None."""
     try:
-        if changed := catch_up(NodeStore(), socket.gethostname()):
+        if changed := catch_up(NodeStore(), node_name()):
             print(f"<5>updated from other nodes: {', '.join(changed)}")  # priority `notice` in the journal
     except (ManorError, OSError) as error:
         return f"<3>{error}"

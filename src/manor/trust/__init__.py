@@ -2,4 +2,5 @@
 
 `keys.py`: the cluster key and packet encryption. `replay.py`: replay protection for packets. `requests.py`: signed HTTP
 requests between nodes. `tokens.py`: bearer tokens and roles for users. `plain_cbor.py`: decodes untrusted CBOR.
+`node_name.py`: the name under which the other nodes know this machine.
 """

@@ -34,6 +34,7 @@ from manor.trust.private_file import read_private_file
 
 CLUSTER_KEY_FILE: Final = Path("/etc/manor/cluster.key")
 RECEIVERS_FILE: Final = Path("/etc/manor/receivers.json")  # of `manor alerts`; their URLs are credentials
+REMOVED_FILE: Final = Path("/etc/manor/removed")  # the cluster has forgotten this node, and changed its key since
 SEALED_RECORD_FILE: Final = Path("/etc/manor/cluster.sealed")  # cantal serves it to nodes that missed a rotation
 
 KEY_BYTES: Final = 32

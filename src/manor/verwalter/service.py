@@ -27,6 +27,7 @@ from manor.kernel import heap
 from manor.kernel.files import DISK_FAILURES
 from manor.kernel.sd_notify import notify
 from manor.ports import VERWALTER_PORT
+from manor.trust.keys import REMOVED_FILE
 from manor.trust.requests import RequestVerifier
 from manor.verwalter import service_manager
 from manor.verwalter.api.certificates import CertificateHandlers, PeerTransport
@@ -413,7 +414,14 @@ class Daemon:
         self.reporter.look_for_lithos()
         await self._read_runtime()
         await self._read_machine()
+        self._read_removal_notice()
         await self.rounds.load()
+
+    def _read_removal_notice(self) -> None:
+        node = self.node
+        node.has_removal_notice = os.path.exists(self.options.key_file.parent / REMOVED_FILE.name)
+        if node.has_removal_notice and node.transport.last_known is not None:
+            self.adopted(node.transport.last_known)
 
     async def reload(self) -> None:
         """HUP."""

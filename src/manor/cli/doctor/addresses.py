@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from manor.cli.doctor.finding import Finding, Verdict
-from manor.provision.addresses import clear_text_warning, is_ipv6, ranked_addresses
+from manor.provision.addresses import clear_text_warning, is_ipv6, is_private, ranked_addresses
 from manor.provision.clusters import Cluster, Remote
 from manor.provision.preflight import Facts
+from manor.provision.wireguard import ssh_destination
 
 
 def check_encryption(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding]:
@@ -21,8 +22,22 @@ def lost_addresses(cluster: Cluster, nodes: Sequence[Facts]) -> dict[str, Findin
     findings = {}
     for node in nodes:
         address = saved.get(node.login)
-        if address and not is_ipv6(address) and address not in node.interfaces:
+        if address and not is_ipv6(address) and address not in (*node.interfaces, "0.0.0.0"):
             present = ", ".join(ranked_addresses(node)) or "no IPv4 address"
             text = f"has {present}, but no longer its cluster address {address}; run `manor setup`"
             findings[node.login] = Finding(f"{node.login}: address", Verdict.LACKING, text)
     return findings
+
+
+def stale_endpoints(cluster: Cluster, nodes: Sequence[Facts]) -> Iterator[Finding]:
+    """WireGuard follows a node to its new public address, but forgets it when the other nodes restart."""
+    saved = {host.login: host.wireguard.host for host in cluster.file.hosts if host.wireguard is not None}
+    for node in nodes:
+        endpoint = saved.get(node.login)
+        if endpoint is None or is_ipv6(endpoint) or endpoint in node.interfaces:
+            continue
+        present = {*node.interfaces, ssh_destination(cluster, node.login)}
+        public = ", ".join(sorted(address for address in present if not is_private(address)))
+        if public and endpoint not in present:
+            text = f"has {public}, but its WireGuard endpoint is {endpoint}; if that has changed, run `manor setup`"
+            yield Finding(f"{node.login}: address", Verdict.WARNING, text)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from manor.cli.clusters import Cluster, Remote
-from manor.cli.doctor.addresses import check_encryption, lost_addresses
+from manor.cli.doctor.addresses import check_encryption, lost_addresses, stale_endpoints
 from manor.cli.doctor.backups import check_backups
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.problems import check_problems
@@ -37,6 +37,7 @@ def check_hosts(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding
         facts = [replace(one, address=saved.get(one.login) or one.address) for one in facts]
         lost = lost_addresses(cluster, facts)
         yield from lost.values()
+        yield from stale_endpoints(cluster, facts)
         targets = [node for node in facts if node.login not in lost]
         for found in pool.map(lambda remote: list(check_connectivity(remote, targets)), remotes):
             yield from found

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import os
-import socket
 from pathlib import Path
 from typing import Final
 
 from manor.lithos.formats.container import Persistent
 from manor.lithos.validation.image import is_regular_in_image
 from manor.lithos.validation.results import Instance
+from manor.trust.node_name import node_name
 
 ETC_HOSTNAME: Final = "/etc/hostname"
 LABEL_LENGTH_MAX: Final = 63
@@ -24,7 +24,7 @@ def hostname_of(instance: Instance) -> str | None:
         return _with_suffix(config.stateful_hostname, str(index)) if is_numbered else config.stateful_hostname
     if config.hostname is None or not config.unique_hostname:
         return config.hostname
-    identity = os.fsencode(f"{socket.gethostname()}/{instance.name}")
+    identity = os.fsencode(f"{node_name()}/{instance.name}")
     return _with_suffix(config.hostname, hashlib.blake2b(identity, digest_size=3).hexdigest())
 
 

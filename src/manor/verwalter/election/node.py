@@ -110,6 +110,7 @@ class Node:
         self.errors = errors
         self.cluster_keys = cluster_keys
         self.may_schedule = False  # no scheduler was ever loaded: do not be a candidate
+        self.has_removal_notice = False  # it is forgotten, but lacks the key to hear that from the leader
         self.errors_counted: Callable[[], int] = lambda: len(errors)  # of this node, for its leader
         self.heard: dict[NodeId, Packet] = {}  # the last one of each peer
         self.bad_packets: Counter[str] = Counter()
@@ -278,7 +279,7 @@ class Node:
     @property
     def is_forgotten(self) -> bool:
         forgotten = self.forgotten
-        return self.identity.hostname in forgotten or self.identity.id in forgotten
+        return self.has_removal_notice or self.identity.hostname in forgotten or self.identity.id in forgotten
 
     def forgotten_nodes(self) -> list[str]:
         """The host names of forgotten nodes that still run."""
