@@ -37,6 +37,8 @@ BENCHMARKS = (
     "delivery",
     "delivery_scale",
     "compose_deploy",
+    "bad_release",
+    "release_verdicts",
     "against_docker",
     "pages_frames",
 )

@@ -223,3 +223,9 @@ def test_the_nodes_network_parameters_cannot_be_set() -> None:
     made, findings = settled(sysctls={"net.core.somaxconn": "7"})
     assert made is None
     assert errors(findings) == ["the sandbox uses the node's network, so set `net.core.somaxconn` on the node"]
+
+
+def test_a_kill_is_a_crash_only_if_memory_ran_out():
+    crashes = [Ending(code=1), Ending(signal=11), Ending(code=139), Ending(signal=9, out_of_memory=True)]
+    others = [Ending(code=0), Ending(signal=9), Ending(code=137), Ending(code=143)]
+    assert [ending for ending in (*crashes, *others) if ending.is_crash] == crashes

@@ -300,7 +300,7 @@ def test_a_container_that_died_without_a_master_is_told_counted_and_throttled_li
     world = World(wanted(web))
     world.tell(e.Found(living(web, restart_min=110.0)))
     actions = world.end("shop/web.0", Ending(code=3), at=80.0)
-    assert counts(actions) == {"deaths": 1, "failures": 1}
+    assert counts(actions) == {"deaths": 1, "failures": 1, "crashes": 1}
     texts = [one.text for one in actions if isinstance(one, e.WriteOutput)]
     assert texts == ['Process "shop/web.0" exited with code 3, uptime 30s']
     assert launches(world.tick(9.9)) == []
@@ -403,7 +403,7 @@ def test_processes_that_init_restarts_are_counted_and_asked_for_readiness_anew()
     world.tell(e.Notified(world.id(), "READY=1"))
     world.tick(20.0)
     gone = world.tell(e.ProcessChanged(world.id(), Life(1, 1, Ending(code=1), world.now), None))
-    assert counts(gone) == {"deaths": 1, "failures": 1}
+    assert counts(gone) == {"deaths": 1, "failures": 1, "crashes": 1}
     assert world.states() == {"shop/web.0": "starting"}
     again = world.tell(e.ProcessChanged(world.id(), Life(2, 1, None, world.now), 77))
     assert counts(again) == {"starts": 1}

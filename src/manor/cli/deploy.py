@@ -48,7 +48,9 @@ def _arguments(parser: Parser) -> None:
     add("roles", metavar="ROLE", nargs="*", help=f"only without a Compose file: roles of {FILE} (default: all)")
     add("--version", metavar="V", help="name of the new release, such as v1.4.0 (default: vYYYYMMDD.N)")
     add("--no-build", action="store_true", help="deploy the images as last built")
-    add("--no-follow", action="store_true", help="exit once the updates have started")
+    until = parser.add_mutually_exclusive_group().add_argument
+    until("--no-follow", action="store_true", help="exit once the updates have started")
+    until("--wait-for-verdict", action="store_true", help="wait until the release is judged, and fail if it is worse")
     add("--rollback", action="store_true", help="as `manor rollback`, to --version or the one that served before")
     add("--pull", action="store_true", help="fetch base images and downloads again")
     add_builder_option(parser)
@@ -235,11 +237,15 @@ def _roll_out(
             _report_unchanged({name: present[name] for name in names}, display)
             for name in names:
                 dismiss_rollback(agent, name, present[name], display)
+        status = 0
         if running:
             status = _follow(options, cluster, agent, running, display)
             _report_shipped_files(options, agent, releases, display)
-            return status
-        return 0
+        if running or vars(options).get("wait_for_verdict"):
+            _report_verdicts(
+                options, cluster, agent, {name: present[name]["version"] for name in names} | running, display
+            )
+        return status
     if options.dry_run:
         end_rows(display)
         for one in changed:
@@ -255,6 +261,7 @@ def _roll_out(
         begin(agent, release, display)
     status = _follow(options, cluster, agent, {one.name: one.version for one in changed}, display)
     _report_shipped_files(options, agent, changed, display)
+    _report_verdicts(options, cluster, agent, {one.name: one.version for one in changed}, display)
     if status == 0:
         declaring = [release for release in releases if not is_in_roles_file(present.get(release.name) or {})]
         _report_routes(options, agent, declaring, display)
@@ -270,6 +277,15 @@ def _report_routes(options: argparse.Namespace, agent: Client, releases: list[Re
             display.say(visible(line))
     elif routes:
         display.say("`manor status` will name any port or domain that is not served")
+
+
+def _report_verdicts(
+    options: argparse.Namespace, cluster: Cluster, agent: Client, targets: dict[str, str], display: Display
+) -> None:
+    from manor.deployment.verdicts import report_verdicts
+
+    if not options.no_follow:
+        report_verdicts(cluster, agent, targets, display, wait=vars(options).get("wait_for_verdict", False))
 
 
 def _report_shipped_files(

@@ -23,6 +23,7 @@ from manor.compose.secret_files import check_secret_files
 from manor.compose.service import Service, Target
 from manor.compose.support import check_keys, check_usage
 from manor.compose.traefik.labels import has_routers
+from manor.compose.update_options import add_update_options
 from manor.compose.yaml_output import Tagged, dump, given
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError, Position, Problem
@@ -91,8 +92,6 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     if not 1 <= len(project.spec.services) <= SERVICES_MAX:
         diagnostics.error(project.at("services"), f"a project needs 1 to {SERVICES_MAX} services; check `--profile`")
         diagnostics.raise_errors()
-    if "x-manor" in project.data:
-        diagnostics.error(project.at("x-manor"), "`x-manor` has no top-level keys; move it into a service or volume")
     if len(project.name) > NAME_LENGTH_MAX:
         diagnostics.error(project.at("name"), f"the project name exceeds {NAME_LENGTH_MAX} characters; set `name`")
     services = {name: Service(name, project, diagnostics, target) for name in _dependency_order(project)}
@@ -108,6 +107,7 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     check_routes(services.values(), target)
     first = [name for name, command in role["commands"].items() if command.get("before-deploy")]
     role["update"] = scheduling.declare_update(services.values(), first)
+    add_update_options(native.release, project, diagnostics)
     for name, daemon in native.release["daemons"].items():
         daemon["patient"] = True
         if not is_switched_on(services[name], "rebalance"):

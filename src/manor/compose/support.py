@@ -70,7 +70,9 @@ def check_usage(service: Service) -> None:
     if not isinstance(service.data.get("x-manor") or {}, dict):
         service.error(("x-manor",), "`x-manor` must be a mapping; write `x-manor: { domains: [example.com] }`")
     for key in service.extension:
-        if key not in EXTENSIONS:
+        if key == "update":
+            service.error(("x-manor", key), "a project is updated as a whole; move `update` to a top-level `x-manor`")
+        elif key not in EXTENSIONS:
             service.error(("x-manor", key), f"unknown key `{key}`; {suggest(key, EXTENSIONS)}")
     for name, value in service.spec.variables.items():
         if re.search("(PASSWORD|PASSWD|SECRET|SECRET_KEY)$", name) and getattr(value, "literal", False) and value[3:]:

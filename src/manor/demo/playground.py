@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from manor.config.errors import ManorError
 from manor.demo.example_site import DATABASE_NODE, GuestBook
+from manor.demo.failing_release import ship_failing_release
 from manor.demo.load_generator import SteadyLoad
 from manor.demo.wait import wait_until
 from manor.packaging.sources import SHARE
@@ -190,6 +191,13 @@ class Playground:
             Button("less-load", "Load", "Less load", partial(self._about_load, 0.5), partial(self._change_load, 0.5)),
             Button("ship", "Ship", "Ship a new release", self._about_ship, self._ship),
             Button("ship-broken", "Ship", "Ship a broken release", self._about_broken, self._ship_broken),
+            Button(
+                "ship-failing",
+                "Ship",
+                "Ship a release that fails under traffic",
+                self._about_failing,
+                self._ship_failing,
+            ),
             Button("kill-worker", "Break", "Kill a worker", self._about_worker, self._kill_worker),
             Button("kill-leader", "Break", "Kill the leader's verwalter", self._about_leader, self._kill_leader),
             Button("kill-node", "Break", "Kill a node", self._about_node, self._kill_node),
@@ -234,6 +242,13 @@ class Playground:
         finally:
             self._book.change(str(self._release))
         steps.wait(f"release {self._release} answers on every node", self._answers_everywhere)
+
+    def _about_failing(self) -> tuple[str, str | None]:
+        text = "a release of the Compose app that becomes ready, but fails its requests; the cluster rolls it back"
+        return text, None if self._book.project.with_name("counter").is_dir() else "the Compose app is not deployed"
+
+    def _ship_failing(self, steps: Steps) -> None:
+        ship_failing_release(self._book, self.reachable()[0], steps)
 
     def _about_worker(self) -> tuple[str, str | None]:
         return "one process of the site is killed; lithos restarts it", None

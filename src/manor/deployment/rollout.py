@@ -185,6 +185,8 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = ()) ->
     if failed or is_reverting:
         reason = (failed.reason if failed else update and update.reason) or "at an operator's request"
         return Progress("rolled back", failure=f"{version} was rolled back: {reason}")
+    if update and update.paused and role.verdict and (role.verdict.version, role.verdict.outcome) == (version, "worse"):
+        return Progress("paused", failure=f"{version} was paused: {role.verdict.reason}; `manor rollback` undoes it")
     if why := role.bad_versions.get(version):
         return Progress("refused", failure=f"{version} cannot be used: {why}")
     causes = [_cause(one) for one in problems if one.kind in BLOCKING]

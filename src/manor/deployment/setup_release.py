@@ -43,7 +43,7 @@ def restrict_release(release: dict[str, Any], started: Collection[str]) -> None:
     for name, command in role["commands"].items():
         for option in ("schedule", "timezone", *(() if name in jobs else ("before-deploy", "after"))):
             command.pop(option, None)
-    role["update"]["steps"] = [step for step in role["update"].get("steps", ()) if step["run"] in jobs]
+    role["update"]["steps"] = [step for step in role["update"].get("steps", ()) if step.get("run") in jobs]
     running = [daemon for name, daemon in release["daemons"].items() if name in started]
     in_use = {volume for daemon in running for volume in daemon.get("named_volumes", ())}
     role["backups"] = {volume: backup for volume, backup in role.get("backups", {}).items() if volume in in_use}

@@ -2,8 +2,24 @@
 
 from __future__ import annotations
 
-from manor.http.client import Client, Refused
+import time
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from manor.config.errors import visible
+from manor.delivery.progress import Display
+from manor.deployment.release import DeployFailed
+from manor.deployment.rollout import LEADER_WITHIN_S, leader_problem
+from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.provision.clusters import Cluster
+from manor.verwalter.health.client import fetch_problems
+from manor.verwalter.models import RoleInfo
 from manor.verwalter.projects.releases import ReleaseInfo
+from manor.verwalter.scheduler.verdict import Verdict
+
+_POLL_S: Final = 1.0
 
 
 def fetch_releases(agent: Client, role: str) -> list[ReleaseInfo] | None:
@@ -15,3 +31,78 @@ def fetch_releases(agent: Client, role: str) -> list[ReleaseInfo] | None:
             raise
         return None
     return releases
+
+
+def report_verdicts(
+    cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display, *, wait: bool
+) -> None:
+    """Say which versions are still watched, and with `wait` how that ends. Raises DeployFailed for a bad one."""
+    left = dict(targets)
+    announced = set()
+    answered_at = time.monotonic()
+    while left:
+        name, version = next(iter(left.items()))
+        try:
+            verdict = _fetch_verdict(agent, name, version, thorough=wait)
+            if wait and (lost := leader_problem(fetch_problems(agent).problems)):
+                raise NoConnection(lost.message)
+        except ClientError as error:
+            if not wait:  # the deployment itself has succeeded
+                return
+            if time.monotonic() - answered_at > LEADER_WITHIN_S:
+                raise DeployFailed(f"{name}: no verdict on {version}: {error}; see `manor releases` later") from error
+            time.sleep(_POLL_S)
+            agent = cluster.another_agent()
+            continue
+        answered_at = time.monotonic()
+        is_watched = verdict is not None and verdict.outcome == "watching"
+        if verdict is not None and is_watched and name not in announced:
+            announced.add(name)
+            advice = "waiting for the verdict" if wait else "`manor releases` shows the verdict"
+            display.say(f"{name}: the cluster keeps comparing {version} with {verdict.compared_with}; {advice}")
+        if wait and is_watched:
+            time.sleep(_POLL_S)
+            continue
+        if wait or (verdict is not None and not is_watched):
+            display.say(_describe_outcome(name, version, verdict))
+        del left[name]
+
+
+def _fetch_verdict(agent: Client, name: str, version: str, *, thorough: bool) -> Verdict | None:
+    """`thorough` also finds one that a later deployment has displaced."""
+    role = msgspec.convert(agent.get("/v1/roles").get(name) or {}, RoleInfo)
+    if failure := role.failed_versions.get(version):
+        raise DeployFailed(_rolled_back(name, version, failure.reason))
+    if role.verdict is not None and role.verdict.version == version:
+        return role.verdict
+    if not thorough:
+        return None
+    if role.version is None and role.title is not None:
+        raise DeployFailed(f"{name} was removed before the verdict on {version}")
+    if role.version is None:
+        raise NoConnection("the node has no schedule")
+    return next((release.verdict for release in fetch_releases(agent, name) or () if release.version == version), None)
+
+
+def _describe_outcome(name: str, version: str, verdict: Verdict | None) -> str:
+    """Raises DeployFailed if it is bad."""
+    if verdict is None:
+        return f"{name}: {version} is not being watched, so it gets no verdict"
+    evidence = "".join(f"\n    {one}" for one in verdict.evidence)
+    match verdict.outcome:
+        case "rolled back":
+            raise DeployFailed(_rolled_back(name, version, verdict.reason))
+        case "worse":
+            raise DeployFailed(
+                f"{name}: {version} is worse than {verdict.compared_with}: {verdict.reason}\n"
+                f"It still runs, because {verdict.kept_because}. "
+                f"Deploy a fix, or run `manor rollback -p {name} {verdict.fallback}` if that is safe."
+            )
+        case "passed":
+            return f"{name}: {version} has passed{evidence}"
+    return f"warning: {name}: no verdict on {version}: {verdict.reason or 'another release replaced it'}{evidence}"
+
+
+def _rolled_back(name: str, version: str, reason: str | None) -> str:
+    remedy = f"Fix the cause and deploy again; `manor logs {name}` shows more."
+    return f"{name}: {version} was rolled back: {visible(reason or '')}\n{remedy}"

@@ -227,7 +227,7 @@ class Count:
     """Increment a counter metric of an entry."""
 
     entry: str
-    counter: Literal["starts", "deaths", "failures", "unhealthy", "oom_kills"]
+    counter: Literal["starts", "deaths", "failures", "crashes", "unhealthy", "oom_kills"]
     by: int = 1
 
 

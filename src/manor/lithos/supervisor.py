@@ -708,6 +708,8 @@ class Supervisor:
         has_completed = may_complete and ending.code == 0 and slot.phase not in STOPPING_PHASES
         if not has_completed and counts_as_failure(record, ending, killed=slot.phase is Phase.KILLED):
             actions.append(e.Count(entry, "failures", deaths))
+            if ending.is_crash and record.term_sent_at is None:
+                actions.append(e.Count(entry, "crashes", deaths))
         return actions
 
     def _removal(self, record: Record) -> e.Remove:

@@ -27,6 +27,7 @@ KEPT: Final = 64  # cached schedules, for peers that were partitioned off
 SHELF_BYTES_MAX: Final = 128 * 1024 * 1024  # four of the largest schedules
 DIFFERENCES_MAX: Final = 10_000
 ENTRY_SUFFIX: Final = r"-[ab](-[0-9]+)?"  # follows a daemon's name in the built-in scheduler's lithos entries
+OPTIONAL_QUERY: Final = "~"  # begins the name of a query whose failure is no error of the leader; it sorts last
 COUNT_MAX: Final = 100_000  # instances of one entry
 LITHOS: Final = "lithos"  # the template of roles that name none
 ADDRESS_OF: Final = re.compile(r"@\{([^/{}]+/[^/{}]+)\}")  # `@{ROLE/DAEMON}` in variables

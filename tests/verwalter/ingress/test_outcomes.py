@@ -34,6 +34,12 @@ def test_repeats(requests, ok, errors, repeated):
     assert count(OutcomeCounter(), requests) == Counter(ok=ok, error=errors, repeated=repeated)
 
 
+def test_a_url_that_broke_before_the_release_does_not():
+    counter = OutcomeCounter()
+    count(counter, ["ann / 200", "ann / 500"])
+    assert count(counter, ["ann / 500"] * 9, "v2", 20.0) == Counter(repeated=9)
+
+
 def test_a_url_that_breaks_with_a_release_counts_every_time():
     counter = OutcomeCounter()
     count(counter, ["ann / 200", "ann /cart 200"])

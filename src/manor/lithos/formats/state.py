@@ -200,6 +200,12 @@ class Ending:
     core_dumped: bool = False
     out_of_memory: bool = False
 
+    @property
+    def is_crash(self) -> bool:
+        """Whether the process failed by itself, or ran out of memory. A shell reports signal N as 128 + N."""
+        sent = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+        return self.out_of_memory or (self.code != 0 and (self.signal or (self.code or 0) - 128) not in sent)
+
     def __str__(self) -> str:
         cause = " (out of memory)" if self.out_of_memory else ""
         if self.signal is None:

@@ -126,6 +126,7 @@ class Metrics:
             "starts": Counter("lithos_starts", "Starts of processes", PER_ENTRY, registry=registry),
             "deaths": Counter("lithos_deaths", "Exits of processes", PER_ENTRY, registry=registry),
             "failures": Counter("lithos_failures", "Exits that were failures", PER_ENTRY, registry=registry),
+            "crashes": Counter("lithos_crashes", "Failures of its own", PER_ENTRY, registry=registry),
             "oom_kills": Counter("lithos_oom_kills", "Exits caused by the OOM killer", PER_ENTRY, registry=registry),
             "unhealthy": Counter("lithos_unhealthy", "Stopped by a health probe", PER_ENTRY, registry=registry),
         }

@@ -202,8 +202,12 @@ def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Prob
     """An automatic rollback is a problem until a later update succeeds. One that an operator asked for is none."""
     update = role.update
     under_way = update.to if update is not None and update.direction == "backward" else None
+    if update is not None and update.direction == "forward" and update.rollback is True:
+        under_way = update.from_
     version = next(iter(role.versions), "")  # the best guess without the scheduler's state
     if (updated_at := snapshot.state_time(name, "version_ts")) is not None:
+        if role.verdict is not None and snapshot.state_time(name, "watch", "returned_ts") == updated_at:
+            updated_at = role.verdict.since  # the latest update was the rollback itself
         times = ((snapshot.state_time(name, "failed", one, "ts") or 0, one) for one in role.failed_versions)
         version = max([(updated_at, ""), *times])[1]
     version = under_way or version

@@ -16,7 +16,7 @@ METRIC: Final = "manor_ingress_outcomes_total"
 _VISITS_MAX: Final = 4_096
 _SUCCESSES_SAMPLED: Final = 16  # of a batch without errors, which is the case that must stay cheap
 _BEFORE_CHANGE_S: Final = 60.0
-_AFTER_CHANGE_S: Final = 5.0  # old instances drain, and nginx buffers its log
+_CHANGE_S: Final = 5.0  # old instances drain, and nginx buffers its log
 
 
 @dataclass(slots=True)
@@ -24,7 +24,7 @@ class _Visit:
     """How a path has served one client."""
 
     succeeded_at: float = float("-inf")
-    is_failing: bool = False
+    failing_since: float | None = None
     failed_query: bytes = b""
 
 
@@ -56,9 +56,10 @@ class OutcomeCounter:
                 service, query = failed[head]
                 counts[service, "repeated" if self._is_repeat(service, visit, query) else "error"] += 1
                 visit.failed_query = query
+                visit.failing_since = now if visit.failing_since is None else visit.failing_since
             else:
                 visit.succeeded_at = now
-            visit.is_failing = head in failed
+                visit.failing_since = None
         return counts
 
     def _note_version(self, service: str, version: str, now: float) -> None:
@@ -76,6 +77,7 @@ class OutcomeCounter:
 
     def _is_repeat(self, service: str, visit: _Visit, query: bytes) -> bool:
         changed_at = self._versions[service][1]
-        if visit.is_failing:
-            return not changed_at - _BEFORE_CHANGE_S <= visit.succeeded_at <= changed_at + _AFTER_CHANGE_S
-        return bool(query) and query == visit.failed_query
+        if visit.failing_since is None:
+            return bool(query) and query == visit.failed_query
+        worked_until_change = changed_at - _BEFORE_CHANGE_S <= visit.succeeded_at <= changed_at + _CHANGE_S
+        return not worked_until_change or visit.failing_since < changed_at - _CHANGE_S

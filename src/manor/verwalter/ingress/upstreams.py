@@ -27,7 +27,8 @@ map $upgrade_header $connection_header { default upgrade; "" ""; }
 map $http_host $host_header { default $http_host; "" $host; }
 map $content_type $is_grpc { "~^application/grpc($|[+;])" $http2; }
 map "$request_method $client_scheme://$host$request_uri" $logged_request { "~^([^?#;]{0,600})" $1; }
-map "$status $args" $failed_query { "~^5.. ([^ ]{0,64})" $1; }  # tells repeats apart, and is never stored
+map $args $short_query { "~^([^ ]{0,64})" $1; }  # tells repeats apart, and is never stored
+map $status $failed_query { 500 $short_query; 501 $short_query; 502 $short_query; 503 $short_query; 504 $short_query; }
 map $http_user_agent $logged_agent { "~^(.{0,200})" $1; }
 """
 _LOG_LINE: Final = '$time_iso8601 $remote_addr "$logged_request" $status $body_bytes_sent $request_time "$logged_agent"'

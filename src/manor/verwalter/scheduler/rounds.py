@@ -22,6 +22,7 @@ from manor.verwalter.event_loop import run_due_timers
 from manor.verwalter.limits import scaled_timeout
 from manor.verwalter.metadata import Tree
 from manor.verwalter.schedule import (
+    OPTIONAL_QUERY,
     BadSchedule,
     Envelope,
     Outcome,
@@ -276,7 +277,8 @@ class Rounds:
                 if self.leadership is not leadership:  # deposed meanwhile: nothing would clear the error
                     continue
                 troubles = self.metrics.errors()
-                shown = "; ".join(f"{name}: {text}" for name, text in troubles.items())
+                required = (name for name in troubles if not name.startswith(OPTIONAL_QUERY))
+                shown = "; ".join(f"{name}: {troubles[name]}" for name in required)
                 self.node.errors.set("metrics", shown or None)
                 found = (self.metrics.values(began), troubles)
                 if found != known or began - woken_at >= SAME_METRICS_S:

@@ -19,7 +19,10 @@ ERROR_MARGIN_MIN: Final = 0.01
 CRASHES_MIN: Final = 3
 CRASH_FACTOR: Final = 3
 CHANCE_MAX: Final = 0.001
+CONFIRM_AFTER_MS: Final = 5_000
+DISMISS_AFTER_MS: Final = 20_000
 
+Standing = Literal["open", "confirmed", "dismissed"]  # of a suspicion
 Outcome = Literal["watching", "passed", "inconclusive", "superseded", "rolled back", "worse"]
 
 
@@ -85,14 +88,30 @@ def judge_errors(evidence: Evidence, just_before: Counts, exposure: float = 1.0)
     return f"{evidence.service} failed {new.errors} of {new.requests} requests (before: {old.errors} of {old.requests})"
 
 
-def confirms_errors(old: Counts, later: Counts, exposure: float = 1.0) -> bool:
-    """Whether the requests that followed a suspicion fail too. They do not after a short burst of errors."""
-    return later.errors >= CONFIRMING_ERRORS_MIN and has_higher_share(old, later, exposure)
+def has_more_errors(old: Counts, new: Counts, exposure: float = 1.0) -> bool:
+    return new.errors >= CONFIRMING_ERRORS_MIN and has_higher_share(old, new, exposure)
 
 
-def judge_crashes(evidence: Evidence, *, old_s: float, new_s: float, instances: int) -> str | None:
+def review_errors(old: Counts, later: Counts, waited_ms: int, exposure: float = 1.0) -> Standing:
+    """Judge a suspicion by the requests that followed it. They succeed if it was a short burst of errors."""
+    if waited_ms >= CONFIRM_AFTER_MS and has_more_errors(old, later, exposure):
+        return "confirmed"
+    has_recovered = later.requests >= OLD_REQUESTS_MIN and not has_higher_share(old, later, exposure)
+    return "dismissed" if has_recovered and waited_ms >= DISMISS_AFTER_MS else "open"
+
+
+def is_doubtful(evidence: Evidence) -> bool:
+    """Whether the service looks worse, however little evidence there is."""
+    return has_more_errors(evidence.old, evidence.new) or (evidence.new.crashes > 0 and not evidence.old.crashes)
+
+
+def judge_crashes(
+    evidence: Evidence, *, old_s: float, new_s: float, instances: int, has_given_up: bool = False
+) -> str | None:
     """Say how the service crashes clearly more often than it did. One event may take down each instance once."""
     old, new = evidence.old, evidence.new
+    if has_given_up and new.crashes and not old.crashes:
+        return f"{evidence.service} had {_describe_crashes(new)}, and its restart policy leaves it stopped"
     expected = old.crashes * new_s / old_s
     if new.crashes < max(CRASHES_MIN, instances + 1, CRASH_FACTOR * expected):
         return None

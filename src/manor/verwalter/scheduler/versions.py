@@ -5,9 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
+
+WATCH_S_MIN: Final = 10
+WATCH_S_MAX: Final = 3_600
+WatchAction = Literal["auto", "rollback", "alert", "off"]
 
 _IS_VERSION: Final = re.compile(r"v[0-9]")
 _PARTS: Final = re.compile(
@@ -74,11 +78,19 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
     base_image: str = ""  # a digest of the image without its settings and mounted files; empty if unknown
 
 
+class UpdateWatch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What happens to a release that is clearly worse than the one before, and for how long after its update."""
+
+    action: WatchAction = "auto"
+    seconds: Annotated[int, msgspec.Meta(ge=WATCH_S_MIN, le=WATCH_S_MAX)] = 300
+
+
 class Version(msgspec.Struct, frozen=True, kw_only=True):
     daemons: dict[str, Process] = {}
     commands: dict[str, Process] = {}
     role: Any = None  # the role's declaration, unparsed; see `roles/releases.py`
     project: Any = None  # unparsed; see `delivery/project_section.py`
+    update_watch: UpdateWatch | None = None  # None: the defaults for a Compose project, and otherwise no watch
     container_format: int = 1  # of its container configs
     setup_services: tuple[str, ...] | None = None  # of a release that `manor run` made: those that it starts
 

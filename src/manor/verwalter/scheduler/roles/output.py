@@ -23,6 +23,7 @@ from manor.verwalter.scheduler.roles.slots import history
 from manor.verwalter.scheduler.roles.starts import overdue_daemon
 from manor.verwalter.scheduler.roles.state import Setup, plain
 from manor.verwalter.scheduler.roles.update_health import health_query
+from manor.verwalter.scheduler.roles.watch_queries import watch_queries
 
 SETTLED_MS: Final = 5_000  # time for a node to render a schedule and report the restarts
 
@@ -43,6 +44,8 @@ def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
     """The role's output for this round. `newest` is the previous schedule."""
     role, versions, state = this.role, this.versions, this.state
     named = {*history(this)[-max(1, role.keep_versions - 1) :], *(slot.version for slot in state.slots.values())}
+    if state.watch is not None and state.watch.verdict.outcome in ("watching", "worse"):
+        named |= {fallback.version for fallback in (state.watch.fallback, state.watch.earlier) if fallback is not None}
     newest_ones = versions.newest_first[: role.keep_versions]
     alive = [name for name in versions.newest_first if name in newest_ones or name in named]
     templates = _old_templates(this, newest)
@@ -94,11 +97,15 @@ def removed_part(this: RoleRound) -> Part:
 
 def metric_queries(this: RoleRound) -> dict[str, str]:
     """The PromQL queries for autoscaling and for the health of an update, by name."""
-    return health_query(this) | {
-        f"{this.name}.{key}.scale": daemon.instances.autoscale.metric
-        for key, daemon in this.role.daemons.items()
-        if isinstance(daemon.instances, Scaled)
-    }
+    return (
+        health_query(this)
+        | watch_queries(this)
+        | {
+            f"{this.name}.{key}.scale": daemon.instances.autoscale.metric
+            for key, daemon in this.role.daemons.items()
+            if isinstance(daemon.instances, Scaled)
+        }
+    )
 
 
 def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:

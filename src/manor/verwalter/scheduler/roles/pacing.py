@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import Enum
 
+from manor.verwalter.scheduler.roles.declaration import Update
 from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 
@@ -28,6 +29,13 @@ def update_order(this: RoleRound, daemon: str) -> Order:
 
 def stops_first(this: RoleRound, daemon: str) -> bool:
     return update_order(this, daemon) in (Order.STOP_FIRST, Order.STOP_ALL_FIRST)
+
+
+def batch_size(this: RoleRound, daemon: str, wanted: int) -> int:
+    """A bad release is replaced all at once, unless the role limits its batches or the daemon would be down."""
+    batch = this.role.update.batch
+    is_urgent = this.is_leaving_bad_release and batch == Update().batch and not stops_first(this, daemon)
+    return wanted if is_urgent else batch.of(wanted)
 
 
 def starts_ahead(this: RoleRound, daemon: str) -> int:
@@ -108,7 +116,8 @@ def _split(
         grows, shrinks = max(goal, min(grown, wanted)), wanted - goal
     else:
         ready = this.ready(daemon, growing, placed[growing], since=update.goal_ts)
-        surge, unavailable = (settings.max_surge or settings.batch).of(wanted), settings.max_unavailable.of(wanted)
+        surge = settings.max_surge.of(wanted) if settings.max_surge else batch_size(this, daemon, wanted)
+        unavailable = settings.max_unavailable.of(wanted)
         surge = max(surge, starts_ahead(this, daemon))
         grows, shrinks = pace(wanted, grown, left, goal, ready, surge=surge, unavailable=unavailable)
     if update is not None and update.backward:  # a failed version never grows again, even if more are wanted now

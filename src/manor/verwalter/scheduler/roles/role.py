@@ -63,6 +63,11 @@ class RoleRound:
             return None
         return slots[update.target].version
 
+    @property
+    def is_leaving_bad_release(self) -> bool:
+        """Whether a watch is rolling back. The old release has proved itself, and every second costs requests."""
+        return self.state.watch is not None and self.state.watch.is_rolling_back
+
     def say(self, text: str) -> None:
         self.changes.append(f"{self.name}: {text}")
 
@@ -178,7 +183,7 @@ class RoleRound:
         Args:
             since: on nodes without lithos, which report no instances, they count from this moment.
         """
-        min_age = 0 if any_age else int(self.role.update.min_age * 1000)
+        min_age = 0 if any_age or self.is_leaving_bad_release else int(self.role.update.min_age * 1000)
         setup = self.state.slots[slot].daemons.get(daemon)
         total = of_any_age = 0
         for host, count in hosts.items():

@@ -40,21 +40,29 @@ def roll_back(this: RoleRound) -> None:
             _return_to(role, version)
 
 
-def roll_back_to(this: RoleRound, version: str) -> None:
-    """An operator's rollback to any version of the history, while no update runs. Partners that had it go along."""
+def can_return_to(this: RoleRound, version: str) -> bool:
+    return version in slots.history(this) and version in this.versions.usable
+
+
+def roll_back_to(this: RoleRound, version: str, failure: Failure | None = None) -> None:
+    """Roll back to any version of the history, while no update runs. Partners that had it go along.
+
+    Without `failure`, an operator asked for it.
+    """
     linked = [one for one in this.partners if one.state.version == this.state.version and one.state.update is None]
     for role in [this, *linked]:
-        if version in slots.history(role) and version in role.versions.usable:
-            _return_to(role, version)
+        if can_return_to(role, version):
+            _return_to(role, version, failure)
 
 
-def _return_to(this: RoleRound, version: str) -> None:
+def _return_to(this: RoleRound, version: str, failure: Failure | None = None) -> None:
     slots.begin(this, version)
     if (update := this.state.update) is not None:
         # No steps: this version has passed its canaries, and its migrations may not know the newer schema.
         update.rollback, update.step = True, len(this.role.steps)
+        by_operator = Failure(ts=this.now, reason="rolled back by an operator", manual=True)
         # Now rather than at the end, which an outdated leader may reach.
-        slots.reject(this, this.state.version, Failure(ts=this.now, reason="rolled back by an operator", manual=True))
+        slots.reject(this, this.state.version, failure or by_operator)
 
 
 def fail_update(this: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
@@ -62,10 +70,16 @@ def fail_update(this: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
     update = this.state.update
     assert update is not None
     if this.role.update.on_failure == "pause":
-        update.paused_ts, update.reason = this.now, why
-        this.say(f"update paused: {why}")
+        pause_update(this, why)
     else:
         revert_update(this, why, entries or this.failing_entries(update.target))
+
+
+def pause_update(this: RoleRound, why: str) -> None:
+    update = this.state.update
+    assert update is not None
+    update.paused_ts, update.reason = this.now, why
+    this.say(f"update paused: {why}")
 
 
 def revert_update(this: RoleRound, why: str | None, entries: Sequence[str] = ()) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
 from manor.verwalter.scheduler.roles.declaration import Step
-from manor.verwalter.scheduler.roles.pacing import Order, starts_ahead, update_order
+from manor.verwalter.scheduler.roles.pacing import Order, batch_size, starts_ahead, update_order
 from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
 from manor.verwalter.scheduler.roles.preparation import awaits_preparation
 from manor.verwalter.scheduler.roles.role import RoleRound
@@ -157,7 +157,7 @@ def _hold_is_over(this: RoleRound, update: Update, step: Step) -> bool:
 
 def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str] = ()) -> bool:
     """Whether that share of each changed daemon is ready in the growing slot. If not, raise its goal when possible."""
-    update, settings = this.state.update, this.role.update
+    update = this.state.update
     assert update is not None
     if not update.backward and _waits_for_images(this, update, growing):
         return False
@@ -170,7 +170,9 @@ def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str]
         limit = 0 if at_once and share < 100 else part(units(this, daemon), share)
         if daemon not in this.state.slots[update.shrinking].daemons:  # nothing to compare a canary with; others need it
             limit = units(this, daemon)
-        batch = limit if at_once else 1 if daemon in this.hosts else max(1, settings.batch.of(units(this, daemon)))
+        batch = (
+            limit if at_once else 1 if daemon in this.hosts else max(1, batch_size(this, daemon, units(this, daemon)))
+        )
         while True:
             goal = min(update.goals.get(daemon, 0), limit)
             following = min(limit, goal + batch)

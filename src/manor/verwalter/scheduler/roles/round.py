@@ -1,6 +1,6 @@
 """One round of the `roles.yaml` scheduler, from input to schedule. Start reading here.
 
-merge state -> actions -> versions -> wanted counts -> updates -> volumes, jobs, placement -> output
+merge state -> actions -> versions -> watches -> wanted counts -> updates -> volumes, jobs, placement -> output
 
 An error in one role freezes only that role. Equal input gives equal output, and a round that decides nothing repeats
 the previous schedule.
@@ -59,6 +59,8 @@ from manor.verwalter.scheduler.roles.state import (
     read_parents,
 )
 from manor.verwalter.scheduler.roles.volume_copies import follow_copies
+from manor.verwalter.scheduler.roles.watch import follow_updates
+from manor.verwalter.scheduler.roles.watch_judge import judge_release
 from manor.verwalter.scheduler.versions import read_versions
 from manor.volumes.coordinator import Coordinator
 from manor.volumes.merge import record_epoch
@@ -341,8 +343,11 @@ class _Round:
             jobs.forget_ended,
             auto_update.follow_policy,
             auto_update.follow_partners,
+            self._follow_updates,
+            self._judge_release,
             self._advance,
             rollout.complete,
+            self._follow_updates,
         ):
             self._for_each(dependencies_first, phase)
         self._for_each(self.names, self._place)
@@ -354,6 +359,12 @@ class _Round:
             if name not in self.parts:
                 with self.isolated(name):
                     phase(self.rounds[name])
+
+    def _follow_updates(self, this: RoleRound) -> None:
+        follow_updates(this, self.rounds.values())
+
+    def _judge_release(self, this: RoleRound) -> None:
+        judge_release(this, self.rounds.values(), self.cluster.died)
 
     def _advance(self, this: RoleRound) -> None:
         undeployed = [name for name in this.role.with_ if name not in self.rounds]

@@ -18,6 +18,7 @@ from manor.verwalter.scheduler.roles.state import Failure, Update
 from manor.verwalter.scheduler.versions import version_key
 
 HISTORY_MAX: Final = 50  # versions that can be rolled back, one after another
+_FAILURES_KEPT: Final = 20
 
 
 def begin(this: RoleRound, version: str, *, auto: bool = False, restart: Container[str] = ()) -> None:
@@ -128,9 +129,19 @@ def _record(this: RoleRound, version: str, *, auto: bool) -> None:
     state.failed.pop(version, None)
 
 
+def forget(this: RoleRound, version: str) -> None:
+    """Take a version out of the history, so that no rollback leads to it."""
+    stack = [served for served in history(this) if served != version]
+    this.state.earlier = stack[:-1]
+    this.state.previous = stack[-1] if stack else None
+
+
 def reject(this: RoleRound, version: str, failure: Failure) -> None:
     """Keep automatic updates away from a version until an operator starts it again."""
     known = {name: one for name, one in this.state.failed.items() if name in this.versions.usable}
+    if is_manual(this):  # nothing starts the older ones again, and the release log keeps their reasons
+        needed = {*sorted(known, key=lambda name: known[name].ts)[-_FAILURES_KEPT:], *history(this)}
+        known = {name: one for name, one in known.items() if name in needed}
     this.state.failed = known | {version: failure}
 
 

@@ -17,7 +17,7 @@ STARTED_AFTER_MS: Final = 60_000  # how long a dependency that only has to be st
 def final_failure(this: RoleRound, slot: str) -> str | None:
     """Describe a new instance that has failed for good, or can never become ready, so that waiting is of no use."""
     for daemon in this.changed_daemons(slot):
-        for host, instance in _instances(this, daemon, slot):
+        for host, instance in reported_instances(this, daemon, slot):
             if instance["state"] == "failed":
                 return f"{daemon} on {host} {instance.get('error') or 'has failed'}"
             if instance.get("hook_failed"):
@@ -52,7 +52,7 @@ def has_waited_for_start(this: RoleRound, daemon: str, dependency: str) -> bool:
     process = this.released_daemon(daemon, slot)
     if process is None or dependency not in process.after_started or dependency not in this.state.slots[slot].daemons:
         return False
-    for _, instance in _instances(this, dependency, slot):
+    for _, instance in reported_instances(this, dependency, slot):
         if instance["state"] == "starting":
             due_at = instance["since"] + STARTED_AFTER_MS
             if this.now >= due_at:
@@ -69,7 +69,7 @@ def _initializing(this: RoleRound) -> Iterator[tuple[str, int]]:
     for daemon in this.changed_daemons(update.target):
         if not _may_convert_data(this, update, daemon):
             continue
-        for _, instance in _instances(this, daemon, update.target):
+        for _, instance in reported_instances(this, daemon, update.target):
             is_hopeless = instance.get("check_cannot_run") or (instance.get("restarts") or 0) > RESTARTS_MAX
             if instance["state"] == "starting" and not is_hopeless:
                 yield daemon, instance["since"]
@@ -97,7 +97,7 @@ def _released(this: RoleRound, slot: Slot, daemon: str) -> Process | None:
     return None if release is None else release.daemons.get(daemon)
 
 
-def _instances(this: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def reported_instances(this: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """The reported instances of a daemon, with their nodes. An earlier release may have had the same entry names."""
     image = this.state.slots[slot].daemons[daemon].image
     for host, count in this.placed(daemon, slot).items():

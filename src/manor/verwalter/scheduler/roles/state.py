@@ -16,7 +16,7 @@ import msgspec
 from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.verdict import Counts, Verdict
-from manor.verwalter.scheduler.versions import version_key
+from manor.verwalter.scheduler.versions import UpdateWatch, version_key
 from manor.volumes.merge import merge_operations, merge_pins
 from manor.volumes.operation import Operation
 from manor.volumes.pin import State
@@ -82,7 +82,7 @@ class Update(_State, kw_only=True):
     paused_ts: int | None = None
     reason: str | None = None  # of the rollback or pause
     auto: bool = False
-    rollback: bool = False  # it leads to the previous version, at an operator's request
+    rollback: bool = False  # it leads to the previous version, at the request of an operator or a watch
 
     @property
     def growing(self) -> str:
@@ -118,12 +118,14 @@ class Baseline(_State, kw_only=True):
     counts: dict[str, Counts] | None = None
     just_before: dict[str, Counts] = {}
     down: list[str] = []  # as `ROLE/DAEMON`: those that had no ready instance
+    restarted: list[str] = []  # the daemons whose nodes reported restarts
 
 
 class Watch(_State, kw_only=True):
     """The comparison of a release with an earlier one; see `watch.py`."""
 
     verdict: Verdict
+    settings: UpdateWatch = UpdateWatch()
     baseline: Baseline
     fallback: Fallback
     earlier: Fallback | None = None  # that of the previous release, if its watch was cut short
@@ -133,6 +135,16 @@ class Watch(_State, kw_only=True):
     excused: list[str] = []  # daemons whose crashes do not count, because a changed dependency was down
     suspected_ts: int | None = None
     noted_ts: int = 0  # when the verdict's evidence last changed
+    doubt: str | None = None  # why it cannot pass any more
+    returned_ts: int | None = None  # when the rollback that it caused was complete
+
+    @property
+    def changed(self) -> list[str]:
+        return (self.earlier or self.fallback).changed
+
+    @property
+    def is_rolling_back(self) -> bool:
+        return self.verdict.outcome == "rolled back" and self.verdict.fallback is not None and self.returned_ts is None
 
 
 class Override(_Fixed, frozen=True, kw_only=True):
@@ -209,7 +221,6 @@ class RoleState(_State, kw_only=True):
 
     @property
     def verdicts(self) -> list[Verdict]:
-        """Oldest first."""
         return [watch.verdict for watch in (self.previous_watch, self.watch) if watch is not None]
 
 

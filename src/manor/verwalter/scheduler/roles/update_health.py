@@ -4,6 +4,8 @@ Entry names are reused by every second release, and metrics are labelled by entr
 shortened until they no longer reach back to the previous owner of the name: a release is judged by its own instances.
 The default query also ignores what preceded the update, because a node that was away may have run that owner since.
 A role's own query does not, because a shorter range changes the value of `rate`.
+
+A watch (`watch.py`) extends this check: it compares the release with the old one, and lasts beyond the update.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import re
 from typing import Final
 
 from manor.config.units import parse_duration
-from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
 
 FAILURES_MAX: Final = 3.0
 FAILURES: Final = 'sum(increase(lithos_failures_total{{sandbox="{sandbox}",process=~"$new"}}[1m]))'
@@ -22,19 +24,23 @@ _NEW_RANGE: Final = re.compile(r"(?P<selector>\$new[^}]*\}\s*\[)\s*(?P<window>(?
 
 
 def health_query(this: RoleRound) -> dict[str, str]:
-    """The query to evaluate during an update, by its name; empty if there is none, or none yet."""
+    """The query to evaluate during an update and its watch, by its name; empty if there is none, or none yet."""
     update, health = this.state.update, this.role.update.health
-    if update is None or this.sandbox is None:
+    watch = this.state.watch
+    watched = watch.changed if watch is not None and watch.verdict.outcome == "watching" else []
+    if this.sandbox is None or (update is None and not watched) or (health and this.is_leaving_bad_release):
         return {}
+    text = None
     if health is not None:
         text = _own_samples_only(this, health.metric)
-    else:
+    elif update is not None:
         text = _own_samples_only(this, _shortened(FAILURES.format(sandbox=this.sandbox), this.now - update.started_ts))
     if text is None:
         return {}
-    for word, slot in (("$new", update.target), ("$old", update.source)):
+    new = this.state.slot if update is None else update.target
+    for word, slot in (("$new", new), ("$old", other_slot(new))):
         by_suffix: dict[str, list[str]] = {}
-        for daemon in this.changed_daemons(slot):
+        for daemon in watched if update is None else this.changed_daemons(slot):
             by_suffix.setdefault(this.suffix(daemon, slot), []).append(daemon)
         patterns = (f"({'|'.join(names)})-{suffix}(-[0-9]+)?" for suffix, names in by_suffix.items())
         text = text.replace(word, "|".join(patterns) or "-")

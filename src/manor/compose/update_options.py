@@ -1,0 +1,95 @@
+"""Translate the top-level `x-manor.update`: canary steps, and the watch on a new release."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, get_args
+
+from manor.compose.parser.model import Data, Diagnostics, Project
+from manor.compose.parser.readers import suggest
+from manor.config.units import parse_duration
+from manor.verwalter.scheduler.roles.declaration import parse_share
+from manor.verwalter.scheduler.versions import WATCH_S_MAX, WATCH_S_MIN, WatchAction
+
+_PATH: Final = ("x-manor", "update")
+_STEP: Final = "{ share: 25%, hold: 2m }"
+
+
+def add_update_options(release: Data, project: Project, diagnostics: Diagnostics) -> None:
+    """The watch is no part of `role`, in which an older leader would reject it."""
+    reader = _Reader(project, diagnostics)
+    extension = reader.mapping(project.data.get("x-manor"), _PATH[:1], ["update"], "{ update: { watch: alert } }")
+    options = reader.mapping(extension.get("update"), _PATH, ["steps", "watch", "watch-for"], "{ watch: alert }")
+    if watch := reader.watch(options):
+        release["update_watch"] = watch
+    if steps := reader.steps(options.get("steps", [])):
+        role = release["role"]
+        role["update"]["steps"] = [*role["update"].get("steps", ()), *steps]
+        if all(daemon.get("instances", 1) in (0, 1) for daemon in role["daemons"].values()):
+            diagnostics.warn(project.at(*_PATH, "steps"), "a canary needs two or more instances; set `deploy.replicas`")
+
+
+class _Reader:
+    def __init__(self, project: Project, diagnostics: Diagnostics) -> None:
+        self._project = project
+        self._diagnostics = diagnostics
+
+    def _error(self, path: Sequence[str | int], text: str) -> None:
+        self._diagnostics.error(self._project.at(*path), text)
+
+    def mapping(self, value: Any, path: Sequence[str | int], keys: Sequence[str], example: str) -> Data:
+        if not isinstance(value, dict):
+            if value is not None:
+                self._error(path, f"not a mapping; write `{example}`")
+            return {}
+        for key in (key for key in value if key not in keys):
+            remedy = suggest(key, keys) if path[1:] else "write `update`, or move it into a service or volume"
+            self._error((*path, key), f"unknown key `{key}`; {remedy}")
+        return value
+
+    def watch(self, options: Data) -> Data:
+        watch: Data = {}
+        if "watch" in options:
+            action = str(options["watch"]).lower()
+            watch["action"] = {"false": "off", "true": "auto"}.get(action, action)
+            if watch["action"] not in get_args(WatchAction):
+                self._error((*_PATH, "watch"), "invalid `watch`; write `auto`, `rollback`, `alert` or `off`")
+        if "watch-for" in options:
+            watch["seconds"] = round(_seconds(options["watch-for"]) or 0)
+            if not WATCH_S_MIN <= watch["seconds"] <= WATCH_S_MAX:
+                self._error((*_PATH, "watch-for"), "invalid `watch-for`; write a duration from `10s` to `1h`")
+        return watch
+
+    def steps(self, written: Any) -> list[Data]:
+        if not isinstance(written, list) or not all(isinstance(step, dict) for step in written):
+            self._error((*_PATH, "steps"), f"not a list of steps; write `steps: [{_STEP}]`")
+            return []
+        steps = []
+        reached = 0.0
+        for index, step in enumerate(written):
+            path = (*_PATH, "steps", index)
+            self.mapping(step, path, ["hold", "share"], _STEP)
+            share = _share(step.get("share"))
+            hold = str(step.get("hold", "0s"))
+            if share <= reached:
+                self._error((*path, "share"), f"`share` must be a percentage above {reached:g}%, as in `{_STEP}`")
+            elif hold != "manual" and _seconds(hold) is None:
+                self._error((*path, "hold"), "invalid `hold`; write a duration such as `2m`, or `manual`")
+            else:
+                steps.append({"share": str(step["share"]), "hold": hold})
+                reached = share
+        return steps
+
+
+def _seconds(value: object) -> float | None:
+    try:
+        return parse_duration(str(value), bare_seconds=True)
+    except (ValueError, OverflowError):
+        return None
+
+
+def _share(value: object) -> float:
+    try:
+        return parse_share(str(value))
+    except ValueError:
+        return 0.0

@@ -1,0 +1,167 @@
+"""The life of a watch: it begins with an update, outlasts it, and gives way to the next.
+
+`watch_judge.py` reaches the verdict. Rollbacks and first versions are not watched. A leader too old to know watches
+drops them, which decides nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.delivery.project_section import read_project_section
+from manor.verwalter.scheduler.roles import slots
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
+from manor.verwalter.scheduler.roles.starts import reported_instances
+from manor.verwalter.scheduler.roles.state import Baseline, Fallback, Update, Watch
+from manor.verwalter.scheduler.roles.watch_judge import conclude, gather_evidence
+from manor.verwalter.scheduler.roles.watch_pauses import down_daemons, interrupt, reachable_roles
+from manor.verwalter.scheduler.roles.watch_queries import SAMPLE_MS
+from manor.verwalter.scheduler.verdict import OLD_REQUESTS_MIN, Verdict, is_doubtful
+from manor.verwalter.scheduler.versions import UpdateWatch
+
+_BASELINE_MS: Final = 1_800_000
+_DRAINED_WITHIN_MS: Final = 3_000
+
+
+def follow_updates(this: RoleRound, roles: Iterable[RoleRound]) -> None:
+    """Bring the watch in line with what has happened to the role's versions. Idempotent."""
+    state = this.state
+    update = state.update
+    if update is not None and this.incoming_version is not None and not update.rollback:
+        is_watched = state.watch is not None and state.watch.verdict.since == update.started_ts
+        if not is_watched and update.switched_ts is None:
+            _begin(this, update, roles)
+    if state.watch is not None:
+        _follow(this, state.watch)
+    if state.previous_watch is not None and update is None:
+        _follow_previous(this, state.previous_watch)
+
+
+def _settings(this: RoleRound, version: str) -> UpdateWatch | None:
+    release = this.versions.usable.get(version)
+    if release is None or this.sandbox is None:
+        return None
+    settings = release.update_watch or (UpdateWatch() if read_project_section(release.project) else None)
+    return None if settings is None or settings.action == "off" else settings
+
+
+def _begin(this: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:
+    state = this.state
+    previous = state.watch
+    if previous is not None:
+        if previous.verdict.outcome == "watching":
+            conclude(this, previous, "superseded", None, gather_evidence(this, previous))
+        state.previous_watch = previous
+        state.watch = None
+    version = state.slots[update.target].version
+    settings = _settings(this, version)
+    if settings is None or state.unproven:
+        return
+    settled_ts = max(state.version_ts, state.retired_ts or 0) + _DRAINED_WITHIN_MS
+    since_ts = min(max(settled_ts, update.started_ts - _BASELINE_MS), update.started_ts - SAMPLE_MS)
+    watch = Watch(
+        verdict=Verdict(version=version, compared_with=state.version, since=update.started_ts),
+        settings=settings,
+        baseline=Baseline(
+            since_ts=since_ts,
+            until_ts=update.started_ts,
+            down=down_daemons(reachable_roles(this, roles)),
+            restarted=_restarted_daemons(this),
+        ),
+        fallback=Fallback(version=state.version, changed=this.changed_daemons(update.target), risk=_risk(this, update)),
+    )
+    if previous is not None and previous.verdict.version == state.version:
+        _take_over(watch, previous)
+    if watch.changed:
+        state.watch = watch
+
+
+def _restarted_daemons(this: RoleRound) -> list[str]:
+    slot = this.state.slot
+    return [
+        daemon
+        for daemon in sorted(this.state.slots[slot].daemons)
+        if any(instance.get("restarts") for _, instance in reported_instances(this, daemon, slot))
+    ]
+
+
+def _risk(this: RoleRound, update: Update) -> str | None:
+    slot = this.state.slots[update.target]
+    if command := next((step.run for step in this.role.steps if step.run is not None), None):
+        return f"{slot.version} ran the migration {command}"
+    for daemon in this.changed_daemons(update.target):
+        if binding_volumes(this, slot.daemons[daemon]):
+            return f"{slot.version} changed {daemon}, which has a volume"
+    return None
+
+
+def _take_over(watch: Watch, previous: Watch) -> None:
+    """A release that looks bad is no yardstick and no fallback. One that is not judged yet stays under watch."""
+    verdict = previous.verdict
+    if verdict.outcome not in ("worse", "superseded") or previous.fallback.version == watch.verdict.version:
+        return
+    comparable = (one for one in verdict.evidence if one.new.crashes or one.old.requests >= OLD_REQUESTS_MIN)
+    doubted = [evidence.service for evidence in comparable if is_doubtful(evidence)]
+    is_own_fault = set(doubted) <= set(previous.fallback.changed)
+    before = previous.fallback if is_own_fault and previous.fallback.changed else previous.earlier or previous.fallback
+    combined = Fallback(
+        version=before.version,
+        changed=sorted({*before.changed, *watch.fallback.changed}),
+        risk=watch.fallback.risk or before.risk,
+    )
+    if verdict.outcome == "worse" or doubted:
+        watch.fallback = combined
+        watch.baseline = previous.baseline
+        watch.verdict = replace(watch.verdict, compared_with=verdict.compared_with)
+    else:
+        watch.earlier = combined
+
+
+def _follow(this: RoleRound, watch: Watch) -> None:
+    state = this.state
+    update = state.update
+    verdict = watch.verdict
+    failure = state.failed.get(verdict.version)
+    is_current = verdict.version == state.version and failure is None
+    if verdict.outcome == "watching":
+        if failure is not None:
+            conclude(this, watch, "rolled back", failure.reason)
+        elif not is_current and verdict.version != this.incoming_version:
+            conclude(this, watch, "superseded", None)
+        elif verdict.until is None and (update is None or update.switched_ts is not None):
+            watch.verdict = replace(verdict, until=this.now + watch.settings.seconds * 1000)
+    elif verdict.outcome == "worse" and is_current and update is not None:
+        if state.slots[update.target].version == state.version and update.started_ts > (verdict.until or 0):
+            _resume(watch)  # a restart gets a second opinion
+    elif watch.is_rolling_back and is_current:
+        watch.verdict = replace(verdict, kept_because=f"the rollback to {verdict.fallback} did not succeed")
+        conclude(this, watch, "worse", verdict.reason)
+    elif watch.is_rolling_back and update is None:
+        watch.returned_ts = this.now
+
+
+def _follow_previous(this: RoleRound, previous: Watch) -> None:
+    state = this.state
+    verdict = previous.verdict
+    if verdict.version != state.version:
+        if verdict.outcome == "worse":
+            slots.forget(this, verdict.version)
+        return
+    if state.watch is not None and state.watch.verdict.version == state.version:
+        return
+    was_cut_short = verdict.outcome == "superseded" and state.version_ts <= (verdict.until or 0)
+    if was_cut_short or verdict.outcome == "worse":  # the update that followed was undone
+        state.previous_watch = state.watch
+        state.watch = previous
+        if was_cut_short:
+            _resume(previous)
+
+
+def _resume(watch: Watch) -> None:
+    verdict = watch.verdict
+    watch.verdict = Verdict(version=verdict.version, compared_with=verdict.compared_with, since=verdict.since)
+    interrupt(watch)

@@ -1,0 +1,191 @@
+"""One round of a watch: gather the evidence, apply the rule of `verdict.py`, and roll back or report.
+
+A finding is first a suspicion. By the time that it is confirmed, a burst of errors is over, and a dead node is known.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from manor.verwalter.scheduler import verdict as rule
+from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_queries
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.starts import reported_instances
+from manor.verwalter.scheduler.roles.state import Failure, Fallback, Watch
+from manor.verwalter.scheduler.roles.update_health import why_unhealthy
+from manor.verwalter.scheduler.verdict import Counts, Evidence, Outcome
+
+_NOTE_EVERY_MS: Final = 30_000  # new evidence is a new schedule
+_OVERTIME_MS: Final = 30_000  # for a suspicion, or for missing metrics
+_EVIDENCE_MAX: Final = 10  # services
+
+
+class _Finding(NamedTuple):
+    service: str | None
+    reason: str
+    standing: rule.Standing
+
+
+def judge_release(this: RoleRound, roles: Iterable[RoleRound], died: Mapping[str, int]) -> None:
+    """`died`: when each dead node was found so."""
+    watch = this.state.watch
+    if watch is None or watch.verdict.outcome != "watching":
+        return
+    if watch.baseline.counts is None:
+        watch_queries.measure_baseline(this, watch.baseline)
+    reachable = watch_pauses.reachable_roles(this, roles)
+    evidence = None
+    if watch_pauses.has_all_reports(this, reachable):
+        pause = watch_pauses.pause_or_resume(this, watch, reachable, died)
+        watch.verdict = replace(watch.verdict, reason=pause)
+        evidence = gather_evidence(this, watch)
+    if evidence is not None and (finding := _confirmed_finding(this, watch, evidence)):
+        _react(this, watch, finding, evidence)
+        return
+    if evidence and this.now - watch.noted_ts >= _NOTE_EVERY_MS and _shown(evidence) != watch.verdict.evidence:
+        watch.verdict = replace(watch.verdict, evidence=_shown(evidence))
+        watch.noted_ts = this.now
+    _end_if_due(this, watch, evidence)
+
+
+def gather_evidence(this: RoleRound, watch: Watch) -> list[Evidence] | None:
+    """Of the services that the release can affect. None if metrics are missing."""
+    old = watch.baseline.counts
+    new = watch_queries.current_counts(this, watch)
+    if old is None or new is None:
+        return None
+    affected = filter(new.__contains__, _affected(this, watch.changed))
+    return [Evidence(service=name, old=old.get(name, Counts()), new=new[name]) for name in affected] or None
+
+
+def conclude(
+    this: RoleRound, watch: Watch, outcome: Outcome, reason: str | None, evidence: Sequence[Evidence] | None = None
+) -> None:
+    shown = _shown(evidence) if evidence else watch.verdict.evidence
+    watch.verdict = replace(watch.verdict, outcome=outcome, reason=reason, until=this.now, evidence=shown)
+    if outcome in ("passed", "inconclusive"):  # nothing reads these again
+        watch.baseline.counts = {}
+        this.state.previous_watch = None
+    this.say(f"verdict on {watch.verdict.version}: {outcome}{f'; {reason}' if reason else ''}")
+
+
+def _shown(evidence: Sequence[Evidence]) -> list[Evidence]:
+    return sorted(evidence, key=lambda one: (not rule.is_doubtful(one), not one.new.requests))[:_EVIDENCE_MAX]
+
+
+def _affected(this: RoleRound, changed: Sequence[str]) -> list[str]:
+    return [name for name in sorted(this.role.daemons) if set(this.role.with_dependencies([name])) & set(changed)]
+
+
+def _confirmed_finding(this: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> _Finding | None:
+    findings = list(_findings(this, watch, evidence))
+    if not findings:
+        watch.suspected_ts = None
+    elif _fails_elsewhere(this, watch):
+        watch_pauses.interrupt(watch)
+        watch.doubt = "services that it did not change failed too"
+    elif watch.suspected_ts is None:
+        watch.suspected_ts = this.now
+    elif all(finding.standing == "dismissed" for finding in findings):
+        watch.requests_ts = watch.suspected_ts
+        watch.suspected_ts = None
+    else:
+        this.wake(watch.suspected_ts + rule.CONFIRM_AFTER_MS)
+        return next((finding for finding in findings if finding.standing == "confirmed"), None)
+    return None
+
+
+def _findings(this: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> Iterator[_Finding]:
+    waited_ms = this.now - (watch.suspected_ts or this.now)
+    by_time: rule.Standing = "confirmed" if waited_ms >= rule.CONFIRM_AFTER_MS else "open"
+    later = watch_queries.counts_since_suspicion(this, watch)
+    exposure = _exposure(this)
+    for one in evidence:
+        if reason := _judge_crashes(this, watch, one):
+            yield _Finding(one.service, reason, by_time)
+        if reason := rule.judge_errors(one, watch.baseline.just_before.get(one.service, Counts()), exposure):
+            standing = rule.review_errors(one.old, later.get(one.service, Counts()), waited_ms, exposure)
+            yield _Finding(one.service, reason, standing)
+    if this.state.update is None and (reason := why_unhealthy(this)):
+        yield _Finding(None, reason, by_time)
+
+
+def _judge_crashes(this: RoleRound, watch: Watch, evidence: Evidence) -> str | None:
+    daemon = evidence.service
+    baseline = watch.baseline
+    slot = watch_queries.watched_slot(this, watch)
+    if watch.crashes_ts is None or daemon in watch.excused or daemon not in this.state.slots[slot].daemons:
+        return None
+    if daemon in baseline.restarted and daemon not in (baseline.counts or {}):  # how often is unknown
+        return None
+    states = [instance["state"] for _, instance in reported_instances(this, daemon, slot)]
+    return rule.judge_crashes(
+        evidence,
+        old_s=(baseline.until_ts - baseline.since_ts) / 1000,
+        new_s=watch_queries.counted_ms(this, watch.crashes_ts) / 1000,
+        instances=len(states),
+        has_given_up=set(states) == {"failed"} and f"{this.name}/{daemon}" not in baseline.down,
+    )
+
+
+def _exposure(this: RoleRound) -> float:
+    update = this.state.update
+    steps = this.role.steps
+    return 1.0 if update is None or update.step >= len(steps) else (steps[update.step].share or 100) / 100
+
+
+def _fails_elsewhere(this: RoleRound, watch: Watch) -> bool:
+    """Whether a service that the release cannot affect has begun to fail too, as when a shared dependency does."""
+    old = watch.baseline.counts or {}
+    new = watch_queries.current_counts(this, watch) or {}
+    others = new.keys() - _affected(this, watch.changed)
+    return any(rule.has_more_errors(old.get(name, Counts()), new[name]) for name in others)
+
+
+def _react(this: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[Evidence]) -> None:
+    is_own = finding.service in (None, *_affected(this, watch.fallback.changed))
+    fallback = watch.fallback if is_own or watch.earlier is None else watch.earlier
+    obstacle = _obstacle(this, watch, fallback)
+    watch.verdict = replace(watch.verdict, service=finding.service, fallback=fallback.version, kept_because=obstacle)
+    conclude(this, watch, "worse" if obstacle else "rolled back", finding.reason, evidence)
+    update = this.state.update
+    entries = [this.entry(finding.service, watch_queries.watched_slot(this, watch))] if finding.service else []
+    if obstacle is None and update is None:
+        rollback.roll_back_to(this, fallback.version, Failure(ts=this.now, reason=finding.reason, entries=entries))
+    elif obstacle is None:
+        rollback.revert_update(this, finding.reason, entries)
+    elif update is not None and update.step < len(this.role.steps):  # a bad canary must not spread
+        rollback.pause_update(this, finding.reason)
+
+
+def _obstacle(this: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
+    """Why the release is not rolled back."""
+    if watch.settings.action == "alert":
+        return "its watch is set to `alert`"
+    if this.state.update is None and not rollback.can_return_to(this, fallback.version):
+        return f"the nodes no longer keep {fallback.version}"
+    if watch.settings.action == "rollback":
+        return None
+    if this.role.update.on_failure == "pause":
+        return "its updates are set to pause on failure"
+    if linked := next((role for role in this.partners if role.state.version == watch.verdict.version), None):
+        return fallback.risk or f"{linked.name} would be rolled back with it"
+    return fallback.risk
+
+
+def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | None) -> None:
+    until = watch.verdict.until
+    if until is None:
+        return
+    if evidence is None or watch.suspected_ts is not None:
+        until += _OVERTIME_MS
+    this.wake(until)
+    if this.now < until:
+        return
+    doubt = watch.verdict.reason or watch.doubt or ("metrics are missing" if evidence is None else None)
+    if doubtful := next(filter(rule.is_doubtful, evidence or ()), None):
+        doubt = f"too little evidence against {doubtful.service}"
+    conclude(this, watch, "inconclusive" if doubt else "passed", doubt, evidence)

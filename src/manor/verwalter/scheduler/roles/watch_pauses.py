@@ -1,0 +1,106 @@
+"""When failures say nothing about a watched release. Counting stops then, and starts from zero afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.starts import reported_instances
+from manor.verwalter.scheduler.roles.state import Watch
+from manor.verwalter.scheduler.roles.watch_queries import SAMPLE_MS, watched_slot
+
+_RECOVERY_MS: Final = 15_000  # for clients to reconnect to what was down
+_COUNTED_WITHIN_MS: Final = 3_000  # until the last refused request is in the metrics
+
+
+def reachable_roles(this: RoleRound, roles: Iterable[RoleRound]) -> list[RoleRound]:
+    """The role itself, and those that it may depend on."""
+    linked = {this.name, *(partner.name for partner in this.partners)}
+    return [role for role in roles if role.name in linked or set(role.role.networks) & set(this.role.networks)]
+
+
+def down_daemons(roles: Iterable[RoleRound]) -> list[str]:
+    return [f"{role.name}/{daemon}" for role in roles for daemon in role.role.daemons if _is_down(role, daemon)]
+
+
+def has_all_reports(this: RoleRound, roles: Sequence[RoleRound]) -> bool:
+    """Not so under a new leader, which cannot tell yet what is down."""
+    return all(this.nodes[host].reported or this.nodes[host].state != "alive" for host in _hosts(this, roles))
+
+
+def interrupt(watch: Watch) -> None:
+    watch.requests_ts = watch.crashes_ts = watch.suspected_ts = None
+    watch.settle_ms = _RECOVERY_MS
+
+
+def pause_or_resume(this: RoleRound, watch: Watch, roles: Sequence[RoleRound], died: Mapping[str, int]) -> str | None:
+    """Set since when requests and crashes count. Returns why some do not."""
+    if cause := next(_outside_causes(this, watch, roles, died), None):
+        interrupt(watch)
+        return cause
+    update = this.state.update
+    has_started = update is None or update.hold_ts is not None  # until then, `update_health.py` judges crashes
+    if watch.crashes_ts is None and has_started:
+        watch.crashes_ts = this.now + watch.settle_ms - SAMPLE_MS
+    down = [daemon for daemon in watch.changed if daemon in this.role.daemons and _is_down(this, daemon)]
+    if has_started:
+        dependents = (name for name in this.role.daemons if set(this.role.with_dependencies([name])[1:]) & set(down))
+        watch.excused = sorted({*watch.excused, *dependents})
+    if cause := next(_downtime_causes(this, watch, down), None):
+        watch.requests_ts = None
+        watch.settle_ms = max(watch.settle_ms, _COUNTED_WITHIN_MS)
+    elif watch.requests_ts is None and _gets_requests(this):
+        watch.requests_ts = this.now + watch.settle_ms
+        watch.settle_ms = 0
+    return cause
+
+
+def _outside_causes(
+    this: RoleRound, watch: Watch, roles: Sequence[RoleRound], died: Mapping[str, int]
+) -> Iterator[str]:
+    for host in _hosts(this, roles):
+        if this.nodes[host].state == "suspect" or died.get(host) == this.now:
+            yield f"{host} does not respond"
+    if this.state.update is not None and this.incoming_version is None:
+        yield "it is being restarted"
+    changed = [daemon for daemon in watch.changed if daemon in this.role.daemons]
+    needed = {f"{this.name}/{daemon}" for daemon in this.role.with_dependencies(changed)}
+    ignored = (set(watch.baseline.down) - needed) | {f"{this.name}/{daemon}" for daemon in changed}
+    released = this.state.slots[watched_slot(this, watch)].daemons
+    ignored |= {f"{this.name}/{daemon}" for daemon in this.role.daemons if daemon not in released}
+    yield from (f"{name.removeprefix(f'{this.name}/')} is down" for name in down_daemons(roles) if name not in ignored)
+
+
+def _downtime_causes(this: RoleRound, watch: Watch, down: Iterable[str]) -> Iterator[str]:
+    """Downtime is no error of the release: it may be a stop-first update, a backup, or an operator's doing."""
+    if this.state.maintenance.services:
+        yield "maintenance mode is on"
+    if this.state.version not in (watch.verdict.version, watch.verdict.compared_with):
+        yield f"{this.state.version} still serves"  # it looked bad, and the ingress cannot tell whose an error is
+    slot = watched_slot(this, watch)
+    for daemon in filter(this.state.slots[slot].daemons.__contains__, down):
+        is_unused = f"{this.name}/{daemon}" in watch.baseline.down and not this.placed(daemon, slot)
+        is_unhealthy = any(instance["state"] == "unhealthy" for _, instance in reported_instances(this, daemon, slot))
+        if not is_unused and not is_unhealthy:
+            yield f"{daemon} is down"
+
+
+def _gets_requests(this: RoleRound) -> bool:
+    update = this.state.update
+    if update is None or update.switched_ts is not None:
+        return True
+    is_ready = any(_is_ready(this, daemon, update.target) for daemon in this.changed_daemons(update.target))
+    return is_ready and this.role.update.strategy != "blue-green"
+
+
+def _is_ready(this: RoleRound, daemon: str, slot: str) -> bool:
+    return this.ready(daemon, slot, this.placed(daemon, slot), any_age=True) > 0
+
+
+def _is_down(this: RoleRound, daemon: str) -> bool:
+    return not any(_is_ready(this, daemon, slot) for slot in this.state.slots)
+
+
+def _hosts(this: RoleRound, roles: Sequence[RoleRound]) -> list[str]:
+    return sorted({host for role in roles for host in role.state.hosts} & this.nodes.keys())

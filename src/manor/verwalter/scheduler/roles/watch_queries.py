@@ -1,0 +1,131 @@
+"""The PromQL queries of a watch, and their results as counts by daemon.
+
+Each covers a fixed period, which may end in the future. So its text, and with it the schedule, stays the same from
+round to round, and a new leader gets the same counts.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from typing import Any, Final, NamedTuple
+
+from manor.verwalter.ingress.outcomes import METRIC
+from manor.verwalter.schedule import OPTIONAL_QUERY
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Baseline, Watch
+from manor.verwalter.scheduler.verdict import Counts
+
+SAMPLE_MS: Final = 2_000  # cantal's interval
+_JUST_BEFORE_MS: Final = 10_000
+_STRIDE_MS: Final = 600_000  # a long watch looks back between one and two of these
+
+
+class _Period(NamedTuple):
+    since: int
+    until: int
+
+    def __str__(self) -> str:
+        return f"[{self.until - self.since}ms] @ {self.until / 1000:.3f}"
+
+
+def watch_queries(this: RoleRound) -> dict[str, str]:
+    watch = this.state.watch
+    if watch is None or watch.verdict.outcome != "watching":
+        return {}
+    queries = _current(this, watch) | _confirming(this, watch)
+    if watch.baseline.counts is None:
+        whole, last = _baseline(this, watch.baseline)
+        queries |= whole | last
+    return queries
+
+
+def measure_baseline(this: RoleRound, baseline: Baseline) -> None:
+    """Store the old release's counts, once all nodes have given them."""
+    whole, last = (_read(this, queries, None) for queries in _baseline(this, baseline))
+    if whole is not None and last is not None and this.now >= baseline.until_ts + 2 * SAMPLE_MS:
+        baseline.counts = whole
+        baseline.just_before = {daemon: counts for daemon, counts in last.items() if counts.errors}
+
+
+def current_counts(this: RoleRound, watch: Watch) -> dict[str, Counts] | None:
+    """None if metrics are missing."""
+    return _read(this, _current(this, watch), watched_slot(this, watch)) or None
+
+
+def counts_since_suspicion(this: RoleRound, watch: Watch) -> dict[str, Counts]:
+    return _read(this, _confirming(this, watch), None) or {}
+
+
+def counted_ms(this: RoleRound, since: int) -> int:
+    return max(SAMPLE_MS, this.now - _open_period(this, since).since)
+
+
+def watched_slot(this: RoleRound, watch: Watch) -> str:
+    update = this.state.update
+    return update.target if update is not None and this.incoming_version == watch.verdict.version else this.state.slot
+
+
+def _baseline(this: RoleRound, baseline: Baseline) -> tuple[dict[str, str], dict[str, str]]:
+    whole = _Period(baseline.since_ts, baseline.until_ts)
+    last = _Period(max(whole.since, whole.until - _JUST_BEFORE_MS), whole.until + SAMPLE_MS // 2)
+    return _requests(this, whole) | _crashes(this, whole), _requests(this, last)
+
+
+def _current(this: RoleRound, watch: Watch) -> dict[str, str]:
+    requests = {} if watch.requests_ts is None else _requests(this, _open_period(this, watch.requests_ts))
+    crashes = {} if watch.crashes_ts is None else _crashes(this, _open_period(this, watch.crashes_ts))
+    return requests | crashes
+
+
+def _confirming(this: RoleRound, watch: Watch) -> dict[str, str]:
+    return {} if watch.suspected_ts is None else _requests(this, _open_period(this, watch.suspected_ts))
+
+
+def _open_period(this: RoleRound, since: int) -> _Period:
+    until = since + _STRIDE_MS * (1 + max(0, this.now - since) // _STRIDE_MS)
+    return _Period(max(since, until - 2 * _STRIDE_MS), until)
+
+
+def _requests(this: RoleRound, period: _Period) -> dict[str, str]:
+    selector = f'{METRIC}{{role="{this.name}",sandbox=""}}'  # a container's own series have a sandbox
+    return {_name(this, "requests", period): f"sum by (daemon, outcome) (increase({selector}{period}))"}
+
+
+def _crashes(this: RoleRound, period: _Period) -> dict[str, str]:
+    parts = []
+    for outcome in ("crashes", "oom_kills"):
+        total = f'sum by (process) (increase(lithos_{outcome}_total{{sandbox="{this.sandbox}"}}{period}))'
+        parts.append(f'label_replace({total}, "outcome", "{outcome}", "process", ".*")')
+    return {_name(this, "crashes", period): " or ".join(parts)}
+
+
+def _name(this: RoleRound, kind: str, period: _Period) -> str:
+    """With the period, so that a round which changes it cannot read the previous one's result."""
+    return f"{OPTIONAL_QUERY}{this.name}.{kind}.{period.since}.{period.until}"
+
+
+def _read(this: RoleRound, queries: dict[str, str], slot: str | None) -> dict[str, Counts] | None:
+    """None unless all results are complete. With `slot`, only the crashes of its instances count."""
+    if any(name not in this.values or name in this.troubles for name in queries):
+        return None
+    totals = defaultdict[str, Counter[str]](Counter)
+    for sample in (sample for name in queries for sample in this.values[name]):
+        if (daemon := _daemon_of(this, sample["labels"], slot)) in this.role.daemons:
+            totals[daemon][sample["labels"].get("outcome")] += int(sample["value"] + 0.01)  # `increase` extrapolates
+    return {
+        daemon: Counts(
+            requests=total["ok"] + total["error"],
+            errors=total["error"],
+            crashes=max(total["crashes"], total["oom_kills"]),  # an older lithos counts only the latter
+            oom_kills=total["oom_kills"],
+        )
+        for daemon, total in sorted(totals.items())
+    }
+
+
+def _daemon_of(this: RoleRound, labels: dict[str, Any], slot: str | None) -> str:
+    entry = re.fullmatch(r"(.+)-([ab])(?:-[0-9]+)?", labels.get("process", ""))
+    if entry is None:
+        return str(labels.get("daemon", ""))
+    return entry[1] if slot is None or entry[2] == this.suffix(entry[1], slot) else ""

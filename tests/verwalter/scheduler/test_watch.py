@@ -1,0 +1,300 @@
+"""A release is judged by its traffic and its crashes, during its update and afterwards."""
+
+import copy
+
+import pytest
+
+from manor.verwalter.health.role_checks import check_roles
+from manor.verwalter.health.snapshot import Snapshot
+from manor.verwalter.health.traffic_checks import check_traffic
+from manor.verwalter.models import Status
+from manor.verwalter.scheduler.verdict import Counts, Evidence, judge_crashes, judge_errors
+from manor.verwalter.views import describe_roles
+from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
+
+HALF = {"web.v2": 0.5}
+MIGRATION = {"commands": {"migrate": {"image": "web.v2"}}, "role": {"commands": {"migrate": {"before-deploy": True}}}}
+CANARY = {"update": {"steps": [{"share": "50%", "hold": "10m"}]}}
+SHORT = {"seconds": 60}
+
+
+def problems(shop):
+    schedule = shop.play.schedule
+    roles = describe_roles(schedule, {}, ())
+    snapshot = Snapshot(now=shop.play.now, status=Status(), nodes={}, from_leader=True, schedule=schedule, roles=roles)
+    return [problem.kind for problem in (*check_roles(snapshot), *check_traffic(snapshot))]
+
+
+def report(document, prefix, state):
+    for node in document["nodes"].values():
+        for name, instance in node["report"]["instances"].items():
+            if name.startswith(prefix):
+                instance["state"] = state
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_worse"),
+    [
+        ((0, 1000), (10, 200), True),
+        ((0, 1000), (9, 9), False),
+        ((0, 1000), (49, 1000), False),
+        ((0, 19), (500, 500), False),
+        ((0, 20), (100, 1000), False),
+        ((200, 1000), (390, 1000), False),
+        ((200_000, 1_000_000), (400_000, 1_000_000), True),
+    ],
+)
+def test_the_rule_for_errors(old, new, is_worse):
+    old, new = (Counts(errors=errors, requests=requests) for errors, requests in (old, new))
+    assert bool(judge_errors(Evidence(service="web", old=old, new=new), Counts())) == is_worse
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "instances", "is_worse"),
+    [(0, 3, 1, True), (0, 2, 1, False), (0, 4, 4, False), (20, 3, 1, False), (20, 9, 1, True), (900, 80, 1, False)],
+)
+def test_the_rule_for_crashes(old, new, instances, is_worse):
+    evidence = Evidence(service="web", old=Counts(crashes=old), new=Counts(crashes=new))
+    assert bool(judge_crashes(evidence, old_s=1800, new_s=60, instances=instances)) == is_worse
+
+
+def test_a_good_release_passes_after_five_minutes_and_few_schedules():
+    shop = WatchedProject()
+    shop.deploy("v2", "web")
+    shop.run(20)
+    assert len({repr(round.outcome.data) for round in shop.play.rounds(4.5)}) <= 11
+    assert shop.verdict.outcome == "watching"
+    assert (shop.run(30), shop.verdict.outcome, shop.play.schedule["query_metrics"]) == ("v2", "passed", {})
+    (web,) = shop.verdict.evidence
+    assert web.service == "web" and web.new.requests == pytest.approx(20 * 308, abs=100)
+    shop.failing = HALF
+    assert shop.run(60) == "v2"
+
+
+@pytest.mark.parametrize("role", [{}, CANARY, {"update": {"strategy": "blue-green"}}, {"version": "latest"}])
+def test_half_of_the_requests_fail(role):
+    shop = WatchedProject(failing=HALF)
+    shop.deploy("v2", "web", role=role)
+    assert (shop.run(26), shop.state.update, shop.verdict.outcome) == ("v1", None, "rolled back")
+    assert shop.state.failed["v2"].reason.startswith("web failed ") and problems(shop) == ["update_rolled_back"]
+    shop.failing = {"web": 1.0}
+    assert shop.run(60) == "v1", "a rollback is not watched"
+    shop.deploy("v3", "web")
+    assert (shop.run(20), problems(shop)) == ("v3", [])
+
+
+@pytest.mark.parametrize(("counters", "text"), [([], "3 crashes ("), (["oom_kills"], "3 crashes, 3 out of memory")])
+def test_a_worker_crashes_ten_seconds_after_each_start(counters, text):
+    shop = WatchedProject(crashing={"worker.v2": 10})
+    shop.counters += counters
+    shop.deploy("v2", "worker")
+    assert (shop.run(20), shop.run(30)) == ("v2", "v1")
+    assert f"worker had {text}" in shop.verdict.reason
+
+
+@pytest.mark.parametrize(("crashing", "version"), [({"worker.v2": 20}, "v1"), ({}, "v2")])
+def test_a_worker_stays_stopped_after_a_crash_or_a_kill(crashing, version):
+    shop = WatchedProject(crashing=crashing)
+    shop.deploy("v2", "worker")
+    shop.run(20)
+    shop.edit = lambda document: report(document, "shop/worker-b", "failed")
+    assert shop.run(18) == version
+
+
+@pytest.mark.parametrize(("update", "most"), [({}, 16), ({"batch": 1}, 9)])
+def test_a_bad_release_is_replaced_at_once_unless_batches_are_limited(update, most):
+    shop = WatchedProject(FIRST | {"role": {"daemons": {"web": {"instances": 8}}, "update": update}})
+    shop.deploy("v2", "web")
+    shop.run(60)
+    shop.failing = HALF
+    rounds = list(shop.play.rounds(1))
+    assert max(round.wanted["shop/web"] for round in rounds) == most
+    assert (min(round.ready["shop/web"] for round in rounds), shop.state.version) == (8, "v1")
+
+
+def test_a_service_in_front_of_the_changed_one_is_judged():
+    shop = WatchedProject()
+    shop.deploy("v2", "db")
+    shop.run(10)
+    shop.failing = {"web": 0.5}
+    assert shop.run(30) == "v1"
+
+
+@pytest.mark.parametrize(
+    ("keys", "kept_because"),
+    [
+        (MIGRATION, "v2 ran the migration migrate"),
+        ({"update_watch": {"action": "alert"}}, "its watch is set to `alert`"),
+        ({"role": {"update": {"on-failure": "pause"}}}, "its updates are set to pause on failure"),
+        (MIGRATION | {"update_watch": {"action": "rollback"}}, None),
+    ],
+)
+def test_a_risky_rollback_is_left_to_the_operator(keys, kept_because):
+    shop = WatchedProject(failing=HALF)
+    shop.deploy("v2", "web", **keys)
+    assert (shop.run(40), shop.verdict.kept_because) == ("v2" if kept_because else "v1", kept_because)
+    assert problems(shop) == ["release_worse" if kept_because else "update_rolled_back"]
+
+
+def test_a_service_with_a_volume_is_kept_and_judged_again_after_a_restart():
+    first = copy.deepcopy(FIRST)
+    first["daemons"]["web"]["named_volumes"] = ["data"]
+    shop = WatchedProject(first, failing=HALF)
+    shop.deploy("v2", "web", update_watch=SHORT)
+    assert (shop.run(40), shop.verdict.kept_because) == ("v2", "v2 changed web, which has a volume")
+    shop.failing = {}
+    shop.act("restart")
+    assert (shop.run(90), shop.verdict.outcome, problems(shop)) == ("v2", "passed", [])
+
+
+def test_a_bad_canary_that_is_kept_does_not_spread():
+    shop = WatchedProject(failing=HALF)
+    shop.deploy("v2", "web", role=CANARY, update_watch={"action": "alert"})
+    assert shop.run(30) == "v1" and shop.state.update.paused_ts and "release_worse" in problems(shop)
+
+
+@pytest.mark.parametrize(
+    ("keys", "version"),
+    [
+        ({"update_watch": {"action": "off"}}, "v2"),
+        ({"project": None}, "v2"),
+        ({"project": None, "update_watch": {}}, "v1"),
+    ],
+)
+def test_compose_projects_opt_out_and_native_roles_opt_in(keys, version):
+    shop = WatchedProject(failing=HALF)
+    assert shop.state.watch is None, "a first version"
+    shop.deploy("v2", "web", **keys)
+    assert shop.run(40) == version
+
+
+def test_a_role_s_own_health_query_lasts_as_long_as_the_watch():
+    shop = WatchedProject(crashing={"worker.v2": 30})
+    health = {"metric": 'sum(lithos_crashes_total{process=~"$new"})', "max": 0}
+    shop.deploy("v2", "worker", role={"update": {"health": health}})
+    assert (shop.run(20), shop.run(30), shop.verdict.reason) == ("v2", "v1", "1 failures, at most 0 are allowed")
+
+
+def test_what_the_old_release_did_too_is_not_held_against_the_new():
+    shop = WatchedProject(failing={"web": 0.3}, crashing={"worker": 10})
+    shop.deploy("v2", "web", "worker", update_watch=SHORT)
+    assert (shop.run(80), shop.verdict.outcome) == ("v2", "passed")
+
+
+def test_nor_is_an_outage_that_began_just_before():
+    shop = WatchedProject()
+    shop.run(300)
+    shop.failing = {"web": 0.5}
+    shop.run(10)
+    shop.deploy("v2", "web")
+    assert shop.run(60) == "v2"
+
+
+def test_nor_is_the_downtime_of_a_stop_first_update():
+    shop = WatchedProject()
+    shop.deploy("v2", "web", role={"update": {"strategy": "restart"}}, update_watch=SHORT)
+    assert (shop.run(80), shop.verdict.outcome, shop.verdict.evidence[0].new.errors) == ("v2", "passed", 0)
+
+
+def kill_node(shop):
+    machine = shop.play.machines[next(iter(shop.state.place["web"]["b"]))]
+    machine.off_since = shop.play.now
+
+
+def lose_one_node_s_metrics(document):
+    document["metrics_errors"] = dict.fromkeys(document["metrics"], "no answer from n2")
+
+
+@pytest.mark.parametrize(
+    ("cause", "lasts_s", "outcome"),
+    [
+        (lambda shop: None, 3, "passed"),
+        (kill_node, 25, "passed"),
+        (lambda shop: shop.act("scale", daemon="db", count=0), 90, "inconclusive"),
+        (lambda shop: shop.act("scale", daemon="web", count=0), 90, "inconclusive"),
+        (lambda shop: shop.act("maintenance", on=True), 90, "inconclusive"),
+        (lambda shop: shop.failing.update(admin=0.5), 90, "inconclusive"),
+        (
+            lambda shop: setattr(shop, "edit", lambda document: report(document, "shop/db", "unhealthy")),
+            90,
+            "inconclusive",
+        ),
+        (lambda shop: setattr(shop, "edit", lambda document: document["metrics"].clear()), 90, "inconclusive"),
+        (lambda shop: setattr(shop, "edit", lose_one_node_s_metrics), 90, "inconclusive"),
+        (lambda shop: None, 25, "rolled back"),
+    ],
+)
+def test_errors_with_another_cause(cause, lasts_s, outcome):
+    shop = WatchedProject()
+    shop.deploy("v2", "web", update_watch=SHORT)
+    shop.run(15)
+    shop.failing = {"web": 1.0}
+    cause(shop)
+    shop.run(lasts_s)
+    shop.failing = {}
+    shop.run(95 - lasts_s)
+    assert shop.verdict.outcome == outcome
+
+
+def test_a_new_leader_continues_the_watch_and_an_old_one_drops_it():
+    def start_leading(document):
+        document["metrics"].clear()
+        for node in list(document["nodes"].values())[1:]:
+            node["report"] = None
+
+    for edit, version in (
+        (start_leading, "v1"),
+        (lambda document: document["parents"][0]["state"]["shop"].pop("watch", None), "v2"),
+    ):
+        shop = WatchedProject(crashing={"worker.v2": 10})
+        shop.deploy("v2", "worker")
+        shop.run(25)
+        shop.edit = edit
+        shop.run(4)
+        shop.edit = lambda document: None
+        assert shop.run(20) == version
+
+
+@pytest.mark.parametrize(
+    ("crashing", "after_s", "changed", "version"),
+    [
+        ({"worker.v3": 10}, 30, "worker", "v2"),
+        ({"worker.v2": 10, "worker.v3": 10}, 15, "worker", "v1"),
+        ({"worker.v2": 10}, 7, "web", "v1"),
+        ({"worker.v2": 10}, 15, "worker", "v3"),
+    ],
+)
+def test_a_deployment_during_a_watch(crashing, after_s, changed, version):
+    shop = WatchedProject(crashing=crashing)
+    shop.deploy("v2", "worker")
+    shop.run(after_s)
+    shop.deploy("v3", changed)
+    assert shop.state.previous_watch.verdict.outcome == "superseded"
+    assert shop.run(70) == version
+
+
+def test_a_watch_resumes_if_the_next_update_is_undone():
+    shop = WatchedProject(crashing={"worker.v2": 10})
+    shop.deploy("v2", "worker")
+    shop.run(8)
+    shop.deploy("v3", "web")
+    shop.act("revert")
+    assert shop.run(70) == "v1"
+
+
+def test_no_rollback_leads_to_a_worse_release():
+    shop = WatchedProject(failing=HALF)
+    shop.deploy("v2", "web", **MIGRATION)
+    shop.run(40)
+    shop.deploy("v3", "web")
+    assert (shop.run(30), shop.verdict.compared_with, problems(shop)) == ("v3", "v1", [])
+    assert shop.play.schedule["roles"]["shop"]["rollback_to"] == "v1"
+
+
+def test_a_release_whose_predecessor_no_longer_starts_is_reported():
+    shop = WatchedProject(crashing={"worker.v2": 10})
+    shop.deploy("v2", "worker")
+    shop.run(20)
+    shop.edit = lambda document: report(document, "shop/worker-a", "failed")
+    assert (shop.run(60), shop.state.update) == ("v2", None)
+    assert shop.verdict.kept_because == "the rollback to v1 did not succeed" and "release_worse" in problems(shop)
