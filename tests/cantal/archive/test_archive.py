@@ -149,6 +149,17 @@ def test_latency_is_summed_over_releases(node):
     counts = {("v1", "1"): 30, ("v1", "2"): 30, ("v1", "+Inf"): 30, ("v2", "1"): 0, ("v2", "2"): 30, ("v2", "+Inf"): 30}
     node.run(1).tick({labels_of(BUCKET, role="shop", version=v, le=le): count for (v, le), count in counts.items()})
     assert node.run(12).values(f"histogram_quantile(0.75, rate({BUCKET}[1d]))") == pytest.approx([1.5])
+    node.tick({labels_of(BUCKET, version="v2"): 1})
+    (note,) = node.query(f'rate({BUCKET}{{version="v2"}}[1d])').notes.infos
+    assert "is not archived" in note
+
+
+def test_projects_share_the_series_limit_in_whole_histograms(node):
+    name = "http_request_seconds_bucket"
+    routes = [*(("big", f"/{n}") for n in range(80)), ("small", "/")]
+    node.run(1).tick({labels_of(name, sandbox=s, path=path, le=str(le)): 1 for s, path in routes for le in range(14)})
+    counts = node.run(1).query(f"count by (sandbox) (increase({name}[1d]))").value.values
+    assert sorted(counts[:, 0]) == [14, 70 * 14]
 
 
 def test_selectors_other_functions_and_series_lists_reach_the_archive(node):

@@ -18,13 +18,13 @@ import numpy as np
 
 from manor.cantal.archive.archive import Archive
 from manor.cantal.archive.reader import Piece, Reader, archived_metric
-from manor.cantal.archive.rollup import RESOLUTION_MS, SeriesMatrix, read_finite, roll_up
+from manor.cantal.archive.rollup import GAP_MS, RESOLUTION_MS, SeriesMatrix, read_finite, roll_up
 from manor.cantal.promql import functions
 from manor.cantal.promql.aggregations import aggregate
 from manor.cantal.promql.arrays import Floats, Labels, Samples, Times, Vector, reduced
 from manor.cantal.promql.diagnostics import QueryFailed
 from manor.cantal.promql.engine import VALUES_MAX, Evaluation, Steps, Value
-from manor.cantal.promql.syntax import Aggregation, Call, Expression, Selector
+from manor.cantal.promql.syntax import Aggregation, Call, Expression, Selector, to_promql
 from manor.cantal.promql.windows import KEEP_NAME, OVER_RANGE, Result, Windows, latest_samples
 from manor.cantal.store.store import View
 
@@ -54,6 +54,8 @@ class ArchiveEvaluation(Evaluation):
         count = int(ends.searchsorted(self._horizon + (range_ms or _RAW_SPACING_MS)))
         metric = archived_metric(selector.matchers, self._archive.node) if count else None
         if metric is None:
+            if ends.item(0) - range_ms < self._horizon - GAP_MS and len(self._view.table.matching(selector.matchers)):
+                self.notes.inform(f"{to_promql(selector)} is not archived, so only its recent samples were read")
             return None
         reader = Reader(self._archive, metric, selector.matchers, self.notes, self._check)
         reader.note_gaps(ends.item(0) - range_ms, ends.item(-1))

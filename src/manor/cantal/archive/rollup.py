@@ -6,8 +6,10 @@ end within one interval, neither of which the values at the interval's ends woul
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain, zip_longest
 from typing import Final
 
 import numpy as np
@@ -110,13 +112,32 @@ def roll_up(view: View, metric: ArchivedMetric, edges: Times, matchers: Sequence
         labels = [without(series, dropped) for series in view.table.labels(batch[used].tolist())]
         last.add(labels, slice(None), last_values[used], np.add)
         summary.add(labels, slice(None), summaries[used], np.add)
-    kept = slice(metric.series_max)
+    all_labels = last.labels
+    kept = _within_limit(all_labels, metric.series_max)
     return Rollup(
-        last.labels[kept],
+        [all_labels[row] for row in kept],
         last.values[kept].round(_DECIMALS) if metric.summed_over else last.values[kept],
         summary.values[kept].round(_DECIMALS) if metric.is_counter else summary.values[kept],
         truncated=len(last.values) > metric.series_max,
     )
+
+
+def _within_limit(labels: Sequence[Labels], limit: int) -> list[int]:
+    """Choose the rows to keep. Projects take turns, so none displaces another, and a histogram is never split."""
+    if len(labels) <= limit:
+        return list(range(len(labels)))
+    projects: dict[str, dict[Labels, list[int]]] = defaultdict(lambda: defaultdict(list))
+    for row, series in enumerate(labels):
+        projects[project_of(dict(series))][without(series, frozenset({"le"}))].append(row)
+    kept: list[int] = []
+    for rows in chain.from_iterable(zip_longest(*(groups.values() for groups in projects.values()))):
+        if rows and len(kept) + len(rows) <= limit:
+            kept += rows
+    return kept
+
+
+def project_of(labels: Mapping[str, str]) -> str:
+    return labels.get("sandbox") or labels.get("role", "")
 
 
 def _downsample(view: View, metric: ArchivedMetric, ids: Ids, edges: Times) -> tuple[Floats, Floats]:

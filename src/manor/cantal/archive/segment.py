@@ -21,7 +21,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 import numpy as np
 
-from manor.cantal.archive.rollup import Rollup
+from manor.cantal.archive.rollup import Rollup, project_of
 from manor.cantal.compression import CorruptData, deflate, inflate, pack, unpack
 from manor.cantal.promql.arrays import Floats, Labels, Places, Times
 
@@ -52,7 +52,7 @@ class Section(msgspec.Struct, frozen=True):
     @classmethod
     def encode(cls, rollup: Rollup) -> Section:
         series = [dict(labels) for labels in rollup.labels]
-        projects = [labels.get("role") or labels.get("sandbox", "") for labels in series]
+        projects = [project_of(labels) for labels in series]
         order = sorted(range(len(series)), key=projects.__getitem__)  # a project's graph unpacks few blocks
         values: dict[str, dict[str, int]] = {name: {} for name in sorted(set().union(*series))}
         indexes = [
