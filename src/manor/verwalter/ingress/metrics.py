@@ -41,7 +41,9 @@ def count_requests(
     from prometheus_client import Counter, Histogram
 
     name, labels = "manor_ingress_request_duration_seconds", ["role", "daemon", "version"]
-    requests = Counter("manor_ingress_requests", "HTTP requests by status code.", [*labels, "code"])
+    request_counter = functools.partial(Counter, "manor_ingress_requests", "HTTP requests by status code.")
+    requests = request_counter([*labels, "code"])
+    planned = request_counter([*labels, "code", "maintenance"], registry=None)  # the same metric, with another label
     durations, rest = Histogram(name, "Duration of HTTP requests.", labels, buckets=BUCKETS_S), b""
     counter_of, histogram_of = functools.cache(requests.labels), functools.cache(durations.labels)
     outcomes = Counter(METRIC, "HTTP requests outside maintenance, by outcome.", ["role", "daemon", "outcome"])
@@ -61,7 +63,10 @@ def count_requests(
             with contextlib.suppress(ValueError, OSError):  # nginx would block if this thread ended
                 service, code, seconds = line.decode().split()[:3]
                 values = *service.split("/"), versions.get(service, "")
-                counter_of(*values, code).inc(count)
+                if code == "503" and service in in_maintenance:
+                    planned.labels(*values, code, "true").inc(count)
+                else:
+                    counter_of(*values, code).inc(count)
                 if code != "101":  # the lifetime of a WebSocket is no latency
                     histogram = histogram_of(*values)  # `observe` takes no count
                     histogram._sum.inc(float(seconds) * count)
