@@ -228,7 +228,8 @@ export class World {
       const n = counters.get(key) ?? 0
       counters.set(key, n + 1)
       const state = this.off.has(one.node) ? "unknown" : Date.now() - one.since < STARTS_MS ? "starting" : "ready"
-      return { ...one, name: `${one.role}/${process}.${n}`, process, state, exited: one.daemon === "seed" }
+      const health = { state, crash_loop: false, between_crashes: false } as const
+      return { ...one, name: `${one.role}/${process}.${n}`, process, ...health, exited: one.daemon === "seed" }
     })
   }
 
@@ -278,6 +279,9 @@ export class World {
         volume_waits: {},
         completed: 0,
         given_up: {},
+        crash_loops: {},
+        unproven: {},
+        cutover: null,
         missing_daemons: {},
         declared_by: name === PROJECT ? "release" : null,
         with: [],

@@ -35,9 +35,9 @@ test("the windows of a graph leave nothing out, up to its end", () => {
   }
 })
 
-test("incidents span short pauses, and ignore background errors", () => {
-  const errors = [1, 50, 0, 90, 1, null, 1, 20]
-  const series = [errors, errors.map(() => 1000)].map((values, query) => ({ query, labels: {}, values }))
+test("incidents span short pauses, but not long ones", () => {
+  const errors = [null, 50, 0, 90, 0, null, null, 20]
+  const series = [{ query: 0, labels: {}, values: errors }]
   assert.deepEqual(findIncidents({ start: 60, step: 60, count: 8, series, warnings: [] }), [
     { from: 60_000, to: 240_000, errors: 140, peak: 180_000 },
     { from: 420_000, to: 480_000, errors: 20, peak: 420_000 },
@@ -57,6 +57,9 @@ test("errors go to the release that served them, not to its fix or its predecess
   assert.equal(blamed(0, "v2", "v2,v3"), "v2")
   assert.equal(blamed(0, "v1,v2"), "v2")
   assert.equal(blamed(35, "v1"), "v3") // web has not changed since v1
+  const canary = { service: "web", versions: ["v1", "v2"], errors: 200, requests: 800 }
+  const background = { ...canary, versions: ["v1"], errors: 1 }
+  assert.equal(mostFailing(releases, [canary, background], { from: 0, to: 40 })?.version, "v2")
 })
 
 test("a time range survives a link, in any zone", () => {

@@ -111,6 +111,20 @@ test("a service is scaled, stopped and started, and the project is rolled back",
   assert.equal(await page.getByRole("table", { name: "Releases" }).getByRole("button").count(), 0)
 })
 
+test("failing requests and a crash loop are at the top of a project", async (t) => {
+  const { page, server, world } = await visit(t, null, PROJECT)
+  world.report({ kind: "requests_failing", role: "shop", message: "shop: web fails 50 % of its requests" })
+  const instances = world.instances()
+  const web = instances.find((one) => one.role === "shop" && one.daemon === "web")!
+  Object.assign(web, { state: "failing", crash_loop: true, between_crashes: true })
+  world.instances = () => instances
+  await page.goto(`${server.url}/project?name=shop&service=web`)
+  await page.getByText("4 of 5 ready, 1 in a crash loop").waitFor()
+  await row(page, "Instances", "crash loop, up at the moment").waitFor()
+  await page.getByRole("list", { name: "Problems" }).getByRole("link", { name: "Show logs" }).click()
+  await page.getByRole("button", { name: "Access log", pressed: true }).waitFor()
+})
+
 test("a restart is not called a rollback, and marks no instance as a new version", async (t) => {
   const { page, server, world } = await visit(t, null, PROJECT)
   world.report({ kind: "unplaceable", role: "shop", message: "volume `data` is gone" })

@@ -1,6 +1,6 @@
 /** A project's requests and server errors, as the ingress has counted them. */
 import { ingressCount } from "../lib/graph-queries.ts"
-import type { Interval, Served } from "../lib/incidents.ts"
+import { ERROR_SHARE_MIN, type Interval, type Served } from "../lib/incidents.ts"
 import { minutesOf, resolve, type TimeRange } from "../lib/time-range.ts"
 import { fetchGrid, QUEUED_TIMEOUT_MS, type Grid } from "./cantal.ts"
 import type { Resource } from "./http.ts"
@@ -8,7 +8,7 @@ import type { Resource } from "./http.ts"
 const counts = (role: string, seconds: number, by = "") =>
   (["failed", "all"] as const).map((which) => `sum${by}(${ingressCount(role, seconds, which)})`)
 
-/** Errors and requests, minute by minute. */
+/** Minute by minute: the errors of services that fail notably, all errors, and all requests. */
 export function errorsAndRequests(role: string, range: TimeRange): Resource<Grid> {
   const { from, to } = resolve(range)
   return {
@@ -18,7 +18,9 @@ export function errorsAndRequests(role: string, range: TimeRange): Resource<Grid
     timeout: QUEUED_TIMEOUT_MS,
     load(_before, stop) {
       const steps = minutesOf(resolve(range))
-      return fetchGrid(counts(role, steps.step), steps, stop)
+      const [failed, all] = counts(role, steps.step, " by (daemon) ")
+      const notable = `sum(${failed} >= ${ERROR_SHARE_MIN} * ${all})`
+      return fetchGrid([notable, ...counts(role, steps.step)], steps, stop)
     },
   }
 }

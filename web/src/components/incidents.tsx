@@ -32,8 +32,8 @@ export function Incidents({ name, releases, range }: Props & { range: TimeRange 
   const [limit, setLimit] = useState(SHOWN_AT_ONCE)
   const grid = live.data
   if (grid === undefined || grid.series.length === 0) return <LoadError of={live} />
-  const errors = Math.round(total(valuesOf(grid, 0)))
-  const requests = Math.round(total(valuesOf(grid, 1)))
+  const errors = Math.round(total(valuesOf(grid, 1)))
+  const requests = Math.round(total(valuesOf(grid, 2)))
   const incidents = findIncidents(grid).sort((a, b) => b.errors - a.errors)
   const period = !span ? "this time range" : `the last ${span === SPANS["24 h"] ? "24 h" : duration(span)}`
   return (

@@ -49,6 +49,7 @@ export function Blocks({ instances, newer }: { instances: Instance[]; newer?: st
 }
 
 /** An instance that has exited for good counts as ready if it succeeded. */
-export function stateLabel({ state, exited }: Instance): string {
+export function stateLabel({ state, exited, crash_loop }: Instance): string {
+  if (crash_loop) return "crash loop"
   return !exited ? STATE_LABELS[state] : state === "ready" ? "completed" : "failed"
 }

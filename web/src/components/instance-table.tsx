@@ -102,10 +102,13 @@ export function InstanceTable({ instances, of, why }: Props) {
 
 function State({ of: instance }: { of: Instance }) {
   const { state, since, error, problem } = instance
-  const isLooping = problem !== undefined && isKind(problem, "crash_loop")
+  const isLooping = instance.crash_loop || (problem !== undefined && isKind(problem, "crash_loop"))
   return (
     <>
-      <span class={toneOf(problem)}>{isLooping ? "crash loop" : stateLabel(instance)}</span>
+      <span class={toneOf(problem) || (isLooping ? "critical" : "")}>
+        {isLooping ? "crash loop" : stateLabel(instance)}
+      </span>
+      {instance.between_crashes && <span class="soft">, up at the moment</span>}
       {since !== null && !isLooping && <span class="soft"> for {duration(Date.now() - since)}</span>}
       {error !== null && (
         <div class={`small ${toneOf(problem) || "soft"}`}>

@@ -8,7 +8,13 @@ type Props = { name: string; role: RoleInfo; instances: InstanceInfo[] }
 
 export function readyCount(role: RoleInfo, instances: InstanceInfo[]): string {
   const unknown = instances.filter((one) => one.state === "unknown").length
-  return `${role.ready} of ${role.wanted} ready${unknown > 0 ? `, ${unknown} unknown` : ""}`
+  const looping = instances.filter((one) => one.crash_loop).length
+  const parts = [
+    `${role.ready} of ${role.wanted} ready`,
+    looping && `${looping} in a crash loop`,
+    unknown && `${unknown} unknown`,
+  ]
+  return parts.filter(Boolean).join(", ")
 }
 
 export function RolloutProgress({ name, role: { update, wanted }, instances }: Props) {

@@ -24,9 +24,9 @@ export const linePerService = (sandbox: string): Lines => ({
   },
 })
 
-/** The requests that the ingress has counted in a window, or only those with a server error. */
+/** The requests that the ingress has counted in a window, or only those with an unplanned server error. */
 export const ingressCount = (role: string, seconds: number, which: "all" | "failed"): string =>
-  `increase(manor_ingress_requests_total{role=${JSON.stringify(role)}${which === "failed" ? ',code=~"5.."' : ""}}[${seconds}s])`
+  `increase(manor_ingress_requests_total{role=${JSON.stringify(role)}${which === "failed" ? ',code=~"5..",maintenance=""' : ""}}[${seconds}s])`
 
 const ingressLatency = (role: string, seconds: number, part: string) =>
   `rate(manor_ingress_request_duration_seconds_${part}{role=${JSON.stringify(role)}}[${seconds}s])`

@@ -15,14 +15,13 @@ export const total = (values: (number | null)[]): number => values.reduce<number
 export const valuesOf = (grid: Grid, query: number) =>
   grid.series.find((series) => series.query === query)?.values ?? []
 
-/** The grid's first query counts each step's errors, and the second its requests. */
+/** The grid's first query counts each step's errors in the services that reach ERROR_SHARE_MIN. */
 export function findIncidents(grid: Grid): Incident[] {
-  const requests = valuesOf(grid, 1)
   const stepMs = grid.step * 1000
   const incidents: Incident[] = []
   let most = 0
   valuesOf(grid, 0).forEach((errors, index) => {
-    if (!errors || errors < ERROR_SHARE_MIN * (requests[index] ?? 0)) return
+    if (!errors) return
     const to = grid.start * 1000 + index * stepMs
     const step = { from: to - stepMs, to }
     let incident = incidents.at(-1)
@@ -63,12 +62,21 @@ export const runningIn = (releases: ReleaseInfo[], { from, to }: Interval): Rele
 export type Served = { service: string; versions: string[]; errors: number; requests: number }
 
 /**
- * The release that served the most errors; of two that only served together, the newer.
+ * The release that served the most errors.
  * A service that a deployment left unchanged may keep an older version, so only releases that ran are considered.
  */
 export function mostFailing(releases: ReleaseInfo[], served: Served[], interval: Interval): ReleaseInfo | undefined {
-  const errorsOf = ({ version }: ReleaseInfo) =>
-    total(served.filter((row) => row.versions.includes(version)).map((row) => row.errors))
+  const shareAlone = (service: string, version: string) => {
+    const alone = served.find((row) => row.service === service && row.versions.join() === version)
+    return alone ? alone.errors / alone.requests : 0
+  }
+  // Errors during an update go to the oldest version that fails similarly by itself, or else to the newest.
+  const culpritOf = ({ service, versions, errors, requests }: Served) => {
+    const involved = releases.filter(({ version }) => versions.includes(version))
+    return involved.findLast(({ version }) => shareAlone(service, version) >= errors / requests / 2) ?? involved[0]
+  }
+  const errorsOf = (release: ReleaseInfo) =>
+    total(served.filter((row) => culpritOf(row) === release).map((row) => row.errors))
   const running = runningIn(releases, interval)
   const candidates = running.length > 0 ? running : releases.filter(errorsOf)
   return candidates.toSorted((a, b) => errorsOf(b) - errorsOf(a))[0]
