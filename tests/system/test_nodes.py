@@ -83,6 +83,7 @@ def inspect(operator):
             ),
             "warning node3: backups none of shop/data; "
             "run `manor backup enable REPOSITORY` once, then `manor backup now`",
+            "warning alerts nobody receives alerts; run `manor alerts add URL`",
         ]
     )
     operator.cluster.run("node2", "mv", "/usr/bin/bwrap", "/usr/bin/bwrap.hidden")

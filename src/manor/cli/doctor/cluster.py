@@ -14,6 +14,7 @@ from manor.cli.doctor.addresses import check_encryption, lost_addresses, stale_e
 from manor.cli.doctor.backups import check_backups
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.problems import check_problems
+from manor.cli.doctor.production import check_production
 from manor.cli.doctor.self_test import SKIP_VARIABLE, check_members
 from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
@@ -121,4 +122,5 @@ CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Findi
     check_encryption,
     check_problems,
     check_backups,
+    check_production,
 )

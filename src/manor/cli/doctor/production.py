@@ -1,0 +1,71 @@
+"""Checks for `docs/howto/production.md`: what a working cluster still needs before it holds real data.
+
+They only warn, because a cluster for tests can do without.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from manor.backup.model import excluded_volumes
+from manor.backup.protocol import Request, Response
+from manor.cli.alerts import NO_RECEIVERS
+from manor.cli.backup_nodes import BackupNodes
+from manor.cli.clusters import Cluster, Remote
+from manor.cli.doctor.finding import Finding, Verdict
+from manor.cli.volume_transfer import Transfer
+from manor.config.errors import ManorError
+from manor.ports import CANTAL_PORT
+from manor.provision.receivers import list_receivers
+from manor.verwalter.projects.volumes import VolumeInfo
+
+
+def check_production(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
+    if {host.login for host in cluster.file.hosts}.isdisjoint(remote.login for remote in remotes):
+        return  # machines that are not nodes yet
+    yield from _check_volumes(cluster)
+    yield from _check_receivers(cluster)
+
+
+def _check_volumes(cluster: Cluster) -> Iterator[Finding]:
+    try:
+        nodes = BackupNodes(Transfer(cluster, cluster.any_agent(), lambda _: None))
+        inventory = nodes.inventory()
+        excluded = excluded_volumes(nodes.transfer.schedule())
+    except ManorError as error:
+        yield Finding("off-site", Verdict.WARNING, f"unknown: {error}")
+        return
+    volumes = [volume for name, volume in sorted(inventory.volumes.items()) if name not in excluded]
+    for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
+        try:
+            response = nodes.call(node, Request(operation="status"))
+        except ManorError as error:
+            yield Finding(f"{node}: off-site", Verdict.WARNING, f"unknown: {error}")
+            continue
+        for volume in volumes:
+            if volume.node == node:
+                yield from _check_volume(volume, response)
+
+
+def _check_volume(volume: VolumeInfo, response: Response) -> Iterator[Finding]:
+    """`check_backups` reports a volume without any backup, and `check_problems` a failed drill."""
+    is_enabled = bool(response.id)
+    status = response.status.volumes.get(volume.name)
+    if is_enabled and status is not None and status.last_good is not None:
+        if status.drill is None:
+            text = f"no restore of {volume.name} has been tested; run `manor backup drill {volume.name}`"
+            yield Finding(f"{volume.node}: drills", Verdict.WARNING, text)
+    elif volume.backups:
+        remedy = "manor backup now" if is_enabled else "manor backup enable REPOSITORY"
+        text = f"{volume.name} is backed up only inside the cluster; run `{remedy}`"
+        yield Finding(f"{volume.node}: off-site", Verdict.WARNING, text)
+
+
+def _check_receivers(cluster: Cluster) -> Iterator[Finding]:
+    try:
+        receivers = list_receivers(cluster.any_agent(CANTAL_PORT))
+    except ManorError as error:
+        yield Finding("alerts", Verdict.WARNING, f"unknown: {error}")
+        return
+    if not receivers:
+        yield Finding("alerts", Verdict.WARNING, NO_RECEIVERS)
