@@ -91,7 +91,7 @@ _HARMLESS: Final = {
     "platform": "images are for the nodes' architecture; it only chooses in a cluster that has several",
 }
 _WARNED: Final = {
-    "labels annotations label_file deploy.labels build.labels": "nothing in manor reads labels",
+    "labels annotations label_file deploy.labels build.labels": "manor reads only Traefik's labels, for routes",
     "build.cache_from build.cache_to": "vagga has its own build cache",
     "build.no_cache_filter": "write `no_cache: true`, or change an `ARG` of that stage",
     "build.extra_hosts": "pass the address in `build.args`",

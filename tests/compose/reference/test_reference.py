@@ -99,7 +99,7 @@ class ManorUp:
 
 def intended_differences(heading):
     """The patterns in the last column of the table under a heading."""
-    section = DIFFERENCES.read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    section = DIFFERENCES.read_text().partition(f"### {heading}\n")[2].partition("\n#")[0]
     cells = (row.rsplit("|", 2)[1] for row in section.splitlines() if row.startswith("|"))
     return [pattern for cell in cells for pattern in re.findall("`(.+?)`", cell)]
 
