@@ -241,7 +241,8 @@ def _roll_out(
         if running:
             status = _follow(options, cluster, agent, running, display)
             _report_shipped_files(options, agent, releases, display)
-        if running or vars(options).get("wait_for_verdict"):
+        is_worse = any((present[name].get("verdict") or {}).get("outcome") == "worse" for name in names)
+        if running or is_worse or vars(options).get("wait_for_verdict"):
             _report_verdicts(
                 options, cluster, agent, {name: present[name]["version"] for name in names} | running, display
             )

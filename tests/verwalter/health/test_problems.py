@@ -173,6 +173,15 @@ def test_requests_must_keep_failing_outside_maintenance():
     assert world.look() == []
 
 
+def test_a_quiet_site_that_fails_every_request_is_a_problem():
+    world = World()
+    for period, errors in ("latest", 0), ("earlier", 6), ("sparse", 18):
+        world.serve(period, error=errors)
+    assert world.look() == ["requests_failing"]
+    world.serve("sparse", error=18, ok=1)
+    assert world.look() == []
+
+
 def test_a_worse_release_is_a_problem_until_it_is_rolled_back():
     world = World()
     world.judge()

@@ -27,11 +27,19 @@ def count(counter, requests, version="v1", now=0.0):
         (["ann /cart 500", "bob /cart 200"] * 30, 30, 1, 29),
         (["ann / 500", "ann / 200"] * 30, 30, 30, 0),
         ([f"client{number} /boom 502" for number in range(30)], 0, 30, 0),
+        (["ann / 200", "bob / 200", *["ann / 500", "bob / 500"] * 15], 2, 29, 1),
         (["ann /missing 404"] * 100, 100, 0, 0),
     ],
 )
 def test_repeats(requests, ok, errors, repeated):
     assert count(OutcomeCounter(), requests) == Counter(ok=ok, error=errors, repeated=repeated)
+
+
+def test_the_end_of_the_update_does_not_turn_errors_into_repeats():
+    counter = OutcomeCounter()
+    count(counter, ["ann / 200"])
+    count(counter, ["ann / 500"], "v1,v2", 1.0)
+    assert count(counter, ["ann / 500"] * 9, "v2", 20.0) == Counter(error=9)
 
 
 def test_a_url_that_broke_before_the_release_does_not():

@@ -282,6 +282,32 @@ def test_a_watch_resumes_if_the_next_update_is_undone():
     assert shop.run(70) == "v1"
 
 
+def test_a_resumed_watch_does_not_roll_back_across_a_later_migration():
+    shop = WatchedProject(crashing={"worker.v2": 10})
+    shop.deploy("v2", "worker")
+    shop.run(8)
+    shop.deploy("v3", "web", **MIGRATION)
+    shop.run(3)
+    shop.act("revert")
+    assert (shop.run(70), shop.verdict.kept_because) == ("v2", "v3 ran the migration migrate")
+
+
+def test_a_dependent_that_the_release_takes_down_is_no_excuse():
+    shop = WatchedProject(crashing={"db.v2": 10})
+    shop.deploy("v2", "db")
+    shop.edit = lambda document: report(document, "shop/web", "unhealthy")
+    assert shop.run(50) == "v1"
+
+
+def test_a_release_does_not_pass_on_its_last_seconds():
+    shop = WatchedProject()
+    shop.deploy("v2", "web", update_watch=SHORT)
+    shop.act("maintenance", on=True)
+    shop.run(62)
+    shop.act("maintenance", on=False)
+    assert (shop.run(20), shop.verdict.reason) == ("v2", "it was interrupted until shortly before the end")
+
+
 def test_no_rollback_leads_to_a_worse_release():
     shop = WatchedProject(failing=HALF)
     shop.deploy("v2", "web", **MIGRATION)

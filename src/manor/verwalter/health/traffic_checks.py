@@ -43,9 +43,13 @@ def _worse_release(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Pr
 def _failing_requests(snapshot: Snapshot) -> Iterator[Problem]:
     """Requests must fail in two periods with a gap between them, so that the downtime of a restart is no problem."""
     earlier = _outcomes(snapshot, "earlier_requests")
+    sparse = _outcomes(snapshot, "sparse_requests")
     for (name, daemon), latest in _outcomes(snapshot, "latest_requests").items():
         both = latest + earlier[name, daemon]
         share = _failed_share(latest)
+        if _failed_share(sparse[name, daemon]) == 1:  # a quiet site may get no request in the latest period
+            both = sparse[name, daemon]
+            share = 1.0
         if min(share, _failed_share(earlier[name, daemon])) < _SHARE_WARNING or _failed(both) < _FAILURES_MIN:
             continue
         is_scheduled = any((instance.role, instance.daemon) == (name, daemon) for instance in snapshot.instances)

@@ -21,6 +21,7 @@ QUERIES: Final = {
     ' / count by (instance) (node_cpu_seconds_total{mode="idle"})',
     "clock": "node_time_seconds",
     "latest_requests": f'sum by (role, daemon, outcome) (increase({METRIC}{{sandbox=""}}[15s]))',
+    "sparse_requests": f'sum by (role, daemon, outcome) (increase({METRIC}{{sandbox=""}}[3m]))',
     "earlier_requests": f'sum by (role, daemon, outcome) (increase({METRIC}{{sandbox=""}}[1m] offset 30s))',
 }
 

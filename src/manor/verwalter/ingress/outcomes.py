@@ -2,6 +2,7 @@
 
 An error is a repeat if that client's last request for the path failed too, or its last failure there had the same
 query. It is none if the path served that client until the service's version changed: then the release broke it.
+Nor is it while several clients keep failing where they used to succeed.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ OUTCOMES: Final = ("ok", "error", "repeated")
 METRIC: Final = "manor_ingress_outcomes_total"
 _VISITS_MAX: Final = 4_096
 _SUCCESSES_SAMPLED: Final = 16  # of a batch without errors, which is the case that must stay cheap
+_TOGETHER_S: Final = 10.0
 _BEFORE_CHANGE_S: Final = 60.0
 _CHANGE_S: Final = 5.0  # old instances drain, and nginx buffers its log
 
@@ -23,15 +25,28 @@ _CHANGE_S: Final = 5.0  # old instances drain, and nginx buffers its log
 class _Visit:
     """How a path has served one client."""
 
+    client: int
     succeeded_at: float = float("-inf")
     failing_since: float | None = None
     failed_query: bytes = b""
 
 
+@dataclass(slots=True)
+class _Service:
+    """A client is cut off if a path that has served it keeps failing."""
+
+    label: str  # its versions, as `v1,v2`
+    arrived_at: float = float("inf")  # when the label last gained a version
+    changed_at: float = float("inf")
+    cut_off_client: int | None = None  # the latest
+    cut_off_at: float = float("-inf")
+    other_cut_off_at: float = float("-inf")
+
+
 class OutcomeCounter:
     def __init__(self) -> None:
         self._visits: collections.OrderedDict[int, _Visit] = collections.OrderedDict()
-        self._versions: dict[str, tuple[str, float]] = {}  # service -> its version label, and since when
+        self._services: dict[str, _Service] = {}
 
     def count(
         self, heads: Sequence[bytes], texts: Sequence[bytes], versions: Mapping[str, str], now: float
@@ -54,7 +69,7 @@ class OutcomeCounter:
             visit = self._visit(text)
             if head in failed:
                 service, query = failed[head]
-                counts[service, "repeated" if self._is_repeat(service, visit, query) else "error"] += 1
+                counts[service, _classify_failure(self._services[service], visit, query, now)] += 1
                 visit.failed_query = query
                 visit.failing_since = now if visit.failing_since is None else visit.failing_since
             else:
@@ -62,22 +77,35 @@ class OutcomeCounter:
                 visit.failing_since = None
         return counts
 
-    def _note_version(self, service: str, version: str, now: float) -> None:
-        if service not in self._versions:
-            self._versions[service] = version, float("inf")
-        elif self._versions[service][0] != version:
-            self._versions[service] = version, now
+    def _note_version(self, name: str, label: str, now: float) -> None:
+        service = self._services.get(name)
+        if service is None:
+            self._services[name] = _Service(label)
+        elif service.label != label:
+            if set(label.split(",")) - set(service.label.split(",")):
+                service.arrived_at = now
+            service.label = label
+            service.changed_at = now
 
     def _visit(self, text: bytes) -> _Visit:
-        key = hash(tuple(text.split(b" ", 4)[1:4]))  # the client, the method and the URL without its query
-        visit = self._visits[key] = self._visits.pop(key, None) or _Visit()
+        words = tuple(text.split(b" ", 4)[1:4])  # the client, the method and the URL without its query
+        key = hash(words)
+        visit = self._visits.setdefault(key, _Visit(client=hash(words[:1])))
+        self._visits.move_to_end(key)
         if len(self._visits) > _VISITS_MAX:
             self._visits.popitem(last=False)
         return visit
 
-    def _is_repeat(self, service: str, visit: _Visit, query: bytes) -> bool:
-        changed_at = self._versions[service][1]
-        if visit.failing_since is None:
-            return bool(query) and query == visit.failed_query
-        worked_until_change = changed_at - _BEFORE_CHANGE_S <= visit.succeeded_at <= changed_at + _CHANGE_S
-        return not worked_until_change or visit.failing_since < changed_at - _CHANGE_S
+
+def _classify_failure(service: _Service, visit: _Visit, query: bytes, now: float) -> str:
+    if visit.failing_since is None:
+        return "repeated" if query and query == visit.failed_query else "error"
+    if visit.succeeded_at == float("-inf"):
+        return "repeated"
+    if service.cut_off_client != visit.client:
+        service.other_cut_off_at = service.cut_off_at
+    service.cut_off_client = visit.client
+    service.cut_off_at = now
+    worked_until_change = service.arrived_at - _BEFORE_CHANGE_S <= visit.succeeded_at <= service.changed_at + _CHANGE_S
+    broke_with_release = worked_until_change and visit.failing_since >= service.arrived_at - _CHANGE_S
+    return "error" if broke_with_release or now - service.other_cut_off_at < _TOGETHER_S else "repeated"

@@ -24,7 +24,7 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True):
 
 def list_changes(old: object, new: object) -> list[ServiceChange]:
     """Release files are free-form, so a part of an unexpected type counts as absent."""
-    changes = []
+    changes: list[ServiceChange] = []
     for kind in ("daemons", "commands"):
         before = _section(old, kind)
         after = _section(new, kind)

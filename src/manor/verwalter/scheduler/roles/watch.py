@@ -155,6 +155,9 @@ def _follow_previous(this: RoleRound, previous: Watch) -> None:
         return
     was_cut_short = verdict.outcome == "superseded" and state.version_ts <= (verdict.until or 0)
     if was_cut_short or verdict.outcome == "worse":  # the update that followed was undone
+        if state.watch is not None and (risk := state.watch.fallback.risk):  # but not its changes to the data
+            previous.fallback = replace(previous.fallback, risk=previous.fallback.risk or risk)
+            previous.earlier = previous.earlier and replace(previous.earlier, risk=previous.earlier.risk or risk)
         state.previous_watch = state.watch
         state.watch = previous
         if was_cut_short:

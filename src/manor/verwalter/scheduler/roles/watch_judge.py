@@ -20,6 +20,7 @@ from manor.verwalter.scheduler.verdict import Counts, Evidence, Outcome
 
 _NOTE_EVERY_MS: Final = 30_000  # new evidence is a new schedule
 _OVERTIME_MS: Final = 30_000  # for a suspicion, or for missing metrics
+_COUNTED_SHARE_MIN: Final = 0.2  # of the watch, for a release to pass
 _EVIDENCE_MAX: Final = 10  # services
 
 
@@ -57,7 +58,7 @@ def gather_evidence(this: RoleRound, watch: Watch) -> list[Evidence] | None:
     new = watch_queries.current_counts(this, watch)
     if old is None or new is None:
         return None
-    affected = filter(new.__contains__, _affected(this, watch.changed))
+    affected = filter(new.__contains__, watch_pauses.affected_daemons(this, watch.changed))
     return [Evidence(service=name, old=old.get(name, Counts()), new=new[name]) for name in affected] or None
 
 
@@ -76,15 +77,11 @@ def _shown(evidence: Sequence[Evidence]) -> list[Evidence]:
     return sorted(evidence, key=lambda one: (not rule.is_doubtful(one), not one.new.requests))[:_EVIDENCE_MAX]
 
 
-def _affected(this: RoleRound, changed: Sequence[str]) -> list[str]:
-    return [name for name in sorted(this.role.daemons) if set(this.role.with_dependencies([name])) & set(changed)]
-
-
 def _confirmed_finding(this: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> _Finding | None:
     findings = list(_findings(this, watch, evidence))
     if not findings:
         watch.suspected_ts = None
-    elif _fails_elsewhere(this, watch):
+    elif _fails_elsewhere(this, watch) and not any(one.new.oom_kills >= rule.CRASHES_MIN for one in evidence):
         watch_pauses.interrupt(watch)
         watch.doubt = "services that it did not change failed too"
     elif watch.suspected_ts is None:
@@ -141,12 +138,12 @@ def _fails_elsewhere(this: RoleRound, watch: Watch) -> bool:
     """Whether a service that the release cannot affect has begun to fail too, as when a shared dependency does."""
     old = watch.baseline.counts or {}
     new = watch_queries.current_counts(this, watch) or {}
-    others = new.keys() - _affected(this, watch.changed)
+    others = new.keys() - watch_pauses.affected_daemons(this, watch.changed)
     return any(rule.has_more_errors(old.get(name, Counts()), new[name]) for name in others)
 
 
 def _react(this: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[Evidence]) -> None:
-    is_own = finding.service in (None, *_affected(this, watch.fallback.changed))
+    is_own = finding.service in (None, *watch_pauses.affected_daemons(this, watch.fallback.changed))
     fallback = watch.fallback if is_own or watch.earlier is None else watch.earlier
     obstacle = _obstacle(this, watch, fallback)
     watch.verdict = replace(watch.verdict, service=finding.service, fallback=fallback.version, kept_because=obstacle)
@@ -186,6 +183,10 @@ def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
     if this.now < until:
         return
     doubt = watch.verdict.reason or watch.doubt or ("metrics are missing" if evidence is None else None)
+    if this.now - (watch.requests_ts or this.now) < watch.settings.seconds * 1000 * _COUNTED_SHARE_MIN:
+        doubt = doubt or "it was interrupted until shortly before the end"
+    if any(watch_queries.has_mostly_repeats(this, watch, one.service) for one in evidence or ()):
+        doubt = doubt or "most requests were repeats of failing URLs"
     if doubtful := next(filter(rule.is_doubtful, evidence or ()), None):
         doubt = f"too little evidence against {doubtful.service}"
     conclude(this, watch, "inconclusive" if doubt else "passed", doubt, evidence)

@@ -20,6 +20,10 @@ def reachable_roles(this: RoleRound, roles: Iterable[RoleRound]) -> list[RoleRou
     return [role for role in roles if role.name in linked or set(role.role.networks) & set(this.role.networks)]
 
 
+def affected_daemons(this: RoleRound, changed: Sequence[str]) -> list[str]:
+    return [name for name in sorted(this.role.daemons) if set(this.role.with_dependencies([name])) & set(changed)]
+
+
 def down_daemons(roles: Iterable[RoleRound]) -> list[str]:
     return [f"{role.name}/{daemon}" for role in roles for daemon in role.role.daemons if _is_down(role, daemon)]
 
@@ -43,7 +47,7 @@ def pause_or_resume(this: RoleRound, watch: Watch, roles: Sequence[RoleRound], d
     has_started = update is None or update.hold_ts is not None  # until then, `update_health.py` judges crashes
     if watch.crashes_ts is None and has_started:
         watch.crashes_ts = this.now + watch.settle_ms - SAMPLE_MS
-    down = [daemon for daemon in watch.changed if daemon in this.role.daemons and _is_down(this, daemon)]
+    down = [daemon for daemon in affected_daemons(this, watch.changed) if _is_down(this, daemon)]
     if has_started:
         dependents = (name for name in this.role.daemons if set(this.role.with_dependencies([name])[1:]) & set(down))
         watch.excused = sorted({*watch.excused, *dependents})
@@ -64,9 +68,9 @@ def _outside_causes(
             yield f"{host} does not respond"
     if this.state.update is not None and this.incoming_version is None:
         yield "it is being restarted"
-    changed = [daemon for daemon in watch.changed if daemon in this.role.daemons]
-    needed = {f"{this.name}/{daemon}" for daemon in this.role.with_dependencies(changed)}
-    ignored = (set(watch.baseline.down) - needed) | {f"{this.name}/{daemon}" for daemon in changed}
+    affected = affected_daemons(this, watch.changed)
+    needed = {f"{this.name}/{daemon}" for daemon in this.role.with_dependencies(affected)}
+    ignored = (set(watch.baseline.down) - needed) | {f"{this.name}/{daemon}" for daemon in affected}
     released = this.state.slots[watched_slot(this, watch)].daemons
     ignored |= {f"{this.name}/{daemon}" for daemon in this.role.daemons if daemon not in released}
     yield from (f"{name.removeprefix(f'{this.name}/')} is down" for name in down_daemons(roles) if name not in ignored)
