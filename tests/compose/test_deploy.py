@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from manor.demo.wait import wait_until
+from tests.compose.bad_releases import deploy_good_release, fail_half_of_the_requests
 from tests.compose.deployment import DOMAIN, bare_nodes, django_project, set_version
 from tests.demo.snapshot import installed_tree
 from tests.docs.previews import follow_preview_guide
@@ -219,6 +220,22 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     assert manor("run", "wiki/web", "busybox", "sh", "-c", retried).endswith(PASSWORD * 2)  # its route may come later
     assert "wiki/data is deleted" in manor("down", "-p", "wiki", "-v", "--yes")
     wait_until("its removal", lambda: "wiki" not in manor("volumes") + manor("status", status=None), within_s=90)
+
+
+def test_releases_that_fail_after_their_start_are_rolled_back(user, tmp_path):
+    crashing, flaky = (deploy_good_release(user, tmp_path, name) for name in ("crashing", "flaky"))
+    user.manor(crashing, "deploy", status=None)  # on a busy machine, it crashes during the update
+    assert re.search(r"was rolled back: app failed \d+ of \d+ requests", fail_half_of_the_requests(user, flaky)[0])
+
+    def rolled_back(project):
+        bad, good = json.loads(user.manor(project, "releases", "--json"))
+        return good["result"] == "current" and bad
+
+    for project in (flaky, crashing):
+        bad, _ = wait_until("the rollback", partial(rolled_back, project), within_s=180)
+        assert (bad["result"], bad["verdict"]["outcome"]) == ("failed", "rolled back")
+        assert bad["changes"] == [{"service": "app", "kind": "updated", "detail": None}]
+        user.manor(project, "down", "--yes")
 
 
 def test_installation_steps_precede_the_first_deployment_and_end_with_down(user, tmp_path):
