@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from manor.cantal import exposition
 from manor.cantal.prometheus_json import _points
-from manor.cantal.store.series import labels_of
+from manor.cantal.store.series import Metadata, labels_of
 
 
 @pytest.mark.parametrize(
@@ -58,3 +59,10 @@ def test_bulk_encoding_equals_one_by_one(samples):
     (text,) = _points(np.arange(len(samples)) * 500, values, present)
     expected = [[n / 2, exposition.format_float(value)] for n, (value, there) in enumerate(samples) if there]
     assert json.loads(text or b"[]") == expected
+
+
+def test_openmetrics_keeps_the_samples_of_a_histogram_together():
+    parts = (("t_bucket", "+Inf"), ("t_sum", ""), ("t_count", ""))
+    series = [(labels_of(name, le=le, role=role), 1.0) for name, le in parts for role in "ab"]
+    (family,) = text_string_to_metric_families(exposition.write(series, {"t": Metadata("histogram")}, openmetrics=True))
+    assert [sample.labels["role"] for sample in family.samples] == [*"aaabbb"]

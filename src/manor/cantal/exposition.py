@@ -8,10 +8,11 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from manor.cantal.promql.arrays import Labels
+from manor.cantal.promql.arrays import Labels, without
 from manor.cantal.promql.syntax import NAME
 from manor.cantal.store.series import Metadata, labels_of
 
+_WITHIN_GROUP: Final = frozenset({NAME, "le", "quantile"})
 TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 UNTYPED: Final = ("node_vmstat_", "node_netstat_")
@@ -150,8 +151,8 @@ def metadata_of(family: str, meanings: Mapping[str, Metadata]) -> Metadata:
 
 
 def write(series: Iterable[tuple[Labels, float]], meanings: Mapping[str, Metadata], *, openmetrics: bool) -> str:
-    """Format series as text, grouped by family."""
-    families: dict[str, list[str]] = {}
+    """Format series as text, grouped by family. OpenMetrics needs the samples of each histogram together too."""
+    families: dict[str, dict[Labels, list[str]]] = {}
     for labels, value in series:
         pairs = dict(labels)
         name = pairs.pop(NAME)
@@ -160,13 +161,14 @@ def write(series: Iterable[tuple[Labels, float]], meanings: Mapping[str, Metadat
         shown = ",".join(
             [f'{_legacy_name(label).replace(":", "_")}="{_escaped(text)}"' for label, text in pairs.items()]
         )
-        families.setdefault(family, []).append(
+        group = without(labels, _WITHIN_GROUP) if openmetrics else ()
+        families.setdefault(family, {}).setdefault(group, []).append(
             f"{name}{{{shown}}} {format_float(value)}" if shown else f"{name} {format_float(value)}"
         )
     lines: list[str] = []
-    for family, rows in sorted(families.items()):
+    for family, groups in sorted(families.items()):
         lines += _head(_legacy_name(family), metadata_of(family, meanings), openmetrics=openmetrics)
-        lines += rows
+        lines += (row for rows in groups.values() for row in rows)
     return "\n".join([*lines, "# EOF\n" if openmetrics else ""])
 
 
