@@ -32,6 +32,13 @@ def test_password_hashes_are_those_of_openssl(password):
     assert subprocess.check_output(command, text=True).strip() == hashed
 
 
+def test_a_password_keeps_the_hash_that_earlier_releases_made():
+    assert hash_password("admin", b"p\xe4ss", "key") == (
+        "$6$rounds=1000$dae02a66c2855fcb$"
+        "qoaxwzLCWQbTglutL4MMjbhQG9BIlK6Dt3VJjsaLrc8Ubfi3regtfHK8J3fwYG5TsCHzlmKwxUuWSZw61GFVR/"
+    )
+
+
 def test_routes_hide_the_password_and_change_no_image(tmp_path):
     text = WEB + "    x-manor: {routes: [{domain: a.test, basic-auth: {admin: $KEY}, timeout: 2m, max-body-size: 1M}]}"
     first, again = Compiled(tmp_path, text), Compiled(tmp_path, text)

@@ -71,6 +71,9 @@ def _hashed(service: Service, path: KeyPath, password: Any) -> str:
     if not isinstance(password, str) or not 1 <= len(os.fsencode(password)) <= PASSWORD_BYTES_MAX:
         service.error(path, f"a password is text of 1 to {PASSWORD_BYTES_MAX} bytes; set its variable in .env")
         password = "invalid"
+    elif "\0" in password:
+        service.error(path, "a password cannot have a NUL character; remove it")
+        password = "invalid"
     elif _LOOKS_HASHED.match(password):
         return password
     elif getattr(password, "literal", False):

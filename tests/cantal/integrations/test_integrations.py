@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import cramjam
 import numpy as np
 import pytest
 
@@ -243,16 +244,7 @@ def fields(data: bytes) -> Iterator[tuple[int, bytes | int]]:
 
 
 def unsnapped(data: bytes) -> bytes:
-    """Literals only."""
-    size, at = read_varint(data, 0)
-    found = b""
-    while at < len(data):
-        assert data[at] == 0xF4
-        length = struct.unpack_from("<H", data, at + 1)[0] + 1
-        found += data[at + 3 : at + 3 + length]
-        at += 3 + length
-    assert len(found) == size
-    return found
+    return bytes(cramjam.snappy.decompress_raw(data))
 
 
 def written(target: Target) -> list[tuple[dict[str, str], int, float]]:
@@ -299,9 +291,10 @@ def test_a_receiver_gets_all_but_single_processes_if_nothing_else_is_said(tmp_pa
     assert "process_threads" not in {labels["__name__"] for labels, _, _ in written(target)}
 
 
-def test_snappy_in_pieces() -> None:
+def test_snappy_compresses() -> None:
     data = json.dumps(list(range(50_000))).encode()
     assert unsnapped(snappy(data)) == data
+    assert len(snappy(data)) < 0.8 * len(data)
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])

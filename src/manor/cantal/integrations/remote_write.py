@@ -193,9 +193,7 @@ def _varint(number: int) -> bytes:
 
 
 def snappy(data: bytes) -> bytes:
-    """Encode as a valid Snappy block made of literals only, without compressing."""
-    parts = [_varint(len(data))]
-    for first in range(0, len(data), 65_536):
-        piece = data[first : first + 65_536]
-        parts += [b"\xf4" + struct.pack("<H", len(piece) - 1), piece]  # a literal whose length takes two bytes
-    return b"".join(parts)
+    """Compress into a Snappy block; the protocol does not use the framed format."""
+    import cramjam  # only agents with remote write pay for its memory
+
+    return bytes(cramjam.snappy.compress_raw(data))
