@@ -5,7 +5,7 @@ SEEDS ?= full
 # Without byte code, every pytest process would compile the source and the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups test-benchmarks test-examples nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock
+.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups test-benchmarks test-examples nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
 setup:
 	@scripts/setup demo
 
@@ -56,6 +56,10 @@ test-machines-quick:
 # `manor demo --check` in an empty directory, with manor installed from HEAD's git URL and from a wheel
 test-install: setup
 	scripts/check-install $(ARGS)
+
+# HEAD's wheel, sdist and node packages in dist/release, with checksums, once the demo has run from that wheel
+release: setup
+	scripts/release
 
 # arm64 under QEMU, Ubuntu's differences and Debian 13's buildah; see docs/install.md
 test-targets:

@@ -39,9 +39,11 @@ class BuildHook(BuildHookInterface[Any]):
             command = ["sh", sources.SHARE / "scripts/build-web"]
             if subprocess.run(command, env=os.environ | {"MANOR_BUILD_PYTHON": sys.executable}).returncode != 0:
                 sys.exit("cannot build manor's web UI; check access to the npm registry, or install a wheel or sdist")
-        stamp = Path(self.scratch.name, sources.COMMIT_TIME)
-        stamp.write_text(f"{sources.commit_time()}\n")
-        for name, path in (sources.shared_files() | {f"share/{stamp.name}": stamp}).items():
+        files = sources.shared_files()
+        for name, text in sources.commit_files().items():
+            files[name] = Path(self.scratch.name, Path(name).name)
+            files[name].write_text(text)
+        for name, path in files.items():
             inside = f"manor/{name}" if self.target_name == "wheel" else name.removeprefix("share/")
             build_data["force_include"][str(path)] = inside
 

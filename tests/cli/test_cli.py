@@ -10,7 +10,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from manor import cli
+from manor import VERSION, cli
 from manor.cli import logs, project, status, tunnel
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.config.errors import ManorError
@@ -207,3 +207,10 @@ def test_push_prefers_the_given_token_to_that_of_the_saved_cluster(tmp_path, mon
     monkeypatch.setattr("manor.cli.push.push", lambda _options, agent, _display: used.append(agent.token))
     assert cli.main(["push", "image", "--sandbox=shop", "--name=app.1", *words]) == 0
     assert used == [token]
+
+
+def test_the_version_names_the_commit():
+    head = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=Path(__file__).parent, text=True)
+    program = Path(sys.executable).with_name("manor")
+    assert subprocess.check_output([program, "--version"], text=True) == f"manor {VERSION} ({head[:8]})\n"
+    assert subprocess.check_output([program, "version", "--short"], text=True) == f"{VERSION}\n"

@@ -85,8 +85,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0 if words else USAGE
     if words[0] in ("--version", "version"):
         from manor import VERSION
+        from manor.packaging.sources import commit
 
-        print(VERSION if "--short" in words else f"manor {VERSION}")
+        print(VERSION if "--short" in words else f"manor {VERSION} ({commit() or 'unknown commit'})")
         return 0
     name, *rest = _with_command_first(words)
     if name not in SUBCOMMANDS:

@@ -134,7 +134,7 @@ def _site_packages(target: Target) -> str:
 
 def _manor_files(target: Target) -> dict[str, File]:
     files = {name: _read(path) for name, path in sources.source_files().items()}
-    files[f"share/{sources.COMMIT_TIME}"] = File(b"%d\n" % sources.commit_time())
+    files |= {name: File(text.encode()) for name, text in sources.commit_files().items()}
     with tempfile.TemporaryDirectory(prefix="manor-init-") as directory:
         init = PACKAGE / sources.shipped_init(MACHINES[target.architecture])
         if not (init.exists() or sources.IS_CHECKOUT) and target.architecture == local_architecture():

@@ -18,10 +18,11 @@ from manor import VERSION
 
 PACKAGE: Final = Path(__file__).resolve().parent.parent
 IS_CHECKOUT: Final = not (PACKAGE / "share").is_dir()
-# A wheel has a copy of SHARED, and the file COMMIT_TIME, in manor/share.
+# A wheel has a copy of SHARED, and the files of `commit_files`, in manor/share.
 SHARE: Final = PACKAGE.parents[1] if IS_CHECKOUT else PACKAGE / "share"
 SHARED: Final = ("examples", "packaging", "LICENSE", "pyproject.toml", "requirements.lock")
 COMMIT_TIME: Final = "commit-time"
+_COMMIT: Final = "commit"
 INIT: Final = "container/manor-init"
 # What running an example leaves in its directory.
 GENERATED: Final = frozenset({"secrets", "db.sqlite3", "node_modules", "target"})
@@ -65,13 +66,27 @@ def entry_points() -> dict[str, str]:
 
 def commit_time() -> int:
     """Return the Unix time of the commit that this manor was built from, or 0 for a source tree without git."""
-    if (SHARE / COMMIT_TIME).exists():
-        return int((SHARE / COMMIT_TIME).read_text())
-    command = ["git", f"--git-dir={SHARE / '.git'}", "log", "-1", "--no-show-signature", "--format=%ct"]
+    return int(_about_commit(COMMIT_TIME, "%ct") or 0)
+
+
+def commit() -> str:
+    """Return the start of that commit's hash, or "" without git."""
+    return _about_commit(_COMMIT, "%H")[:8]
+
+
+def commit_files() -> dict[str, str]:
+    """Map `share/...` to the texts that tell an installation its commit."""
+    return {f"share/{COMMIT_TIME}": f"{commit_time()}\n", f"share/{_COMMIT}": f"{commit()}\n"}
+
+
+def _about_commit(file: str, git_format: str) -> str:
+    if (SHARE / file).exists():
+        return (SHARE / file).read_text().strip()
+    command = ["git", f"--git-dir={SHARE / '.git'}", "log", "-1", "--no-show-signature", f"--format={git_format}"]
     try:
-        return int(subprocess.run(command, capture_output=True, check=True).stdout)
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
     except (OSError, subprocess.CalledProcessError):
-        return 0
+        return ""
 
 
 def package_version() -> str:
@@ -81,4 +96,5 @@ def package_version() -> str:
         content = path.read_bytes()
         digest.update(f"{name}\0{len(content)}\0".encode() + content)
     committed = time.strftime("%Y%m%d%H%M%S", time.gmtime(commit_time()))
-    return f"{VERSION.replace('.dev', '~dev')}+git{committed}.{digest.hexdigest()}"
+    upstream = VERSION.replace(".dev", "~dev").replace("rc", "~rc")  # so that dpkg sorts them before the release
+    return f"{upstream}+git{committed}.{digest.hexdigest()}"
