@@ -23,6 +23,7 @@ def _arguments(parser: Parser) -> None:
     for listing in ("services", "volumes", "networks", "profiles", "images"):
         add(f"--{listing}", dest="listing", action="store_const", const=listing, help=f"print only the {listing}")
     add("--routes", action="store_true", help="print only the domains and paths, also those of Traefik's labels")
+    add("--schema", action="store_true", help="print the JSON Schema of `x-manor`, for your editor")
     parser.add_argument("-o", "--output", metavar="FILE", type=Path, help="write to this file instead")
 
 
@@ -47,6 +48,11 @@ def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
 
 def _run(context: Context) -> None:
     options, diagnostics = context.options, Diagnostics()
+    if options.schema:
+        from manor.compose.extension import compose_schema
+
+        _write(json.dumps(compose_schema(), indent=2), options.output)
+        return
     selection = context.project.for_loader(scheduled=False)
     if options.listing == "profiles":
         selection = replace(selection, profiles=["*"])
@@ -70,11 +76,15 @@ def _run(context: Context) -> None:
         text = json.dumps(sorted(names)) if as_json else "\n".join(sorted(names))
     elif not as_json:
         text = yaml.safe_dump(document, allow_unicode=True, sort_keys=False, width=1 << 30).removesuffix("\n")
+    _write(text, options.output)
+
+
+def _write(text: str, output: Path | None) -> None:
     content = f"{text}\n".encode(errors="surrogateescape") if text else b""
-    if options.output is None:
+    if output is None:
         sys.stdout.buffer.write(content)
     else:
-        with open(options.output, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+        with open(output, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
             file.write(content)
 
 

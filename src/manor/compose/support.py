@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
+from manor.compose.extension import ServiceExtension, keys_of
 from manor.compose.keys import KEYS, Treatment, keys_treated
 from manor.compose.network_mode import check_network_mode
 from manor.compose.parser.model import Located
@@ -16,7 +17,7 @@ SUPPORTED: Final = frozenset(keys_treated(Treatment.SUPPORTED, Treatment.CLUSTER
 HARMLESS: Final = frozenset(keys_treated(Treatment.HARMLESS))
 WARNED: Final = keys_treated(Treatment.WARNED)
 REMEDIES: Final = keys_treated(Treatment.REFUSED)
-EXTENSIONS: Final = ("autoscale", "before-deploy", "domains", "keep-image-volumes", "rebalance", "routes", "schedule")
+EXTENSIONS: Final = keys_of(ServiceExtension)
 
 _ALREADY_SO: Final = {
     "ipc": ("private", "shareable"),

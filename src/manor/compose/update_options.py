@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, get_args
 
+from manor.compose.extension import CanaryStep, ProjectExtension, UpdateOptions, keys_of
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.readers import suggest
 from manor.config.units import parse_duration
@@ -18,8 +19,10 @@ _STEP: Final = "{ share: 25%, hold: 2m }"
 def add_update_options(release: Data, project: Project, diagnostics: Diagnostics) -> None:
     """The watch is no part of `role`, in which an older leader would reject it."""
     reader = _Reader(project, diagnostics)
-    extension = reader.mapping(project.data.get("x-manor"), _PATH[:1], ["update"], "{ update: { watch: alert } }")
-    options = reader.mapping(extension.get("update"), _PATH, ["steps", "watch", "watch-for"], "{ watch: alert }")
+    extension = reader.mapping(
+        project.data.get("x-manor"), _PATH[:1], keys_of(ProjectExtension), "{ update: { watch: alert } }"
+    )
+    options = reader.mapping(extension.get("update"), _PATH, keys_of(UpdateOptions), "{ watch: alert }")
     if watch := reader.watch(options):
         release["update_watch"] = watch
     if steps := reader.steps(options.get("steps", [])):
@@ -68,7 +71,7 @@ class _Reader:
         reached = 0.0
         for index, step in enumerate(written):
             path = (*_PATH, "steps", index)
-            self.mapping(step, path, ["hold", "share"], _STEP)
+            self.mapping(step, path, keys_of(CanaryStep), _STEP)
             share = _share(step.get("share"))
             hold = str(step.get("hold", "0s"))
             if share <= reached:
