@@ -232,3 +232,4 @@ class Count:
 
 
 Action = Launch | WriteRecord | WriteFinalExits | SendSignal | Remove | RunProbe | RunHook | Log | WriteOutput | Count
+Actions = list[Action]

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.final_exits import FinalExit
@@ -212,3 +213,8 @@ def counts_as_failure(record: Record, ending: Ending, *, killed: bool) -> bool:
     if ending.code is not None and ending.code in record.normal_exit_codes:
         return False
     return not (record.term_sent_at is not None or ending.signal == signal.SIGTERM)
+
+
+def changed(record: Record | None, **fields: object) -> Record:
+    assert record is not None
+    return replace(record, **fields)

@@ -1,7 +1,8 @@
 """The supervisor: decides when to start, health-check, stop and restart instances. It does no I/O.
 
-Each instance has a slot that follows the state machine in `slots.py`. An adopted container enters it through `Found`
-and is then treated like any other. `reconfigure` adopts the containers of changed instances in the same way.
+Each instance has a slot that follows the state machine in `slots.py`, by the steps in `transitions/`. An adopted
+container enters it through `Found` and is then treated like any other. `reconfigure` adopts the containers of changed
+instances in the same way.
 
 The caller first reports every record of this boot. It then performs the returned actions, reports results to `receive`,
 and calls `tick` by `next_tick_at`. Times are CLOCK_BOOTTIME seconds. Container ids are unique, so a replacement need
@@ -14,33 +15,28 @@ import heapq
 import signal
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
-
-import msgspec
 
 from manor.lithos import events as e
 from manor.lithos import hooks
 from manor.lithos.agenda import Agenda
+from manor.lithos.events import Actions
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.final_exits import FinalExit
-from manor.lithos.formats.output import log_of
-from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, PendingHooks, Record
+from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Record
 from manor.lithos.policies import FIRST_PROBES_S as FIRST_PROBES_S
-from manor.lithos.policies import first_probe_in_s, is_probe_program_due, is_restarted, longest_stop_s, probe_interval_s
-from manor.lithos.slots import STOPPING_PHASES, Phase, ProbeState, Slot, Step, counts_as_failure
-from manor.lithos.validation.results import Address, DesiredState, Instance, start_line
+from manor.lithos.policies import is_restarted, longest_stop_s
+from manor.lithos.slots import STOPPING_PHASES, Phase, Slot, Step, changed
+from manor.lithos.transitions import exits, readiness, starting, stopping
+from manor.lithos.transitions.starting import REFUSED_AGAIN_S as REFUSED_AGAIN_S
+from manor.lithos.validation.results import Address, DesiredState, Instance
 
 MISSING_AWAITED_S: Final = 60.0  # how long an entry waits for one that does not exist
 HOLD_WITHIN_S: Final = 10.0  # how long a restart in place waits for starts that make no progress
-REFUSED_AGAIN_S: Final = 1.0  # a refused start takes no time and would otherwise spin
 DEPENDENCIES_EVERY_S: Final = 0.25  # how often an instance that waits for `depends-on` asks again
 SLOW_START_S: Final = 2.0  # a slower start is not CPU-bound, so it gives up its start slot
 REMOVALS_MAX: Final = 3  # unfinished removals per instance before its next start waits
-
-
-Actions = list[e.Action]
 
 
 class Supervisor:
@@ -74,7 +70,7 @@ class Supervisor:
         """
         self._wanted = wanted
         self._boot_id = boot_id
-        self._drain_delay, self._plan_drain = drain_delay, plan_drain
+        self._drains = stopping.Drains(drain_delay, plan_drain)
         self._unready_dependency = unready_dependency
         self.final_exits = {name: one for name, one in (final_exits or {}).items() if self._still_holds(name, one)}
         self._starts_at_once = starts_at_once
@@ -119,9 +115,9 @@ class Supervisor:
     def reconfigure(self, wanted: DesiredState, now: float) -> Actions:
         """Take a new desired state, if `can_reconfigure` allows it. The next tick stops and starts containers."""
         self._wanted, self._began_at = wanted, now
-        exits = {name: one for name, one in self.final_exits.items() if self._still_holds(name, one)}
-        actions: Actions = [] if exits == self.final_exits else [e.WriteFinalExits(dict(exits))]
-        self.final_exits, self._start_queue, self._never_ready = exits, [], {}
+        held = {name: one for name, one in self.final_exits.items() if self._still_holds(name, one)}
+        actions: Actions = [] if held == self.final_exits else [e.WriteFinalExits(dict(held))]
+        self.final_exits, self._start_queue, self._never_ready = held, [], {}
         self._dependents.clear()
         for name in sorted({*self._slots, *wanted.instances, *wanted.broken}, key=InstanceName.parse):
             old = self._slots.get(name)
@@ -129,7 +125,7 @@ class Supervisor:
                 before = None if old is None else old.status(now, self._to_epoch_s, self._output)
                 self._slots[name] = self._new_slot(name, before, now)
                 if old is not None and old.record is not None:
-                    actions += self._found(self._slots[name], old.record, now, heard=True)
+                    actions += starting.adopt(self._slots[name], old.record, now, heard=True)
             slot = self._slots[name]
             if slot.instance is not None or slot.broken is not None:
                 self._never_ready.setdefault(slot.name.entry, set()).add(name)
@@ -187,28 +183,29 @@ class Supervisor:
     def _handle(self, slot: Slot, event: e.Event, now: float) -> Actions:
         match event:
             case e.Found():
-                return self._found(slot, event.record, now, heard=event.heard)
+                return starting.adopt(slot, event.record, now, heard=event.heard)
             case e.Launched():
-                return self._launched(slot, event.record, now)
+                actions = starting.launched(slot, event.record, now)
+                return actions + (stopping.begin(slot, self._drains, now) if self.stopping else [])
             case e.NotLaunched():
-                return self._not_launched(slot, event, now)
+                return starting.not_launched(slot, event, now, self._removal)
             case e.LaunchAdvanced():
                 self._launch_advanced(slot, now)
             case e.LaunchInterrupted():
-                return self._launch_interrupted(slot, now)
+                return starting.launch_interrupted(slot, now, self._removal)
             case e.ProcessChanged():
-                return self._process_changed(slot, event, now)
+                return exits.process_changed(slot, event, now)
             case e.Ended():
                 return self._ended(slot, event.life, now)
             case e.ProbeDone():
-                return self._probe_done(slot, event, now)
+                return readiness.probe_done(slot, self._drains, event, now)
             case e.HookDone():
                 actions = hooks.finish(slot, event, now)
-                return actions + (self._became_ready(slot, now) if slot.is_ready_unprobed else [])
+                return actions + (readiness.became_ready(slot, now) if slot.is_ready_unprobed else [])
             case e.Notified():
-                return self._notified(slot, event.notice, now)
+                return readiness.notified(slot, event.notice, now)
             case e.Drained() if slot.phase is Phase.DRAINING and (record := slot.record) and record.drain:
-                slot.record = _changed(record, term_at=record.drain.since + record.pre_stop_delay, drain=None)
+                slot.record = changed(record, term_at=record.drain.since + record.pre_stop_delay, drain=None)
                 return [e.WriteRecord(slot.record)]
             case e.InternalError():
                 return self._record_error(slot, event.reason)
@@ -299,16 +296,16 @@ class Supervisor:
         if slot.phase not in STOPPING_PHASES:
             if slot.stop_asked_at is not None:
                 if now >= slot.stop_asked_at or not self._dependents[slot.name.entry]:
-                    return self._begin_stop(slot, now)
+                    return stopping.begin(slot, self._drains, now)
                 self._agenda.wait_for(str(slot.name), slot.name.entry)
                 return []
             if (word := self._replaced(slot, record)) is not None:
-                return [e.Log("warn", f'{word} "{slot.name}"'), *self._begin_stop(slot, now)]
-            return hooks.run_next(slot, now) or self._probe_due(slot, now)
+                return [e.Log("warn", f'{word} "{slot.name}"'), *stopping.begin(slot, self._drains, now)]
+            return hooks.run_next(slot, now) or readiness.probe_due(slot, self._drains, now)
         if slot.phase is Phase.DRAINING and now >= (record.term_at or 0.0):
-            return self._send_stop_signal(slot, now)
+            return stopping.send_stop_signal(slot, now)
         if slot.phase is Phase.STOPPING and now >= (record.kill_at or 0.0):
-            return self._kill(slot, now)
+            return stopping.kill(slot, now)
         return hooks.run_next(slot, now)
 
     def _replaced(self, slot: Slot, record: Record) -> str | None:
@@ -330,40 +327,6 @@ class Supervisor:
     def _record_error(self, slot: Slot, reason: str) -> Actions:
         slot.error = reason
         return [e.Log("error", f'"{slot.name}": {reason}')]
-
-    # --- adoption -----------------------------------------------------------------------------------------------------
-
-    def _found(self, slot: Slot, record: Record, now: float, *, heard: bool) -> Actions:
-        """Adopt a container. The next tick decides whether it stays."""
-        slot.record, slot.not_before, slot.started_before = record, record.restart_min, True
-        slot.final_exit = None  # if the last master stored this container's exit, `Ended` follows
-        slot.upgrading = slot.instance is not None and slot.instance.config != record.config
-        slot.ever_ready = record.ready_at is not None and not slot.upgrading
-        slot.unheard = record.unheard or not heard
-        slot.since = record.started_at if record.ready_at is None else record.ready_at
-        if record.state == "starting" and record.init_pid is None:
-            slot.phase = Phase.LAUNCHING
-            return []
-        if record.state == "stopping":
-            slot.phase = Phase.DRAINING if record.term_sent_at is None else Phase.STOPPING
-            slot.since = record.term_at or slot.since
-        elif record.ready_at is None:
-            slot.phase = Phase.STARTING
-        else:
-            slot.phase = Phase.READY
-        actions: Actions = [e.Log("info", f'Adopted "{slot.name}" (pid {record.main_pid or record.init_pid})')]
-        if slot.instance is not None and slot.instance.sandbox_settings and not record.sandbox_settings:
-            # An older release started it. Assume the current sandbox, so that later changes are noticed.
-            slot.record = _changed(record, sandbox_settings=dict(slot.instance.sandbox_settings))
-            actions.append(e.WriteRecord(slot.record))
-        if slot.instance is not None and slot.pending is not None:
-            actions.append(e.Log("warn", f'"{slot.name}": {slot.pending}'))
-        if slot.is_ready_unprobed:
-            actions += self._became_ready(slot, now)
-        if slot.phase is Phase.STARTING and not heard:
-            slot.record = _changed(slot.record, unheard=True)  # a reload may follow
-            actions.append(e.WriteRecord(slot.record))
-        return actions
 
     # --- starting -----------------------------------------------------------------------------------------------------
 
@@ -393,7 +356,9 @@ class Supervisor:
         if self._waits_for_dependency(slot, instance, now):
             return actions
         slot.step(Step.LAUNCH, now)
-        slot.record = self._new_record(instance, now)
+        slot.record = starting.new_record(
+            instance, now, boot_id=self._boot_id, cgroup=self._cgroup, output=self._output
+        )
         slot.not_before, slot.unheard = slot.record.restart_min, False
         return [*actions, e.Launch(instance, slot.record)]
 
@@ -423,157 +388,11 @@ class Supervisor:
                 waits_for.append(awaited)
         return waits_for, actions
 
-    def _new_record(self, instance: Instance, now: float) -> Record:
-        config = instance.container
-        return Record(
-            name=str(instance.name),
-            owner="master",
-            config=instance.config,
-            id=instance.name.container_id(now),
-            state="starting",
-            boot_id=self._boot_id,
-            started_at=now,
-            process_started_at=now,
-            restart_min=now + config.restart_timeout,
-            restart_process_only=config.restart_process_only,
-            kill_timeout=config.kill_timeout,
-            pre_stop_delay=config.pre_stop_delay,
-            hooks=PendingHooks.of(config),
-            stop_signal=config.stop_signal,
-            kill_if_unhandled=config.kill_if_unhandled,
-            normal_exit_codes=config.normal_exit_codes,
-            image=str(instance.image),
-            sandbox_settings=dict(instance.sandbox_settings),
-            cgroup=f"{self._cgroup}/{instance.name.cgroup}",
-            output=log_of(instance.name, instance.limits.output_to, self._output),
-            ports={str(port.address): port.fd for port in instance.ports if port.shared},
-        )
-
-    def _launched(self, slot: Slot, record: Record, now: float) -> Actions:
-        slot.step(Step.RUNS, now)
-        slot.record = _changed(record, state="running")
-        self._count_start(slot)
-        pid = record.main_pid or record.init_pid
-        actions: Actions = [e.Log("warn", f'Started "{slot.name}" (pid {pid})'), e.Count(slot.name.entry, "starts")]
-        if slot.is_ready_unprobed:
-            actions += self._became_ready(slot, now)
-        else:
-            actions.append(e.WriteRecord(slot.record))
-        return [*actions, *(self._begin_stop(slot, now) if self.stopping else [])]
-
-    def _not_launched(self, slot: Slot, event: e.NotLaunched, now: float) -> Actions:
-        entry, record = slot.name.entry, slot.record
-        assert record is not None
-        slot.step(Step.ENDED, now)
-        slot.record, slot.error = None, event.reason
-        text = f'Cannot start "{slot.name}": {event.reason}'
-        actions: Actions = [e.Log("error", text), e.WriteOutput(record, text)]
-        if event.refused:
-            slot.not_before = max(slot.not_before, now + REFUSED_AGAIN_S)
-        else:
-            actions += [e.Count(entry, "starts"), e.Count(entry, "deaths")]
-            self._count_start(slot)
-        slot.upgrading = False
-        return [*actions, e.Count(entry, "failures"), self._removal(record)]
-
     def _launch_advanced(self, slot: Slot, now: float) -> None:
         """Only starts from before the reload was requested prolong it, so it cannot be put off for ever."""
         if self._holding_until is not None and slot.phase is Phase.LAUNCHING and slot.since <= self._held_at:
             self._holding_until = now + HOLD_WITHIN_S
             self._slow_starts.add(str(slot.name))
-
-    def _launch_interrupted(self, slot: Slot, now: float) -> Actions:
-        record = slot.record
-        assert record is not None
-        slot.step(Step.ENDED, now)
-        slot.record, slot.not_before = None, now
-        slot.upgrading, slot.started_before = False, bool(slot.restarts)
-        return [e.Log("warn", f'The start of "{slot.name}" was interrupted; starting it again'), self._removal(record)]
-
-    def _count_start(self, slot: Slot) -> None:
-        slot.restarts += slot.started_before and not slot.upgrading
-        slot.started_before, slot.upgrading = True, False
-
-    # --- readiness and health -----------------------------------------------------------------------------------------
-
-    def _became_ready(self, slot: Slot, now: float) -> Actions:
-        assert slot.record is not None
-        slot.step(Step.BECAME_READY, now)
-        slot.ever_ready = True
-        if not slot.restarts:  # otherwise keep the reason for the last restart
-            slot.error = None
-        slot.record = _changed(slot.record, ready_at=now)
-        return [e.WriteRecord(slot.record)]
-
-    def _probe_due(self, slot: Slot, now: float) -> Actions:
-        settled, record = slot.active_probe, slot.record
-        if settled is None or record is None or slot.instance is None:
-            return []
-        starting, deadline_at = slot.phase is Phase.STARTING, record.process_started_at + settled.probe.deadline
-        if starting and now >= deadline_at and slot.unheard and settled.probe.notify is not None:
-            return self._became_ready(slot, now)  # READY=1 is sent once, and may have been missed
-        if starting and now >= deadline_at and settled.probe.on_deadline != "wait":
-            last = slot.probe.last_failure if slot.probe and slot.probe.last_failure else settled.probe.describe()
-            if settled.probe.on_deadline == "restart":
-                return self._stop_unhealthy(slot, f"not ready within {settled.probe.deadline:g} s: {last}", now)
-            text = f'"{slot.name}" counts as ready after {settled.probe.deadline:g} s, despite {last}'
-            return [e.WriteOutput(record, text), *self._became_ready(slot, now)]
-        if slot.probe is None:
-            slot.probe = ProbeState(now + first_probe_in_s(settled, now - record.process_started_at, starting=starting))
-        if now < slot.probe.next_at or slot.probe.in_flight:
-            return []
-        if settled.probe.notify is not None:
-            slot.probe.next_at = deadline_at if starting and now < deadline_at else now + settled.interval_s
-            failure = f"no WATCHDOG=1 within {settled.interval_s:g} s"
-            return [] if starting else self._probe_failed(slot, failure, now)
-        slot.probe.in_flight, slot.probe.next_at = True, now
-        return [e.RunProbe(slot.instance, record, settled, is_health=not starting)]
-
-    def _probe_done(self, slot: Slot, event: e.ProbeDone, now: float) -> Actions:
-        settled = slot.active_probe
-        if settled is None or slot.probe is None or not slot.probe.in_flight:
-            return []
-        slot.probe.in_flight = False
-        assert slot.record is not None
-        uptime_s = now - slot.record.process_started_at
-        interval_s = probe_interval_s(settled, uptime_s, starting=slot.phase is Phase.STARTING)
-        counts_from = now if settled.probe.timing == "docker" and not event.waited else slot.probe.next_at
-        slot.probe.next_at = max(now, counts_from + interval_s)
-        if event.waited:
-            return []
-        slot.probe.cannot_run = event.cannot_run and is_probe_program_due(settled, uptime_s)
-        if event.failure is not None:
-            return self._probe_failed(slot, event.failure, now)
-        slot.probe.failures = 0
-        return self._became_ready(slot, now) if slot.phase is Phase.STARTING else []
-
-    def _probe_failed(self, slot: Slot, failure: str, now: float) -> Actions:
-        settled = slot.active_probe
-        assert settled is not None and slot.probe is not None
-        slot.probe.failures += 1
-        slot.probe.last_failure = failure
-        if slot.phase is Phase.STARTING:
-            slot.error = failure  # shown while it lasts; only the deadline ends it
-            return []
-        if slot.probe.failures < settled.probe.failures:
-            return []
-        return [e.Count(slot.name.entry, "unhealthy"), *self._stop_unhealthy(slot, f"unhealthy: {failure}", now)]
-
-    def _notified(self, slot: Slot, notice: str, now: float) -> Actions:
-        settled = slot.active_probe
-        if settled is None or settled.probe.notify is None:
-            return []
-        if slot.phase is Phase.STARTING:
-            return self._became_ready(slot, now) if notice == "READY=1" else []
-        if notice == "WATCHDOG=1":
-            slot.probe = ProbeState(now + settled.interval_s)
-        return []
-
-    def _stop_unhealthy(self, slot: Slot, reason: str, now: float) -> Actions:
-        assert slot.record is not None
-        slot.error = reason
-        slot.record = _changed(slot.record, stop_reason=reason)
-        return [e.Log("error", f'Stopping "{slot.name}": {reason}'), *self._begin_stop(slot, now)]
 
     # --- stopping -----------------------------------------------------------------------------------------------------
 
@@ -591,69 +410,10 @@ class Supervisor:
             self._agenda.touch(name)
         return self.tick(now)
 
-    def _begin_stop(self, slot: Slot, now: float) -> Actions:
-        assert slot.record is not None
-        slot.step(Step.DRAIN, now)
-        slot.stop_asked_at = None
-        delay_s = max(slot.record.pre_stop_delay, self._drain_delay(slot.record))
-        drain = self._plan_drain(slot.record, now)
-        if drain is not None and drain.request_ports:
-            delay_s = max(delay_s, slot.record.kill_timeout)
-        slot.record = _changed(slot.record, state="stopping", term_at=now + delay_s, drain=drain)
-        if delay_s <= 0:
-            return self._send_stop_signal(slot, now)
-        return [e.WriteRecord(slot.record)]
-
-    def _send_stop_signal(self, slot: Slot, now: float) -> Actions:
-        if postponed := hooks.begin_pre_stop(slot, now):
-            return postponed
-        record = slot.record
-        assert record is not None
-        slot.step(Step.TERM, now)
-        slot.record = _changed(record, term_sent_at=now, kill_at=now + record.kill_timeout)
-        # The record first: a master that dies in between must not send the signal twice.
-        number = signal.Signals[f"SIG{record.stop_signal}"]
-        return [e.WriteRecord(slot.record), e.SendSignal(record.id, number, or_kill=record.kill_if_unhandled)]
-
-    def _kill(self, slot: Slot, now: float) -> Actions:
-        record = slot.record
-        assert record is not None
-        slot.step(Step.KILL, now)
-        slot.error = f"did not stop in {record.kill_timeout:g} s"
-        still = f"still alive {record.kill_timeout:g}s after SIG{record.stop_signal}, killing it"
-        return [
-            e.Log("error", f'Container "{slot.name}" did not stop in {record.kill_timeout:g} s'),
-            e.WriteOutput(record, f'Process "{slot.name}" {still}, uptime {int(now - record.process_started_at)}s'),
-            e.SendSignal(record.id, signal.SIGKILL),
-        ]
-
     # --- exits --------------------------------------------------------------------------------------------------------
 
-    def _process_changed(self, slot: Slot, event: e.ProcessChanged, now: float) -> Actions:
-        """Handle an exit or restart of the main process under `restart-process-only`."""
-        life, before = event.life, slot.record
-        assert before is not None
-        starts = life.starts - before.starts
-        if starts <= 0 and life.ends <= before.ends:
-            return []
-        actions = self._count_ends(slot, life, now)
-        slot.step(Step.PROCESS_CHANGED, now)
-        slot.record = _changed(slot.record, ready_at=None, main_pid=event.main_pid, starts=life.starts)
-        if starts > 0:
-            slot.record, slot.unheard = _changed(slot.record, unheard=False), False
-            slot.restarts += starts
-            actions.append(e.Count(slot.name.entry, "starts", starts))
-        if life.starts > life.ends:
-            slot.record = _changed(slot.record, process_started_at=life.at)
-            if slot.instance is not None:
-                words = (slot.instance.container.executable, *slot.instance.arguments)
-                actions.append(e.WriteOutput(slot.record, start_line(str(slot.name), words)))
-            if slot.is_ready_unprobed:
-                return [*actions, *self._became_ready(slot, now)]
-        return [*actions, e.WriteRecord(slot.record)]
-
     def _ended(self, slot: Slot, life: Life, now: float) -> Actions:
-        actions = self._count_ends(slot, life, now)
+        actions = exits.count_ends(slot, life, now)
         record = slot.record
         assert record is not None
         actions += self._apply_restart_policy(slot, life, now)
@@ -680,43 +440,11 @@ class Supervisor:
         slot.ever_ready |= ending.code == 0
         return [e.WriteFinalExits(dict(self.final_exits))]
 
-    def _count_ends(self, slot: Slot, life: Life, now: float) -> Actions:
-        """Log and count new exits. Of several, only the last one's status is known."""
-        record = slot.record
-        assert record is not None
-        deaths = life.ends - record.ends
-        ending = life.ending or Ending(signal=signal.SIGKILL)
-        if deaths <= 0:
-            return []
-        if slot.phase is Phase.KILLED:  # the SIGKILL was ours
-            ending = replace(ending, out_of_memory=False)
-        slot.exit_status = ending.code if ending.signal is None else 128 + ending.signal
-        entry = slot.name.entry
-        if record.term_sent_at is None:
-            slot.error = str(ending)
-        uptime_s = max(0, int((life.at if life.ending is not None else now) - record.process_started_at))
-        slot.record = _changed(record, ends=life.ends, oom_count=life.oom_count)
-        actions: Actions = [
-            e.Log("error", f'Container "{slot.name}" (pid: {record.main_pid or record.init_pid}) {ending}'),
-            e.WriteOutput(record, f'Process "{slot.name}" {ending}, uptime {uptime_s}s'),
-            e.Count(entry, "deaths", deaths),
-        ]
-        if ending.out_of_memory:
-            slot.oom_kills += 1
-            actions.append(e.Count(entry, "oom_kills"))
-        may_complete = slot.instance is not None and not is_restarted(slot.instance.container, record, ending, 0)
-        has_completed = may_complete and ending.code == 0 and slot.phase not in STOPPING_PHASES
-        if not has_completed and counts_as_failure(record, ending, killed=slot.phase is Phase.KILLED):
-            actions.append(e.Count(entry, "failures", deaths))
-            if ending.is_crash and record.term_sent_at is None:
-                actions.append(e.Count(entry, "crashes", deaths))
-        return actions
-
     def _removal(self, record: Record) -> e.Remove:
         self._removal_counts[record.name] += record.id not in self._removals
         self._removals[record.id] = record.name
         retired = record.name not in self._wanted.instances and record.name not in self._wanted.broken
-        return e.Remove(_changed(record, state="ended"), retired=retired or self.stopping)
+        return e.Remove(changed(record, state="ended"), retired=retired or self.stopping)
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
@@ -769,8 +497,3 @@ class Supervisor:
         for name in self._slots.keys() - self._statuses.keys():
             self._statuses[name] = self._slots[name].status(self._ticked_at, self._to_epoch_s, self._output)
         return tuple(self._statuses[name] for name in sorted(self._slots))
-
-
-def _changed(record: Record | None, **fields: object) -> Record:
-    assert record is not None
-    return msgspec.structs.replace(record, **fields)

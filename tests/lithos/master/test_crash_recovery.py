@@ -489,6 +489,7 @@ from manor.lithos.formats import state
 from manor.lithos import supervisor
 from manor.lithos.instance import health_checks as probes
 from manor.lithos.master import file_watcher as keeper
+from manor.lithos.transitions import readiness, starting
 
 chance = random.Random(78)
 
@@ -504,7 +505,7 @@ def faulty(owner, name):
 for owner, name in (
     (loop, "start"), (loop, "remove"), (loop, "write_line"), (loop, "read_life"), (state.RecordStore, "write"),
     (keeper.FileWatcher, "begin"), (keeper.FileWatcher, "end"), (probes.Prober, "run"), (keeper, "note_time"),
-    (supervisor.Supervisor, "_due"), (supervisor.Supervisor, "_probe_done"), (supervisor.Supervisor, "_launched"),
+    (supervisor.Supervisor, "_due"), (readiness, "probe_done"), (starting, "launched"),
     (supervisor.Supervisor, "_ended"),
 ):
     faulty(owner, name)

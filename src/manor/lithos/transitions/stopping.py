@@ -1,0 +1,60 @@
+"""Stop a container: drain it, send its stop signal, and kill it."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from manor.lithos import events as e
+from manor.lithos import hooks
+from manor.lithos.events import Actions
+from manor.lithos.formats.state import Drain, Record
+from manor.lithos.slots import Slot, Step, changed
+
+
+@dataclass(frozen=True, slots=True)
+class Drains:
+    """What the node's network needs before a container gets its stop signal."""
+
+    delay: Callable[[Record], float]
+    plan: Callable[[Record, float], Drain | None]
+
+
+def begin(slot: Slot, drains: Drains, now: float) -> Actions:
+    assert slot.record is not None
+    slot.step(Step.DRAIN, now)
+    slot.stop_asked_at = None
+    delay_s = max(slot.record.pre_stop_delay, drains.delay(slot.record))
+    drain = drains.plan(slot.record, now)
+    if drain is not None and drain.request_ports:
+        delay_s = max(delay_s, slot.record.kill_timeout)
+    slot.record = changed(slot.record, state="stopping", term_at=now + delay_s, drain=drain)
+    if delay_s <= 0:
+        return send_stop_signal(slot, now)
+    return [e.WriteRecord(slot.record)]
+
+
+def send_stop_signal(slot: Slot, now: float) -> Actions:
+    if postponed := hooks.begin_pre_stop(slot, now):
+        return postponed
+    record = slot.record
+    assert record is not None
+    slot.step(Step.TERM, now)
+    slot.record = changed(record, term_sent_at=now, kill_at=now + record.kill_timeout)
+    # The record first: a master that dies in between must not send the signal twice.
+    number = signal.Signals[f"SIG{record.stop_signal}"]
+    return [e.WriteRecord(slot.record), e.SendSignal(record.id, number, or_kill=record.kill_if_unhandled)]
+
+
+def kill(slot: Slot, now: float) -> Actions:
+    record = slot.record
+    assert record is not None
+    slot.step(Step.KILL, now)
+    slot.error = f"did not stop in {record.kill_timeout:g} s"
+    still = f"still alive {record.kill_timeout:g}s after SIG{record.stop_signal}, killing it"
+    return [
+        e.Log("error", f'Container "{slot.name}" did not stop in {record.kill_timeout:g} s'),
+        e.WriteOutput(record, f'Process "{slot.name}" {still}, uptime {int(now - record.process_started_at)}s'),
+        e.SendSignal(record.id, signal.SIGKILL),
+    ]
