@@ -28,3 +28,13 @@ def test_lines_are_counted_and_grouped_by_service_in_order():
     assert parse_lines(lines + b"a/web 200 0.1\tfi") == (counts, texts, b"a/web 200 0.1\tfi")
     assert parse_lines(b"old/web 200 0.1\n" + lines) == (counts | {b"old/web 200 0.1": 1}, texts, b"")
     assert parse_lines(b"a/w") == ({}, {}, b"a/w")
+
+
+def test_server_errors_outlast_the_rotation_with_their_times(tmp_path):
+    log = AccessLog(tmp_path, part_bytes=2000)
+    failed = b'192.0.2.1 shop.test "GET /pay HTTP/1.1" 502 0 "-"'
+    log.write({b"shop/web": [b'192.0.2.1 shop.test "GET /old HTTP/1.1" 200 500 "-"', *[failed] * 35]})
+    before = OutputReader(tmp_path / "shop/web.log").read()
+    for _ in range(10):
+        log.write({b"shop/web": [b"x" * 2000]})
+    assert OutputReader(tmp_path / "shop/web.log").read() == before[1:31]

@@ -110,4 +110,6 @@ class LogSearch:
             oldest = lithos.first_time(file.path, self._rotations_kept)
             if oldest is not None and oldest > query.since:
                 when = datetime.fromtimestamp(oldest / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-                self.warnings.append(f"{file.name}: log rotation has kept nothing older than {when}")
+                has_excerpt = lithos.first_time(file.path, self._rotations_kept + 1) is not None
+                kept = "only some lines" if has_excerpt else "nothing"
+                self.warnings.append(f"{file.name}: log rotation has kept {kept} older than {when}")

@@ -8,7 +8,8 @@ import queue
 import re
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,8 @@ ROTATIONS_KEPT: Final = 3
 KEEP_S: Final = 14 * 86_400
 EXPIRE_EVERY_S: Final = 3_600
 BATCHES_QUEUED_MAX: Final = 64
+_ERRORS_PER_MINUTE: Final = 30  # that outlast the rotation
+_SERVER_ERROR: Final = re.compile(rb'[^"]*"[^"]*" 5[0-9][0-9] ')
 
 Batch = Mapping[bytes, Sequence[bytes]]  # `ROLE/DAEMON` -> lines
 
@@ -62,6 +65,8 @@ class AccessLog:
             with times.open("a") as index:
                 index.write(f"{size} {time.time_ns() // 1_000_000}\n")
             if size >= self._part_bytes:
+                with contextlib.suppress(OSError):  # on a full disk, the rotation matters more
+                    _keep_errors(times, log, self._part_bytes)
                 _rotate(times, log)
 
     def expire(self, now: float) -> None:
@@ -69,6 +74,46 @@ class AccessLog:
         for path in self._directory.glob("*/*"):
             if path.stat().st_mtime < now - KEEP_S:
                 path.unlink()
+
+
+def _keep_errors(times: Path, log: Path, bytes_max: int) -> None:
+    """Collect the server errors of the part that is about to be dropped in one further part."""
+    number = ROTATIONS_KEPT + 1
+    oldest_ms = (time.time() - KEEP_S) * 1000
+    errors = [error for part in (number, ROTATIONS_KEPT) for error in _errors(times, log, part) if error[0] > oldest_ms]
+    excess = sum(len(line) for _, line in errors) - bytes_max
+    content = bytearray()
+    index = bytearray()
+    for at, line in errors:
+        if excess > 0:
+            excess -= len(line)
+        else:
+            content += line
+            index += b"%d %d\n" % (len(content), at)
+    if not content:
+        return
+    for file, data in ((log, content), (times, index)):
+        unfinished = Path(f"{file}.new")
+        unfinished.write_bytes(data)
+        os.utime(unfinished, (0, errors[-1][0] / 1000))  # by which it expires
+    for file in (log, times):
+        os.rename(f"{file}.new", f"{file}.{number}")
+
+
+def _errors(times: Path, log: Path, number: int) -> Iterator[tuple[int, bytes]]:
+    """The first lines of each minute with a server error, each with its time. A damaged index ends them."""
+    counts: Counter[int] = Counter()
+    with (
+        contextlib.suppress(FileNotFoundError, ValueError),
+        open(f"{times}.{number}", "rb") as index,
+        open(f"{log}.{number}", "rb") as lines,
+    ):
+        for entry in index:
+            size, at = map(int, entry.split())
+            for line in filter(_SERVER_ERROR.match, lines.read(size - lines.tell()).splitlines(keepends=True)):
+                counts[at // 60_000] += 1
+                if counts[at // 60_000] <= _ERRORS_PER_MINUTE:
+                    yield at, line
 
 
 def _rotate(*files: Path) -> None:
