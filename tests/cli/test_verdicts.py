@@ -21,7 +21,7 @@ def report(monkeypatch):
     monkeypatch.setattr(verdicts, "_POLL_S", 0)
     monkeypatch.setattr(verdicts, "fetch_problems", lambda _: Problems(at=0, problems=[]))
 
-    def run(*roles, wait=True):
+    def run(*roles, wait=True, **options):
         left, said = list(roles), []
 
         def get(path, *_):
@@ -33,7 +33,7 @@ def report(monkeypatch):
 
         agent = SimpleNamespace(get=get)
         cluster = SimpleNamespace(another_agent=lambda: agent)
-        verdicts.report_verdicts(cluster, agent, {"shop": "v2"}, SimpleNamespace(say=said.append), wait=wait)
+        verdicts.report_verdicts(cluster, agent, {"shop": "v2"}, SimpleNamespace(say=said.append), wait=wait, **options)
         return said
 
     return run
@@ -62,3 +62,13 @@ def test_the_wait_outlasts_a_node(report):
 def test_a_bad_end_fails(report, last, message):
     with pytest.raises(DeployFailed, match=message):
         report(role("watching"), last)
+
+
+def test_a_first_release_is_observed_and_fails_on_a_late_crash_loop(report, monkeypatch):
+    first = [{"version": "v2", "rollback_to": None}] * 10
+    assert "has no crash loop" in report(*first, watch_s={"shop": 0})[-1]
+    loop = SimpleNamespace(role="shop", kind="crash_loop", message="worker keeps crashing")
+    looks = iter([[]] * 5 + [[loop]])
+    monkeypatch.setattr(verdicts, "fetch_problems", lambda _: SimpleNamespace(problems=next(looks)))
+    with pytest.raises(DeployFailed, match="v2 is failing: worker keeps crashing"):
+        report(*first, watch_s={"shop": 300})

@@ -244,7 +244,7 @@ def _roll_out(
         is_worse = any((present[name].get("verdict") or {}).get("outcome") == "worse" for name in names)
         if running or is_worse or vars(options).get("wait_for_verdict"):
             _report_verdicts(
-                options, cluster, agent, {name: present[name]["version"] for name in names} | running, display
+                options, cluster, agent, releases, {name: present[name]["version"] for name in names} | running, display
             )
         return status
     if options.dry_run:
@@ -262,7 +262,7 @@ def _roll_out(
         begin(agent, release, display)
     status = _follow(options, cluster, agent, {one.name: one.version for one in changed}, display)
     _report_shipped_files(options, agent, changed, display)
-    _report_verdicts(options, cluster, agent, {one.name: one.version for one in changed}, display)
+    _report_verdicts(options, cluster, agent, changed, {one.name: one.version for one in changed}, display)
     if status == 0:
         declaring = [release for release in releases if not is_in_roles_file(present.get(release.name) or {})]
         _report_routes(options, agent, declaring, display)
@@ -281,12 +281,18 @@ def _report_routes(options: argparse.Namespace, agent: Client, releases: list[Re
 
 
 def _report_verdicts(
-    options: argparse.Namespace, cluster: Cluster, agent: Client, targets: dict[str, str], display: Display
+    options: argparse.Namespace,
+    cluster: Cluster,
+    agent: Client,
+    releases: list[Release],
+    targets: dict[str, str],
+    display: Display,
 ) -> None:
-    from manor.deployment.verdicts import report_verdicts
+    from manor.deployment.verdicts import report_verdicts, watch_seconds
 
     if not options.no_follow:
-        report_verdicts(cluster, agent, targets, display, wait=vars(options).get("wait_for_verdict", False))
+        wait = vars(options).get("wait_for_verdict", False)
+        report_verdicts(cluster, agent, targets, display, wait=wait, watch_s=watch_seconds(releases))
 
 
 def _report_shipped_files(

@@ -68,6 +68,7 @@ def wait_for_moves(agent: Client, node: str, within_s: float = DRAINED_WITHIN_S)
 
 def rebalancing_notice(agent: Client, activated: str) -> str | None:
     view = wait_for_view(agent, _STORED_WITHIN_S, lambda view: awaited_mode(view, activated, "active"))
-    if services := found_at(view.schedule, "state", "_cluster", "rebalancing", "daemons"):
+    services = found_at(view.schedule, "state", "_cluster", "rebalancing", "daemons")
+    if services and isinstance(services, list):
         return f"replicas of {', '.join(services)} share a node; rebalancing starts in {STABLE_MS // 60_000} minutes"
     return None

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
+import msgspec
+
 from manor.deployment.one_off import declared_daemons
 from manor.deployment.services import ClusterView, role_state
 from manor.verwalter.schedule import found_at
@@ -112,9 +114,8 @@ def _tie(
         if any(pin is not None and pin.host == node for pin in pins):
             return Tie.VOLUME
     daemon = declared_daemons(view, project).get(service, Daemon())
-    if isinstance(daemon.instances, PerNode) or service in (
-        found_at(view.schedule, "roles", project, "per_node") or ()
-    ):
+    per_node = msgspec.convert(found_at(view.schedule, "roles", project, "per_node") or [], list[str])
+    if isinstance(daemon.instances, PerNode) or service in per_node:
         return Tie.GLOBAL
     if not others:
         return Tie.NO_NODE

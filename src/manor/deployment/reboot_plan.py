@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from msgspec import convert
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
@@ -63,7 +64,7 @@ def pauses(view: ClusterView, names: Sequence[str]) -> dict[str, list[Resident]]
 
 def awaited_routes(view: ClusterView) -> str | None:
     """An older node reports no generation."""
-    generation = found_at(view.schedule, "network", "generation") or 0
+    generation = convert(found_at(view.schedule, "network", "generation") or 0, int)
     behind = [
         name
         for name, node in view.nodes.items()

@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import msgspec
 
 from manor.config.errors import visible
 from manor.delivery.progress import Display
-from manor.deployment.release import DeployFailed
+from manor.deployment.release import DeployFailed, Release
 from manor.deployment.rollout import LEADER_WITHIN_S, leader_problem
 from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.provision.clusters import Cluster
 from manor.verwalter.health.client import fetch_problems
-from manor.verwalter.models import RoleInfo
+from manor.verwalter.models import Kind, RoleInfo
 from manor.verwalter.projects.releases import ReleaseInfo
 from manor.verwalter.scheduler.verdict import Verdict
+from manor.verwalter.scheduler.versions import UpdateWatch
 
 _POLL_S: Final = 1.0
 
@@ -34,11 +35,21 @@ def fetch_releases(agent: Client, role: str) -> list[ReleaseInfo] | None:
 
 
 def report_verdicts(
-    cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display, *, wait: bool
+    cluster: Cluster,
+    agent: Client,
+    targets: Mapping[str, str],
+    display: Display,
+    *,
+    wait: bool,
+    watch_s: Mapping[str, float] = {},
 ) -> None:
-    """Say which versions are still watched, and with `wait` how that ends. Raises DeployFailed for a bad one."""
+    """Say which versions are still watched, and with `wait` how that ends. Raises DeployFailed for a bad one.
+
+    `watch_s` says how long to observe a role's first release, which the cluster has nothing to compare with.
+    """
     left = dict(targets)
     announced = set()
+    began_at = time.monotonic()
     answered_at = time.monotonic()
     while left:
         name, version = next(iter(left.items()))
@@ -46,6 +57,7 @@ def report_verdicts(
             verdict = _fetch_verdict(agent, name, version, thorough=wait)
             if wait and (lost := leader_problem(fetch_problems(agent).problems)):
                 raise NoConnection(lost.message)
+            is_first = wait and verdict is None and name in watch_s and _is_healthy_first(agent, name, version)
         except ClientError as error:
             if not wait:  # the deployment itself has succeeded
                 return
@@ -55,6 +67,16 @@ def report_verdicts(
             agent = cluster.another_agent()
             continue
         answered_at = time.monotonic()
+        if is_first:
+            if name not in announced:
+                announced.add(name)
+                display.say(f"{name}: {version} is the first release; observing it for {watch_s[name]:.0f} s")
+            if answered_at - began_at < watch_s[name]:
+                time.sleep(_POLL_S)
+            else:
+                display.say(f"{name}: {version} has no crash loop, and no service that fails many requests")
+                del left[name]
+            continue
         is_watched = verdict is not None and verdict.outcome == "watching"
         if verdict is not None and is_watched and name not in announced:
             announced.add(name)
@@ -66,6 +88,31 @@ def report_verdicts(
         if wait or (verdict is not None and not is_watched):
             display.say(_describe_outcome(name, version, verdict))
         del left[name]
+
+
+def watch_seconds(releases: Iterable[Release]) -> dict[str, float]:
+    """By role, unless its watch is off."""
+    watches = {one.name: msgspec.convert(one.metadata.get("update_watch") or {}, UpdateWatch) for one in releases}
+    return {name: watch.seconds for name, watch in watches.items() if watch.action != "off"}
+
+
+def _is_healthy_first(agent: Client, name: str, version: str) -> bool:
+    """False if another release has served before. Raises DeployFailed if none has, and this one fails."""
+    role = msgspec.convert(agent.get("/v1/roles").get(name) or {}, RoleInfo)
+    if role.rollback_to is not None or role.version != version:
+        return False
+    failures = [f"{service}: {cause}" for service, cause in role.given_up.items()]
+    failures += [
+        problem.message
+        for problem in fetch_problems(agent).problems
+        if problem.role == name and problem.kind in (Kind.CRASH_LOOP, Kind.REQUESTS_FAILING)
+    ]
+    if failures:
+        raise DeployFailed(
+            f"{name}: {version} is failing: {visible(failures[0])}\n"
+            f"There is no release to go back to. Deploy a fix; `manor logs {name}` shows more."
+        )
+    return True
 
 
 def _fetch_verdict(agent: Client, name: str, version: str, *, thorough: bool) -> Verdict | None:
