@@ -3,8 +3,10 @@
 from types import SimpleNamespace
 
 import msgspec
+import pytest
 
 from manor.deployment import served_routes
+from manor.deployment.release import DeployFailed
 from manor.verwalter.ingress.routes import declared_routes
 from manor.verwalter.ingress.status import routes_digest
 
@@ -53,6 +55,13 @@ def test_a_port_that_a_load_balancer_may_reach_is_printed_with_a_warning():
     closed = [{"port": "443/tcp", "cause": "a rule", "remedy": "open it", "open_to": "eth1"}]
     warning = "warning: on a, 443/tcp is open only to eth1: a rule; for other clients, open it"
     assert printed({"a": node(closed=closed)}) == [warning, PORT, URL]
+
+
+def test_a_port_that_no_node_can_open_fails_the_deployment():
+    taken = node({"text": "in use", "port": "8000/tcp", "cannot_bind": True})
+    assert PORT in printed({"a": taken, "b": node()})
+    with pytest.raises(DeployFailed, match="no node serves port 8000 of shop/web"):
+        printed({"a": taken, "b": taken})
 
 
 def test_silence_confirms_nothing(monkeypatch):

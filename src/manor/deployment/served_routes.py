@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from manor.deployment.published_routes import describe_routes, site_urls
+from manor.deployment.release import DeployFailed
 from manor.deployment.services import schedule_of
 from manor.http.client import Client, ClientError
 from manor.verwalter.health.snapshot import name_nodes
@@ -30,12 +31,16 @@ class _Survey:
     served: list[tuple[Route, str]] = field(default_factory=list)
     causes: dict[tuple[str, str], set[str]] = field(default_factory=lambda: defaultdict(set))
     restrictions: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    refused: set[tuple[str, str]] = field(default_factory=set)  # routes whose port an ingress cannot open
     too_old: set[str] = field(default_factory=set)
     patience_s: float = 0.0  # for what is still unconfirmed
 
 
 def describe_served(agent: Client, routes: Sequence[Route]) -> Iterator[str]:
-    """Nodes apply routes while the instances start, so there is usually nothing to wait for."""
+    """Nodes apply routes while the instances start, so there is usually nothing to wait for.
+
+    Ends with DeployFailed if no node can open a route's ports. A firewall may close one on purpose, so that only warns.
+    """
     if not routes:
         return
     try:
@@ -57,6 +62,9 @@ def describe_served(agent: Client, routes: Sequence[Route]) -> Iterator[str]:
     for domain, url in zip(domains, site_urls(agent, domains), strict=True):
         if (domain, "443/tcp" if url.startswith("https:") else "80/tcp") in open_ports:
             yield url
+    if lost := sorted(survey.refused - {(route.service, str(route)) for route, _ in survey.served}):
+        listed = ", ".join(f"{route} of {service}" for service, route in lost)
+        raise DeployFailed(f"the release runs, but no node serves {listed}; free the port, or publish another")
 
 
 def _wait_for_nodes(agent: Client, routes: Sequence[Route]) -> _Survey:
@@ -108,6 +116,8 @@ def _cause(route: Route, port: str, report: NodeReport | None, digest: int, surv
         for fault in report.ingress.faults:
             is_of_role = not fault.roles or route.role in fault.roles
             if is_of_role and fault.port in (None, port) and fault.domain in (None, route.domain):
+                if fault.cannot_bind:
+                    survey.refused.add((route.service, str(route)))
                 return fault.text.removeprefix(f"{route.service}: ")
         if route.loopback:
             return None

@@ -312,6 +312,7 @@ export type IngressFault = {
   port?: string | null
   domain?: string | null
   roles?: Array<string>
+  cannot_bind?: boolean
 }
 
 export type IngressStatus = {

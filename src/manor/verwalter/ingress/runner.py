@@ -255,7 +255,7 @@ class Nginx:
                     self._half_taken.add(listener._replace(address="0.0.0.0"))
                     remedy = "stop the program that uses it, or publish another"
                     text = f"{route.service}: cannot open port {listener.port}: {error.strerror}; {remedy}"
-                    problems.append(IngressFault(text, port=f"{listener.port}/{listener.protocol}"))
+                    problems.append(IngressFault(text, port=f"{listener.port}/{listener.protocol}", cannot_bind=True))
         return available
 
     def _write_certificates(self, plan: IngressPlan, problems: list[IngressFault]) -> dict[str, str]:

@@ -21,6 +21,7 @@ class IngressFault(msgspec.Struct, frozen=True):
     port: str | None = None
     domain: str | None = None
     roles: list[str] = []
+    cannot_bind: bool = False
 
 
 class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
