@@ -56,6 +56,8 @@ def write_images(directory):
 class Computer:
     """A shell in `home/hello`, whose `ssh` and `curl` reach the nodes as NAME.example.com."""
 
+    timeout_s = COMMAND_TIMEOUT_S
+
     def __init__(self, cluster, home, key):
         self.home = home
         self.project = home / "hello"
@@ -101,7 +103,7 @@ class Computer:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=COMMAND_TIMEOUT_S,
+            timeout=self.timeout_s,
         )
         print(f"$ {command}\n{done.stdout}", flush=True)
         assert done.returncode == status, f"{command}: {done.stdout}"
@@ -141,7 +143,7 @@ def check_secret_and_memory_limit(cluster, laptop, registry):
     percent_mib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 100 >> 20
     percent = 300 // percent_mib + 1
     with cluster.file("node1", "/etc/manor/builds.yaml").open("a") as limits:
-        limits.write(f"memory-percent: {percent}\n")
+        limits.write(f"memory-percent: {percent}\nswap-percent: 0\n")
     dockerfile.write_text(f"{base}RUN dd if=/dev/zero of=/dev/null count=1 bs={percent * percent_mib + 100}M\n")
     assert "`memory-percent`" in laptop.run("manor run -T tool", status=1)
 

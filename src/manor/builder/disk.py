@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
 from manor.builder.config import BuildConfig
+from manor.config.errors import ManorError
 from manor.delivery.build_protocol import CACHES
 from manor.kernel import mounts
 from manor.kernel.loop_devices import BLOCK_BYTES, attached_loop_device
@@ -27,13 +29,23 @@ def try_lock(path: Path) -> int | None:
 
 def evict_caches(config: BuildConfig) -> None:
     """Delete the least recently used idle caches beyond `cache-size`."""
+    limit = config.idle_bytes(shutil.disk_usage(CACHES).total)
     total = 0
     for path in sorted(CACHES.glob("*.img"), key=_last_use, reverse=True):
         if (file := try_lock(path)) is not None:
             total += os.fstat(file).st_blocks * 512
-            if total > config.cache_size:
+            if total > limit:
                 path.unlink()
             os.close(file)
+
+
+def make_space(free_bytes: int) -> bool:
+    """Delete idle caches, the least recently used first, until this much is free. Returns whether it is."""
+    for path in sorted(CACHES.glob("*.img"), key=_last_use):
+        if shutil.disk_usage(CACHES).free < free_bytes and (file := try_lock(path)) is not None:
+            path.unlink()
+            os.close(file)
+    return shutil.disk_usage(CACHES).free >= free_bytes
 
 
 def _last_use(path: Path) -> float:
@@ -59,5 +71,10 @@ def _mount(file: int, target: Path) -> None:
     """Without `nosuid` and `nodev`: buildah could not remount a secret. The build can create no device, and has
     no-new-privileges.
     """
-    with attached_loop_device(file, target.parent) as device:
+    with contextlib.ExitStack() as stack:
+        try:
+            device = stack.enter_context(attached_loop_device(file, target.parent))
+        except OSError as error:
+            remedy = "run `modprobe loop` there, or deploy from a computer that can build"
+            raise ManorError(f"this node has no loop device for the build ({error.strerror}); {remedy}") from error
         mounts.mount(device, target, "ext4", 0, "discard,noinit_itable")

@@ -48,9 +48,10 @@ def _supervise(connection: socket.socket, project: str) -> None:
     config = load_file(CONFIG, BuildConfig, LITHOS).value if CONFIG.exists() else BuildConfig()
     _install_programs(connection)
     limits = [f"CPUQuota={config.cpu_percent * (os.cpu_count() or 1)}%", f"MemoryMax={config.memory_percent}%"]
-    limits.append("MemorySwapMax=0")  # or a build at its limit would fill the swap space
+    limits.append(f"MemorySwapMax={_swap_bytes() * config.swap_percent // 100}")
     subprocess.run(["systemctl", "set-property", "--runtime", "manorbuild.slice", *limits], check=True)
-    while (cache := disk.try_lock(CACHES / f"{project}.img")) is None:
+    cache_file = CACHES / f"{project}.img"
+    while (cache := disk.try_lock(cache_file)) is None:
         _keep_waiting(connection, f"waiting for another build of {project}")
     disk.evict_caches(config)
     namespaces.enter_private_mounts()
@@ -62,7 +63,7 @@ def _supervise(connection: socket.socket, project: str) -> None:
     root.mkdir(exist_ok=True)
     mounts.mount("root", root, "tmpfs", mounts.MS_NOSUID, "mode=755")
     (root / "disk").mkdir()
-    disk.mount_cache(cache, config.disk, root / "disk", sandbox.FIRST_ID)
+    disk.mount_cache(cache, config.project_bytes(shutil.disk_usage(CACHES).total), root / "disk", sandbox.FIRST_ID)
     namespaces.unshare(namespaces.NEWPID)
     if (worker := os.fork()) == 0:
         sandbox.become_worker(root, network, users)
@@ -70,16 +71,25 @@ def _supervise(connection: socket.socket, project: str) -> None:
     closed.register(connection, select.POLLRDHUP)
     while not closed.poll(POLL_S * 1000):
         if os.waitpid(worker, os.WNOHANG)[0]:
-            raise ManorError(f"the build was killed; if it lacked memory, raise `memory-percent` in {CONFIG}")
-        if shutil.disk_usage(CACHES).free < FREE_BYTES_MIN:
+            raise ManorError(
+                f"the build was killed; if it lacked memory, add swap or raise `memory-percent` in {CONFIG}"
+            )
+        if not disk.make_space(FREE_BYTES_MIN):
             os.kill(worker, 9)
+            cache_file.unlink()  # or the disk would stay full, for the services and for the next build
             raise ManorError(f"less than 1 GiB is free in {CACHES}; free some space")
+
+
+def _swap_bytes() -> int:
+    devices = Path("/proc/swaps").read_text().splitlines()[1:] if os.path.exists("/proc/swaps") else []
+    return sum(int(line.split()[-3]) for line in devices) << 10
 
 
 def _install_programs(connection: socket.socket) -> None:
     """Only a node that builds needs them. apt has a unit of its own, so that Ctrl-C does not interrupt dpkg."""
     if missing := [package for program, package in PACKAGES.items() if not shutil.which(program)]:
         unit = ["systemd-run", "--quiet", "--wait", "--collect", "--setenv=DEBIAN_FRONTEND=noninteractive"]
+        unit.append("--setenv=NEEDRESTART_SUSPEND=1")  # Ubuntu's needrestart would restart daemons, and this build
         apt = subprocess.Popen([*unit, "sh", "-c", INSTALL, "sh", *missing], stdin=subprocess.DEVNULL)
         while apt.poll() is None:
             _keep_waiting(connection, f"installing {', '.join(missing)}")

@@ -139,7 +139,7 @@ class Worker:
         elif _oom_kills() == earlier_kills:
             self._output.put(Reply(error="the build failed"))
         else:
-            hint = f"a process was killed for lack of memory (see `memory-percent` in {protocol.CONFIG})"
+            hint = f"a process was killed for lack of memory (add swap, or raise `memory-percent` in {protocol.CONFIG})"
             self._output.put(Reply(error=f"the build failed, and {hint}"))
 
     def _progress(self) -> Reply:
