@@ -30,10 +30,11 @@ LAST_LINES: Final = 50
 MEDIA_TYPE: Final = "application/vnd.docker"
 SNAPSHOTTER: Final = "io.containerd.snapshotter.v1"
 GZIP_MAGIC: Final = b"\x1f\x8b"
+_API_WITH_SAVE_PLATFORM: Final = (1, 48)  # Docker 28
 
 
 class IncompleteImage(PreparationError):
-    """The containerd image store does not pull a layer that it has in another compression, and then cannot save it."""
+    """The containerd image store saved another platform, or left out a layer that it has in another compression."""
 
 
 class _SavedImage(msgspec.Struct, rename="pascal"):
@@ -56,7 +57,7 @@ def pull_image(name: str, architecture: str | None, to: Path, *, refresh: bool) 
             if not (is_present and exports_layouts()):  # that store also gives a digest to what was never pushed
                 raise PreparationError(problem)
             warn(f"{problem}; using the `{name}` that Docker has")
-    _export(name, to)
+    _export_architecture(name, wanted, to)
     known_as = _docker("image", "inspect", "--format={{range .RepoDigests}}{{.}} {{end}}", "--", name).stdout.split()
     if digests := [other.partition("@")[2] for other in known_as if _repository(other) == _repository(name)]:
         (to / DIGEST_FILE).write_text(digests[0])
@@ -116,8 +117,22 @@ def _build(arguments: Sequence[str], secret_values: Iterable[str]) -> None:
         raise StepFailed(f"Docker failed: {_last_line(''.join(causes[-1:]))}{tail}")
 
 
-def _export(name: str, to: Path) -> None:
-    command = ["docker", "save", "--", name]
+def _export_architecture(name: str, architecture: str, to: Path) -> None:
+    """The containerd store keeps several platforms under one name, and prefers the engine's own when it saves."""
+    if not exports_layouts():
+        _export(name, to)
+        return
+    negotiated = _docker("version", "--format={{.Client.APIVersion}}").stdout
+    can_choose = tuple(map(int, re.findall(r"\d+", negotiated)[:2])) >= _API_WITH_SAVE_PLATFORM
+    _export(name, to, [f"--platform=linux/{architecture}"] if can_choose else [])
+    digest = msgspec.json.decode((to / "manifest.json").read_bytes())["config"]["digest"]
+    saved = msgspec.json.decode((to / digest.removeprefix("sha256:")).read_bytes()).get("architecture")
+    if saved and saved != architecture:
+        raise IncompleteImage(f"`docker save` gave {saved} instead of {architecture}, so Docker 28 or skopeo is needed")
+
+
+def _export(name: str, to: Path, options: Sequence[str] = ()) -> None:
+    command = ["docker", "save", *options, "--", name]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None
         try:
