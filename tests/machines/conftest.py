@@ -4,6 +4,7 @@ MANOR_MACHINES names the Debian releases ("12 13"); without it these tests are n
 MANOR_MACHINES_PACKAGE names a package to test instead of this checkout's.
 """
 
+import contextlib
 import fcntl
 import os
 from pathlib import Path
@@ -13,20 +14,27 @@ import pytest
 from manor.packaging.deb import build_package
 from manor.packaging.targets import Target
 from tests.machines.debian import CACHE, PYTHONS
-from tests.machines.image import build_image
+from tests.machines.image import PLAIN, build_image
 from tests.machines.node import DAEMONS, Node
 
 RELEASES = os.environ.get("MANOR_MACHINES", "").split()
 collect_ignore_glob = [] if RELEASES else ["test_*.py"]
 
 
+@contextlib.contextmanager
+def locked_image(release, variant=PLAIN):
+    """Yield an image, which no other run replaces meanwhile, and the package in it."""
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with open(CACHE / f"{release}-{variant.name}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        package = Path(os.environ.get("MANOR_MACHINES_PACKAGE") or build_package(Target("amd64", PYTHONS[release])))
+        yield build_image(release, package, variant), package.absolute()
+
+
 @pytest.fixture(scope="session", params=RELEASES, ids="debian{}".format)
 def image(request):
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with open(CACHE / f"{request.param}.lock", "w") as lock:  # another run would replace the image
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        package = os.environ.get("MANOR_MACHINES_PACKAGE") or build_package(Target("amd64", PYTHONS[request.param]))
-        yield build_image(request.param, Path(package))
+    with locked_image(request.param) as (directory, _):
+        yield directory
 
 
 @pytest.fixture(scope="session")

@@ -13,10 +13,10 @@ SYSTEM = "linux-image-cloud-amd64 systemd-sysv udev dbus kmod busybox-static ipr
 CONTROL = Path(__file__).parents[2] / "packaging/control/control"
 
 
-def base_archive(release):
+def base_archive(release, more_packages=()):
     """The root filesystem of Debian `release`, without manor."""
     depends = re.search(r"^Depends: (.*)", CONTROL.read_text(), re.MULTILINE)[1]
-    packages = ",".join(sorted({*SYSTEM.split(), *(entry.split()[0] for entry in depends.split(","))}))
+    packages = ",".join(sorted({*SYSTEM.split(), *more_packages, *(entry.split()[0] for entry in depends.split(","))}))
     archive = CACHE / f"debian-{release}-{hashlib.sha256(packages.encode()).hexdigest()[:12]}.tar"
     if not archive.exists():
         CACHE.mkdir(parents=True, exist_ok=True)

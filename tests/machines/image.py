@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import tempfile
 from pathlib import Path
+from typing import NamedTuple
 
 from tests.machines.debian import CACHE, base_archive
 
@@ -20,37 +21,51 @@ exec /busybox switch_root /root /sbin/init
 """
 
 
-def build_image(release, package):
-    """Return the directory with `disk`, `kernel` and `initramfs`. Only the newest of each release is cached."""
-    base = base_archive(release)
-    digest = hashlib.sha256(base.name.encode() + _run("qemu-system-x86_64", "--version"))
+class Variant(NamedTuple):
+    """What a machine has besides Debian and manor. The scripts run in its root, before and after manor is installed."""
+
+    name: str = "image"
+    packages: tuple[str, ...] = ()
+    before: str = ""
+    after: str = ""
+    disk: str = "2G"
+
+
+PLAIN = Variant()
+
+
+def build_image(release, package, variant=PLAIN):
+    """Return the directory with `disk`, `kernel` and `initramfs`. Only the newest of each kind is cached."""
+    base = base_archive(release, variant.packages)
+    digest = hashlib.sha256(f"{base.name}{variant}".encode() + _run("qemu-system-x86_64", "--version"))
     for path in (package, HERE / "image.py", HERE / "qemu.py", *sorted(GUEST_FILES.rglob("*"))):
         if path.is_file():
             digest.update(path.read_bytes())
-    image = CACHE / f"image-{release}-{digest.hexdigest()[:12]}"
+    image = CACHE / f"{variant.name}-{release}-{digest.hexdigest()[:12]}"
     if (image / "disk").exists():
         return image
-    for old in CACHE.glob(f"image-{release}-*"):
+    for old in CACHE.glob(f"{variant.name}-{release}-*"):
         shutil.rmtree(old)
     image.mkdir()
     with tempfile.TemporaryDirectory(dir=image) as name:
         root, disk = Path(name, "root"), Path(name, "disk")
         root.mkdir()
         _run("tar", "--numeric-owner", "-xf", base, "-C", root)
-        _install(root, package)
+        _install(root, package, variant)
         next(root.glob("boot/vmlinuz-*")).rename(image / "kernel")
         (image / "initramfs").write_bytes(_initramfs(root, Path(name, "initramfs")))
-        _run("mke2fs", "-q", "-t", "ext4", "-E", "lazy_itable_init=0", "-d", root, disk, "2G")
+        _run("mke2fs", "-q", "-t", "ext4", "-E", "lazy_itable_init=0", "-d", root, disk, variant.disk)
         disk.rename(image / "disk")
     return image
 
 
-def _install(root, package):
+def _install(root, package, variant):
     """Install on the host's CPU, which is far faster than emulation. Only lithos starts at boot."""
     shutil.copy(package, root / "manor.deb")
     shutil.copytree(GUEST_FILES, root, dirs_exist_ok=True)
     script = f"""
         mount -t proc proc /proc
+        {variant.before}
         dpkg --force-unsafe-io --install /manor.deb
         rm /manor.deb
         systemctl enable lithos test-shell
@@ -65,6 +80,7 @@ def _install(root, package):
         touch etc/hosts etc/resolv.conf
         cp /bin/busybox bin/
         for name in sh sleep; do ln -s busybox bin/$name; done
+        {variant.after}
     """
     _run("unshare", "--mount", "chroot", root, "sh", "-ec", script)
 

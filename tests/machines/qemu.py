@@ -1,4 +1,4 @@
-"""One QEMU virtual machine without a network, controlled through a serial port and the QEMU monitor (QMP)."""
+"""One QEMU virtual machine, controlled through a serial port and the QEMU monitor (QMP)."""
 
 import contextlib
 import json
@@ -23,6 +23,9 @@ def _accelerator():
 
 class Machine:
     """Writes only to `directory`. After `save`, that directory is a snapshot from which other machines can resume."""
+
+    memory_mb = MEMORY_MB
+    devices = ()  # more options for QEMU
 
     def __init__(self, image, directory, snapshot=None):
         self._image, self._directory, self._snapshot = image, directory, snapshot
@@ -108,7 +111,7 @@ class Machine:
         (self._shell, shell), (self._qmp, qmp) = self._channel(), self._channel()
         command = [
             "setpriv", "--pdeathsig", "KILL", "qemu-system-x86_64", "-nodefaults", "-no-reboot", "-display", "none",
-            "-accel", _accelerator(), "-m", str(MEMORY_MB),
+            "-accel", _accelerator(), "-m", str(self.memory_mb), *self.devices,
             "-cpu", "Nehalem,+rdrand",  # the oldest that NumPy supports; AVX is slow to emulate
             "-kernel", self._image / "kernel", "-initrd", self._image / "initramfs",
             "-append", f"console=ttyS0 quiet panic=-1 {FAST_BOOT}",

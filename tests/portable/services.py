@@ -82,9 +82,9 @@ def name_server(cluster, node, address):
 
 
 @contextlib.contextmanager
-def private_registry(cluster, directory, layouts):
-    """Serve OCI layouts, by `NAME:TAG`, on the cluster's bridge, and let builds reach it. Yields its name and port."""
-    address, port = cluster.record.host_address.partition("/")[0], free_port()
+def serve_registry(address, directory, layouts):
+    """Serve OCI layouts, by `NAME:TAG`, on a local address. Yields the port."""
+    port = free_port()
     directory.mkdir()
     (directory / "htpasswd").write_text(f"{USER}:{BCRYPT}\n")
     config = {
@@ -94,24 +94,36 @@ def private_registry(cluster, directory, layouts):
         "auth": {"htpasswd": {"realm": "test", "path": str(directory / "htpasswd")}},
     }
     (directory / "config.json").write_text(json.dumps(config))
-    files = {
-        "/etc/containers/registries.conf.d/test.conf": f'[[registry]]\nlocation = "{HOST}:{port}"\ninsecure = true\n',
-        "/etc/manor/builds.yaml": f"allow-networks: [{address}]\ndisk: 1Gi\n",
-    }
     with contextlib.ExitStack() as stack:
         quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         process = stack.enter_context(
             subprocess.Popen(["docker-registry", "serve", directory / "config.json"], **quiet)
         )
         stack.callback(process.kill)
-        for node in cluster.names:
-            stack.enter_context(name_server(cluster, node, address))
-            for path, text in files.items():
-                cluster.file(node, path).parent.mkdir(parents=True, exist_ok=True)
-                cluster.file(node, path).write_text(text)
         wait_until("the registry", lambda: socket.create_connection((address, port)), within_s=60)[0].close()
         copy = ["skopeo", "copy", "--quiet", "--dest-tls-verify=false", f"--dest-creds={USER}:{PASSWORD}"]
         for name, layout in layouts.items():
             target, direct = f"docker://{address}:{port}/{name}", os.environ | {"NO_PROXY": address}
             subprocess.run([*copy, f"oci:{layout}", target], env=direct, check=True)
+        yield port
+
+
+def registry_files(address, port):
+    """The files that let a node's builds pull from HOST."""
+    return {
+        "/etc/containers/registries.conf.d/test.conf": f'[[registry]]\nlocation = "{HOST}:{port}"\ninsecure = true\n',
+        "/etc/manor/builds.yaml": f"allow-networks: [{address}]\ndisk: 1Gi\n",
+    }
+
+
+@contextlib.contextmanager
+def private_registry(cluster, directory, layouts):
+    """Serve a registry on the cluster's bridge, and let builds reach it. Yields its name and port."""
+    address = cluster.record.host_address.partition("/")[0]
+    with serve_registry(address, directory, layouts) as port, contextlib.ExitStack() as stack:
+        for node in cluster.names:
+            stack.enter_context(name_server(cluster, node, address))
+            for path, text in registry_files(address, port).items():
+                cluster.file(node, path).parent.mkdir(parents=True, exist_ok=True)
+                cluster.file(node, path).write_text(text)
         yield f"{HOST}:{port}"

@@ -136,7 +136,7 @@ def launch(plan: Plan, stdio: Sequence[int | None], around: LaunchOptions, init:
                 *_mount_options(plan, descriptors, inner, init),
                 "--chdir", "/",
             ]  # fmt: skip
-            outer = [init, "--before", *before, "--"] if before else []
+            outer = [init, "--before", *before, "--"] if init else []  # AppArmor attaches manor's profile to it
             outer += [BWRAP, "--args", descriptors.words(options)]
         words = [*outer, "--", INIT_INSIDE, *inner, "--", *plan["argv"]]
         empty = descriptors.empty() if stdio[0] is None else stdio[0]

@@ -79,10 +79,21 @@ def build_package(target: Target | None = None, version: str | None = None, dire
 
 
 def apparmor_profile(commands: Path) -> str:
-    """Return the profile that lets `vagga` and `manor` in a directory create user namespaces."""
+    """Return the profile that lets `vagga` and `manor` in a directory create user namespaces and containers."""
     literal = re.sub(r'[][{}*?^"\\]', r"\\\g<0>", str(commands))
     suffix = blake2b(os.fsencode(commands), digest_size=4).hexdigest()  # one profile per installation
-    return (TEMPLATES / "apparmor.in").read_text().replace("@NAME@", f"manor-{suffix}").replace("@COMMANDS@", literal)
+    snaps = "  /usr/bin/snap pux,  # a snap, such as Docker's, runs only under its own profile\n"
+    return "abi <abi/4.0>,\n\n" + _inherited_profile(f"manor-{suffix}", f"{literal}/{{vagga,manor}}", snaps)
+
+
+def _node_profiles() -> str:
+    """Builds start from vagga, and every container of lithos from manor-init, whichever program launches it."""
+    init = f"/{HOME}/lib/python3.*/site-packages/manor/{sources.INIT}"
+    return f"{apparmor_profile(Path('/', HOME, 'bin'))}\n{_inherited_profile('manor-containers', init)}"
+
+
+def _inherited_profile(name: str, programs: str, rules: str = "") -> str:
+    return _render(TEMPLATES / "apparmor.in", {"NAME": name, "PROGRAMS": programs, "RULES": rules}).content.decode()
 
 
 @contextlib.contextmanager
@@ -167,7 +178,7 @@ def _system_files() -> dict[str, File]:
     for path in sources.walk(TEMPLATES / "root"):  # its completions replace the generated ones
         name, file = str(path.relative_to(TEMPLATES / "root")), _read(path)
         files[name] = file._replace(mode=MODES.get(name, file.mode))
-    return files | {"usr/share/manor/apparmor": File(apparmor_profile(Path("/", HOME, "bin")).encode())}
+    return files | {"usr/share/manor/apparmor": File(_node_profiles().encode())}
 
 
 def _documentation(version: str) -> dict[str, File]:
