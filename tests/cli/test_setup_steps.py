@@ -94,6 +94,16 @@ def test_one_machine_that_will_not_do_keeps_all_as_they_are(monkeypatch: pytest.
         setup.setup(Cluster("c", tmp_path, ClusterFile()), options, LinesDisplay())
 
 
+def test_an_unmet_requirement_stops_setup_before_it_installs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    reach_machines(monkeypatch)
+    output = "".join(f"{name}={value}\n" for name, value in GOOD.items()) + "disabled_namespaces=user\n"
+    monkeypatch.setattr(clusters.Remote, "run", lambda *_: output)
+    monkeypatch.setattr(preflight, "time", SimpleNamespace(time=lambda: 1000))
+    monkeypatch.setattr(setup, "install", lambda *_: pytest.fail("installed"))
+    with pytest.raises(ManorError, match=r"web1: user namespaces are turned off; .*\nnothing was changed"):
+        setup.setup(Cluster("c", tmp_path, ClusterFile()), main.parser().parse_args(["web1"]), LinesDisplay())
+
+
 def test_a_mistake_in_the_files_is_found_before_anything_is_installed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -7,13 +7,12 @@ from dataclasses import replace
 import pytest
 
 from manor.cli.doctor.addresses import check_encryption, lost_addresses, stale_endpoints
-from manor.delivery.progress import LinesDisplay
 from manor.provision import network_plan
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.network_plan import NetworkPlan, NetworkPlanner
 from manor.provision.node_state import NodeState, Peer
-from manor.provision.preflight import gather_facts
+from manor.provision.preflight import FACTS_SCRIPT, parse_facts
 from manor.provision.record import Member, NetworkChoice, Record, WireguardPeer
 from manor.provision.survey import Survey
 
@@ -71,7 +70,7 @@ class Servers:
             self.add_rule("router", "postrouting", f"ip saddr {inner} snat to {PUBLIC[name]}", "nat")
 
     def facts(self, guesses=PUBLIC, **changes):
-        found = [gather_facts(self.cluster.remote(name), None, LinesDisplay()) for name in guesses]
+        found = [parse_facts(name, self.cluster.remote(name).run(FACTS_SCRIPT, ""), 0) for name in guesses]
         return [replace(node, name=node.login, address=guesses[node.login], **changes) for node in found]
 
     def plan(self, guesses=PUBLIC, survey=None, has_ufw=False, **choice):

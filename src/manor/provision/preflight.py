@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from manor.delivery.progress import Display
@@ -12,6 +12,7 @@ from manor.packaging.targets import MACHINES, SYSTEMS, is_supported
 from manor.provision.clusters import CANTAL_PORT, VERWALTER_PORT, Remote
 from manor.provision.errors import SetupFailed as SetupFailed
 from manor.provision.packages import Package
+from manor.provision.requirements import Unmet, find_unmet
 from manor.trust.node_name import PRINT_NODE_NAME
 
 CLOCK_WARNING_S: Final = 2.0
@@ -32,6 +33,7 @@ echo "name=$(@NODE_NAME@)"
 [ -s /etc/machine-id ] || systemd-machine-id-setup >/dev/null 2>&1 || true
 echo "machine_id=$(cat /etc/machine-id)"
 echo "package=$(dpkg-query -W -f '${db:Status-Status} ${Version}' manor 2>/dev/null | sed -n 's/^installed //p')"
+echo "package_python=$(sed -n 's/^version = //p' /usr/lib/manor/pyvenv.cfg 2>/dev/null | cut -d. -f1,2)"
 echo "half_installed=$(dpkg-query -W -f '${db:Status-Status}' manor 2>/dev/null | grep -cE '^half|^unp|^trig' || true)"
 echo "key=$(sha256sum /etc/manor/cluster.key 2>/dev/null | cut -c1-8)"
 if [ -n "$1" ]; then
@@ -75,12 +77,21 @@ class Facts:
     route_source: str = ""  # from which it reaches `peer` of `gather_facts`
     interfaces: Mapping[str, str] = field(default_factory=dict, hash=False)  # by IPv4 address
     has_ufw: bool = False
+    unmet: tuple[Unmet, ...] = ()
+    package_python: str = ""  # for which the installed manor was built
+
+    @property
+    def has_old_python(self) -> bool:
+        """Whether the system got a release upgrade since manor was installed."""
+        return self.package_python not in ("", self.python)
 
 
 def gather_facts(remote: Remote, interface: str | None, display: Display, peer: str = "") -> Facts:
     display.node(remote.login, "looking")
+    unmet = find_unmet(remote, display)  # first, because it waits for cloud-init
     began = time.time()
-    return parse_facts(remote.login, remote.run(FACTS_SCRIPT, interface or "", peer), (began + time.time()) / 2)
+    facts = parse_facts(remote.login, remote.run(FACTS_SCRIPT, interface or "", peer), (began + time.time()) / 2)
+    return replace(facts, unmet=unmet)
 
 
 def parse_facts(login: str, text: str, now: float) -> Facts:
@@ -97,6 +108,7 @@ def parse_facts(login: str, text: str, now: float) -> Facts:
         name=found["name"],
         machine_id=found["machine_id"],
         package=found["package"],
+        package_python=found.get("package_python", ""),
         half_installed=found["half_installed"] == "1",
         key=found.get("key", ""),
         address=found["address"],

@@ -49,6 +49,7 @@ from manor.provision.record import (
     with_settings,
     with_tokens,
 )
+from manor.provision.requirements import refuse_unmet
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import survey_after_failures
 from manor.trust.keys import generate_key
@@ -137,6 +138,8 @@ class _Setup:
         self.etc = self._choose_etc(settings)
         file.hosts = planning.known_hosts(self.survey, file)
         file.default_sandbox = settings.default_sandbox if options.default_sandbox is None else options.default_sandbox
+        unmet = [requirement for node in self.facts for requirement in node.unmet]
+        refuse_unmet(unmet, self.display, runs_compose=file.default_sandbox)
         file.wireguard_network = planning.wireguard_network(self.survey, settings, options)
         planning.require_all_members_for(self.survey, self._settings(), moves_a_member=self._moves_a_member())
         if file.etc is not None and not any(node.package for node in self.facts):  # no node can validate the files yet
@@ -197,7 +200,7 @@ class _Setup:
             self.display.say(f"cluster addresses: {', '.join(chosen)}")
 
     def _is_outdated(self, node: Facts) -> bool:
-        return bool(node.package) and node.package != self.packages[node.login].version
+        return bool(node.package) and (node.package != self.packages[node.login].version or node.has_old_python)
 
     def _say_what_was_found(self) -> None:
         survey, say = self.survey, self.display.say

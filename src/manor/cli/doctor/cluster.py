@@ -85,6 +85,9 @@ def compare_hosts(looked: Sequence[Facts]) -> Iterator[Finding]:
         if abs(one.clock_off_s) > CLOCK_WARNING_S:
             text = f"clock skew of {one.clock_off_s:+.0f} s from this machine; enable `systemd-timesyncd` or chrony"
             yield Finding(f"{one.login}: clock", Verdict.WARNING, text)
+        if one.has_old_python:
+            text = f"manor still uses Python {one.package_python}, which {one.system} does not update"
+            yield Finding(f"{one.login}: package", Verdict.WARNING, f"{text}; run `manor setup`")
     for what, values, remedy in (
         ("versions", {one.login: one.package for one in looked}, "run `manor setup` to install one version"),
         ("cluster keys", {one.login: one.key for one in looked}, "run `manor setup` to install one key"),

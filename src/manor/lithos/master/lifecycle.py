@@ -139,7 +139,8 @@ class MasterProcess:
         if places.records != self._places.records:
             what = f"`runtime-dir` was {self._places.runtime}, which holds the records of running containers"
             raise Fatal(f"{what}; stop lithos and start it, or change it back")
-        find_programs()
+        if _installation() is not None:  # otherwise manor-init has moved too
+            find_programs()
 
     async def _reconfigure(self, master: Master) -> bool:
         """Apply changed processes files, which is all that a deployment needs. False if a reload has more to do."""
@@ -254,9 +255,12 @@ class MasterProcess:
                     cgroups.remove(path, at=self._host.layout)
 
 
-def _installation() -> tuple[int, int]:
-    """Changes when the package is upgraded."""
-    status = os.stat(__file__)
+def _installation() -> tuple[int, int] | None:
+    """Changes when the package is upgraded. None after one for another Python, which has other paths."""
+    try:
+        status = os.stat(__file__)
+    except FileNotFoundError:
+        return None
     return status.st_ino, status.st_ctime_ns
 
 
