@@ -87,5 +87,5 @@ def server_and_laptop(image, directory):
         laptop.timeout_s = 1800
         laptop.log_in(REGISTRY)
         curlrc = laptop.home / ".curlrc"
-        curlrc.write_text(f"connect-to = :8000:127.0.0.1:{server.ports[8000]}\n{curlrc.read_text()}")
+        curlrc.write_text(curlrc.read_text().replace("::127.0.0.1:", f"::127.0.0.1:{server.ports[8000]}"))
         yield server, laptop

@@ -28,7 +28,7 @@ mkdir /run/bin
 PATH=/run/bin:$PATH
 fake systemd-detect-virt false
 fake systemctl true
-fake df 'echo; echo disk 0 0 9000'
+fake df 'echo; echo disk 0 0 9000000'
 """
 NO_VETH = """fake ip '[ "$4" != veth ]' """
 IPV6_ONLY = "ip link set lo up; ip -6 route add default dev lo"
@@ -99,7 +99,7 @@ def test_an_unprivileged_container_is_refused_for_any_cluster(tmp_path, prefix):
     ("condition", "expected"),
     [
         (IPV6_ONLY, "only for IPv6"),
-        ("fake df 'echo; echo disk 0 0 900'", "only 900 MiB are free"),
+        ("fake df 'echo; echo disk 0 0 921600'", "only 900 MiB are free"),
         ("cover /proc/meminfo 'MemTotal: 204800 kB'", "has 200 MiB of memory"),
         ("package half-configured", "has not finished installing a;"),
         ("""fake mknod '[ $1 != loop ] && /bin/mknod "$@"'""", "loop module, which builds"),

@@ -27,7 +27,7 @@ echo "system=$ID ${VERSION_ID:-}"
 echo "systemd=$([ -d /run/systemd/system ] && echo yes || echo no)"
 echo "architecture=$(dpkg --print-architecture 2>/dev/null || uname -m)"
 echo "python=$(dpkg-query -W -f '${Version}' python3 2>/dev/null)"
-echo "free_mib=$(df -Pm /var /usr | awk 'NR > 1 && (!least || $4 < least) { least = $4 } END { print least }')"
+echo "free_mib=$(df -Pk /var /usr | awk 'NR > 1 { print int($4 / 1024) }' | sort -n | head -n 1)"
 echo "time=$(date +%s.%N)"
 echo "name=$(@NODE_NAME@)"
 [ -s /etc/machine-id ] || systemd-machine-id-setup >/dev/null 2>&1 || true

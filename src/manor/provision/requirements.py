@@ -91,7 +91,7 @@ for path; do
     until [ -d "$path" ]; do path="$(dirname "$path")"; done
     echo "$path"
 done | uniq | while read -r path; do
-    df -Pm "$path" | awk 'NR == 2 { print "free_mib=" $4 }'
+    df -Pk "$path" | awk 'NR == 2 { print "free_mib=" int($4 / 1024) }'  # Rust's df has no -m
     python3 -ISc "$try_id_mapping" "$path"
     [ $? != 3 ] || echo "without_id_mapping=$path ($(findmnt -no FSTYPE -T "$path" | tail -n 1))"
 done
