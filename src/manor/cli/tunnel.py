@@ -14,7 +14,7 @@ from manor.cli.clusters import VERWALTER_PORT, Cluster
 from manor.http.client import Client, NoConnection
 from manor.http.ssh import tunnel_command
 
-TUNNEL_WITHIN_S: Final = 15.0
+TUNNEL_WITHIN_S: Final = 120.0  # includes the login, which is slow on a busy node
 TRY_EVERY_S: Final = 0.05
 PAGES_PORT: Final = 8380
 
@@ -44,8 +44,10 @@ def tunnel(cluster: Cluster, port: int = 0) -> Iterator[Client]:
             agent = Client(f"http://127.0.0.1:{port}", token=cluster.token)
             deadline = time.monotonic() + TUNNEL_WITHIN_S
             while not _answers(agent):
-                if ssh.poll() is not None or time.monotonic() > deadline:
+                if ssh.poll() is not None:
                     raise NoConnection(f"{login}: cannot forward port {port}; is it in use?")
+                if time.monotonic() > deadline:
+                    raise NoConnection(f"{login}: no response through the SSH tunnel in {TUNNEL_WITHIN_S:.0f} s")
                 time.sleep(TRY_EVERY_S)
             yield agent
         finally:
