@@ -72,3 +72,10 @@ def test_a_first_release_is_observed_and_fails_on_a_late_crash_loop(report, monk
     monkeypatch.setattr(verdicts, "fetch_problems", lambda _: SimpleNamespace(problems=next(looks)))
     with pytest.raises(DeployFailed, match="v2 is failing: worker keeps crashing"):
         report(*first, watch_s={"shop": 300})
+
+
+def test_failing_requests_are_no_success_although_the_old_release_had_no_traffic(report, monkeypatch):
+    failing = SimpleNamespace(role="shop", kind="requests_failing", message="web fails 600 of 600")
+    monkeypatch.setattr(verdicts, "fetch_problems", lambda _: SimpleNamespace(problems=[failing]))
+    with pytest.raises(DeployFailed, match="web fails 600 of 600"):
+        report(role("inconclusive"))

@@ -57,6 +57,11 @@ def report_verdicts(
             verdict = _fetch_verdict(agent, name, version, thorough=wait)
             if wait and (lost := leader_problem(fetch_problems(agent).problems)):
                 raise NoConnection(lost.message)
+            if wait and verdict is not None and verdict.outcome == "inconclusive" and (found := _failures(agent, name)):
+                raise DeployFailed(
+                    f"{name}: {version} is failing: {visible(found[0])}\n"
+                    f"It still runs, because the comparison was inconclusive; see `manor releases {version}`."
+                )
             is_first = wait and verdict is None and name in watch_s and _is_healthy_first(agent, name, version)
         except ClientError as error:
             if not wait:  # the deployment itself has succeeded
@@ -102,17 +107,18 @@ def _is_healthy_first(agent: Client, name: str, version: str) -> bool:
     if role.rollback_to is not None or role.version != version:
         return False
     failures = [f"{service}: {cause}" for service, cause in role.given_up.items()]
-    failures += [
-        problem.message
-        for problem in fetch_problems(agent).problems
-        if problem.role == name and problem.kind in (Kind.CRASH_LOOP, Kind.REQUESTS_FAILING)
-    ]
+    failures += _failures(agent, name)
     if failures:
         raise DeployFailed(
             f"{name}: {version} is failing: {visible(failures[0])}\n"
             f"There is no release to go back to. Deploy a fix; `manor logs {name}` shows more."
         )
     return True
+
+
+def _failures(agent: Client, name: str) -> list[str]:
+    problems = (problem for problem in fetch_problems(agent).problems if problem.role == name)
+    return [problem.message for problem in problems if problem.kind in (Kind.CRASH_LOOP, Kind.REQUESTS_FAILING)]
 
 
 def _fetch_verdict(agent: Client, name: str, version: str, *, thorough: bool) -> Verdict | None:
