@@ -39,7 +39,9 @@ def test_setup_and_the_daemons_agree_on_the_name(tmp_path, changes, keeps_name):
     assert printed.strip() == node_name(tmp_path) == ("Db.first" if keeps_name else socket.gethostname())
 
 
-@pytest.mark.parametrize("changes", [{}, {"machine_id": "2"}, {"cluster_keys": (), "record": None}])
+@pytest.mark.parametrize(
+    "changes", [{}, {"machine_id": "2"}, {"machine_id": "2", "name": "b"}, {"cluster_keys": (), "record": None}]
+)
 def test_a_clone_does_not_take_the_place_of_its_original(changes):
     machines = Machines("a")
     computer = Computer(machines)
@@ -48,7 +50,7 @@ def test_a_clone_does_not_take_the_place_of_its_original(changes):
     machines.states = {"a": original, "other": original}
     assert computer.survey("other").logins == {"a": "other"}
     machines.states["other"] = replace(original, addresses=("10.0.0.2",), **changes)
-    with pytest.raises(SetupFailed, match=r"other: has the (machine id|node name) of a \(cloned"):
+    with pytest.raises(SetupFailed, match=r"other: has the (machine id|node name|node key) of a \(cloned"):
         computer.survey("other")
     machines.down = {"a"}
     if not changes:

@@ -124,6 +124,18 @@ def test_a_stranger_with_the_same_private_address_is_no_private_network(servers)
     assert outage == NetworkPlan(addresses={"a": PRIVATE["a"]}), "an outage moves no member"
 
 
+def test_the_public_link_carries_no_clear_text_unasked(servers):
+    servers.connect("eth0", PUBLIC)
+    with pytest.raises(SetupFailed, match=r"a: would move from 10\.0\.0\.1 to the public address 203\.0\.113\.1"):
+        servers.plan(survey=members(PRIVATE, available=False))
+    for name, address in PRIVATE.items():
+        servers.run(name, f"ip address add {address}/32 dev eth0")
+        servers.run(name, f"ip route add 10.0.0.0/24 via 192.0.2.254 dev eth0 onlink src {address}")
+        servers.run("router", f"ip route add {address} dev eth0{name}")
+        servers.add_rule(name, "input", f"ip daddr {PUBLIC[name]} drop")
+    assert servers.plan() == NetworkPlan(addresses=PRIVATE, endpoints=PRIVATE, adds_wireguard=True)
+
+
 def test_nat_needs_wireguard(servers):
     servers.connect_through_nat()
     assert servers.plan(BEHIND_NAT) == NetworkPlan(endpoints=PUBLIC, adds_wireguard=True)

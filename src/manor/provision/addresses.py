@@ -65,6 +65,11 @@ def is_private(address: str) -> bool:
     return _is_loopback(address) or any(ipaddress.ip_address(address) in network for network in _PRIVATE)
 
 
+def is_on_private_link(node: Facts, address: str) -> bool:
+    """A private range on the public link may be shared with a provider's other customers."""
+    return all(is_private(other) for other, link in node.interfaces.items() if link == node.interfaces[address])
+
+
 def clear_text_warning(hosts: Sequence[Host]) -> str | None:
     public = [host.address for host in hosts if host.wireguard is None and not is_private(host.address)]
     if len(hosts) < 2 or not public:

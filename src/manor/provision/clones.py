@@ -17,11 +17,9 @@ def clone_problems(named: Sequence[str], states: Mapping[str, NodeState], absent
     for login in named:
         state = states[login]
         for other, node in nodes.items():
-            has_its_id = bool(state.machine_id) and state.machine_id == node.machine_id
-            has_its_name = not state.is_blank and state.name == node.name
-            if (has_its_id or has_its_name) and not _is_same_machine(state, node):
+            if (shared := _shared_identity(state, node)) and not _is_same_machine(state, node):
                 yield (
-                    f"{login}: has the {'machine id' if has_its_id else 'node name'} of {other} (cloned?); "
+                    f"{login}: has the {shared} of {other} (cloned?); "
                     f"on the copy, purge manor if it is installed, run {_NEW_ID}, set another host name and reboot"
                 )
         if (name := names.get(state.machine_id, "")) in absent and name != state.name:
@@ -29,6 +27,14 @@ def clone_problems(named: Sequence[str], states: Mapping[str, NodeState], absent
                 f"{login}: has the machine id of {name}, which does not respond as {absent[name]}; if it is that "
                 f"machine, run `hostnamectl hostname {name}` there, and if it is a copy, {_NEW_ID} and reboot"
             )
+
+
+def _shared_identity(state: NodeState, node: NodeState) -> str | None:
+    if state.machine_id and state.machine_id == node.machine_id:
+        return "machine id"
+    if not state.is_blank and state.name == node.name:
+        return "node name"
+    return "node key" if state.node_key and state.node_key == node.node_key else None
 
 
 def _is_same_machine(first: NodeState, second: NodeState) -> bool:

@@ -12,7 +12,7 @@ from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.http.client import ClientError
 from manor.provision.clusters import CANTAL_PORT, VERWALTER_PORT, Cluster, Host, RemoteFailed
-from manor.provision.errors import SetupFailed
+from manor.provision.errors import SetupFailed, WireguardUnusable
 
 T = TypeVar("T")
 
@@ -27,9 +27,10 @@ def in_parallel(work: Callable[[Any], T], items: Iterable[Any]) -> list[T]:
     listed = list(items)
     with ThreadPoolExecutor(max(1, len(listed))) as pool:
         futures = [pool.submit(work, item) for item in listed]
-    failures = [str(error) for future in futures if isinstance(error := future.exception(), ManorError)]
+    failures = [error for future in futures if isinstance(error := future.exception(), ManorError)]
     if failures:
-        raise SetupFailed("\n".join(failures))
+        kind = WireguardUnusable if all(isinstance(error, WireguardUnusable) for error in failures) else SetupFailed
+        raise kind("\n".join(map(str, failures)))
     return [future.result() for future in futures]
 
 

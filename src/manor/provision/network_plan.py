@@ -13,7 +13,7 @@ from typing import Final
 
 from manor.ports import CANTAL_PORT, RSYNC_PORT, VERWALTER_PORT
 from manor.provision import paths, wireguard
-from manor.provision.addresses import is_ipv6, is_private, ranked_addresses
+from manor.provision.addresses import is_ipv6, is_on_private_link, is_private, ranked_addresses
 from manor.provision.clusters import Cluster
 from manor.provision.errors import refuse_if
 from manor.provision.preflight import Facts
@@ -50,17 +50,34 @@ class NetworkPlanner:
     def plan(self) -> NetworkPlan:
         """Raises SetupFailed with what was observed, if the machines cannot reach each other."""
         if len(self.nodes) < 2:
+            if self.survey.unreachable and self.survey.record and self.cluster.file.wireguard_network is None:
+                self._refuse_to_go_public(NetworkPlan())
             return NetworkPlan()
         if self.cluster.file.wireguard_network is not None:
             return self._extend_mesh()
         if len(self.survey.logins) < 2:
             return self._first_contact(may_encrypt=not self.choice.no_encrypt)
-        return self._extend_network()
+        plan = self._extend_network()
+        self._refuse_to_go_public(plan)
+        return plan
+
+    def _refuse_to_go_public(self, plan: NetworkPlan) -> None:
+        """An outage of the private network must not leave the traffic in clear text on the internet."""
+        if plan.adds_wireguard or self.interface_given or self.choice.no_encrypt:
+            return
+        before = {name: member.address for name, member in self.survey.require_record().live_members.items()}
+        for node in self.nodes:
+            old, new = before.get(node.name), plan.addresses.get(node.login, node.address)
+            if old and is_private(old) and not is_private(new):
+                remedy = "restore the private network, or add --encrypt or --no-encrypt"
+                refuse_if([f"{node.login}: would move from {old} to the public address {new}; {remedy}"])
 
     def _first_contact(self, *, may_encrypt: bool) -> NetworkPlan:
         parties = [self._party(node) for node in self.nodes]
         found, failures = _try_direct(self.cluster, parties)
-        if not failures and (not may_encrypt or all(map(is_private, found.values()))):
+        if not failures and (
+            not may_encrypt or all(is_on_private_link(node, found[node.login]) for node in self.nodes)
+        ):
             return NetworkPlan(addresses=found)
         if not may_encrypt:
             refuse_if([*failures, f"{_DIRECT}; or add --encrypt, which also works through NAT and over IPv6"])

@@ -34,11 +34,13 @@ def reachable_addresses(parties: Sequence[Party], arrivals: Arrivals) -> dict[st
     found = {}
     for party in parties:
         senders = parties[1:] if party is parties[0] else parties[:1]
-        counts = {
-            address: sum((sender.login, party.login, address) in arrivals for sender in senders)
-            for address in party.candidates
-        }
-        if any(counts.values()):
+        counts = {}
+        for address in party.candidates:
+            if seen := [
+                arrival for sender in senders if (arrival := arrivals.get((sender.login, party.login, address)))
+            ]:
+                counts[address] = (sum(arrival.is_accepted for arrival in seen), len(seen))
+        if counts:
             found[party.login] = max(counts, key=counts.__getitem__)
     return found
 

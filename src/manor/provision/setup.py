@@ -7,6 +7,7 @@ Setup is idempotent: a second run, from any computer, changes only what differs.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -20,7 +21,7 @@ from manor.packaging.targets import MACHINES, Target
 from manor.provision import addresses, local_copy, node_config, planning, ufw, wireguard
 from manor.provision.clusters import DEFAULT, Cluster, Host
 from manor.provision.credentials import is_rotating
-from manor.provision.errors import SetupFailed, refuse_if
+from manor.provision.errors import SetupFailed, WireguardUnusable, refuse_if
 from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.joining import has_leader, in_parallel, wait_until_joined
 from manor.provision.network_plan import NetworkPlan, NetworkPlanner, mesh_failures
@@ -305,7 +306,11 @@ class _Setup:
         try:
             return connect(plan=self.network)
         except SetupFailed as error:
-            if not self.network.has_fallback:
+            if not self.network.adds_wireguard:
+                raise
+            if not (self.network.has_fallback and isinstance(error, WireguardUnusable)):
+                with contextlib.suppress(SetupFailed):  # the first error is the one to report
+                    wireguard.remove_mesh(cluster, self.logins)
                 raise
             self.display.say(f"{error}\nwarning: WireGuard does not work, so setup continues without encryption")
         wireguard.remove_mesh(cluster, self.logins)
@@ -431,7 +436,7 @@ def connect_hosts(
     before = {host.wireguard for host in known.values()}
     if new := {node.name: peers[node.login] for node in facts if peers[node.login] not in before}:
         if failures := mesh_failures(cluster, {login: peer.address for login, peer in peers.items()}):
-            raise SetupFailed("\n".join(failures))
+            raise WireguardUnusable("\n".join(failures))
         chosen = (f"{name} {peer.address} (WireGuard at {peer.endpoint})" for name, peer in new.items())
         display.say(f"cluster addresses: {', '.join(chosen)}")
     facts = [replace(one, address=peers[one.login].address) for one in facts]

@@ -19,6 +19,7 @@ from typing import Final
 from manor.delivery.progress import Display
 from manor.provision.addresses import is_private
 from manor.provision.clusters import Cluster, Host, RemoteFailed, WireguardPeer
+from manor.provision.errors import WireguardUnusable
 from manor.provision.joining import in_parallel
 from manor.provision.preflight import Facts, SetupFailed
 
@@ -44,7 +45,7 @@ mkdir -p /etc/wireguard && cd /etc/wireguard
 wg pubkey < manor0.key
 """
 # $1: the node's address; $2: the largest MTU; stdin: the configuration after the private key.
-# Prints something if anything changed. WireGuard adds 60 bytes to a packet, or 80 over IPv6.
+# Prints `changed`, `failed` or nothing. WireGuard adds 60 bytes to a packet, or 80 over IPv6.
 _CONFIGURE: Final = r"""
 cd /etc/wireguard
 text="$(cat)"
@@ -73,8 +74,8 @@ printf '[Unit]\nBefore=cantal.service verwalter.service\n' > /etc/systemd/system
 systemctl enable --quiet wg-quick@manor0
 systemctl $action wg-quick@manor0 || {
     rm manor0.conf
-    echo "WireGuard failed to start; see journalctl -u wg-quick@manor0 (a kernel without it needs wireguard-go)" >&2
-    exit 1
+    echo failed
+    exit
 }
 echo changed
 """
@@ -138,7 +139,7 @@ def join_mesh(
         wanted = " ".join(peer.public_key for peer in present.values())
         keys = cluster.remote(login).run(_SILENT_PEERS, str(within_s), wanted).split()
         if silent := [f"{other} at {peer.endpoint}" for other, peer in present.items() if peer.public_key in keys]:
-            raise SetupFailed(
+            raise WireguardUnusable(
                 f"{login}: no WireGuard handshake with {', '.join(silent)} in {within_s} s; "
                 f"one of each pair must receive UDP on port {PORT}, or choose another interface with --listen"
             )
@@ -194,7 +195,11 @@ def _configure(cluster: Cluster, login: str, network: str, peers: Mapping[str, W
         for peer in peers.values()
         if peer is not own
     )
-    return bool(cluster.remote(login).run(_CONFIGURE, own.address, str(MTU), data=text.encode()).strip())
+    outcome = cluster.remote(login).run(_CONFIGURE, own.address, str(MTU), data=text.encode()).strip()
+    if outcome == "failed":
+        remedy = "see journalctl -u wg-quick@manor0 (a kernel without it needs wireguard-go)"
+        raise WireguardUnusable(f"{login}: WireGuard failed to start; {remedy}")
+    return bool(outcome)
 
 
 def _public_address(cluster: Cluster, one: Facts) -> str:
