@@ -7,7 +7,7 @@ from typing import Final
 
 from manor.provision.node_state import NodeState
 
-_NEW_ID: Final = "`rm -f /etc/machine-id /var/lib/dbus/machine-id && systemd-machine-id-setup`"
+NEW_ID: Final = "`rm -f /etc/machine-id /var/lib/dbus/machine-id && systemd-machine-id-setup`"
 
 
 def clone_problems(named: Sequence[str], states: Mapping[str, NodeState], absent: Mapping[str, str]) -> Iterator[str]:
@@ -20,12 +20,12 @@ def clone_problems(named: Sequence[str], states: Mapping[str, NodeState], absent
             if (shared := _shared_identity(state, node)) and not _is_same_machine(state, node):
                 yield (
                     f"{login}: has the {shared} of {other} (cloned?); "
-                    f"on the copy, purge manor if it is installed, run {_NEW_ID}, set another host name and reboot"
+                    f"on the copy, purge manor if it is installed, run {NEW_ID}, set another host name and reboot"
                 )
         if (name := names.get(state.machine_id, "")) in absent and name != state.name:
             yield (
                 f"{login}: has the machine id of {name}, which does not respond as {absent[name]}; if it is that "
-                f"machine, run `hostnamectl hostname {name}` there, and if it is a copy, {_NEW_ID} and reboot"
+                f"machine, run `hostnamectl hostname {name}` there, and if it is a copy, {NEW_ID} and reboot"
             )
 
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from manor.delivery.progress import Display
 from manor.packaging.targets import MACHINES, SYSTEMS, is_supported
+from manor.provision.clones import NEW_ID
 from manor.provision.clusters import CANTAL_PORT, VERWALTER_PORT, Remote
 from manor.provision.errors import SetupFailed as SetupFailed
 from manor.provision.packages import Package
@@ -146,10 +147,7 @@ def problems_of(one: Facts, all_: Sequence[Facts], packages: Sequence[Package]) 
         yield f"{one.login}: ssh arrives on loopback, which other nodes cannot reach; choose an interface with --listen"
     for other in all_:
         if other.login < one.login and other.machine_id == one.machine_id:
-            yield (
-                f"{one.login}: has the machine id of {other.login} (cloned?); run "
-                "`rm /etc/machine-id && systemd-machine-id-setup`, then reboot it"
-            )
+            yield (f"{one.login}: has the machine id of {other.login} (cloned?); run {NEW_ID}, then reboot it")
         if other.login < one.login and other.name == one.name:
             new, old = (other, one) if one.key else (one, other)  # a member keeps its name
             yield f"{new.login}: is called {one.name}, as {old.login} is; `hostnamectl hostname NAME` renames it"
