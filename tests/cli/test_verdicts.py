@@ -75,7 +75,12 @@ def test_a_first_release_is_observed_and_fails_on_a_late_crash_loop(report, monk
 
 
 def test_failing_requests_are_no_success_although_the_old_release_had_no_traffic(report, monkeypatch):
-    failing = SimpleNamespace(role="shop", kind="requests_failing", message="web fails 600 of 600")
+    failing = SimpleNamespace(role="shop", kind="requests_failing", subject="web", message="web fails 600 of 600")
     monkeypatch.setattr(verdicts, "fetch_problems", lambda _: SimpleNamespace(problems=[failing]))
     with pytest.raises(DeployFailed, match="web fails 600 of 600"):
         report(role("inconclusive"))
+
+
+def test_a_release_that_could_not_be_measured_fails_the_wait(report):
+    with pytest.raises(DeployFailed, match="metrics were missing"):
+        report(role("inconclusive", unmeasured=True))

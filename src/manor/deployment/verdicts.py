@@ -57,7 +57,10 @@ def report_verdicts(
             verdict = _fetch_verdict(agent, name, version, thorough=wait)
             if wait and (lost := leader_problem(fetch_problems(agent).problems)):
                 raise NoConnection(lost.message)
-            if wait and verdict is not None and verdict.outcome == "inconclusive" and (found := _failures(agent, name)):
+            if wait and verdict is not None and verdict.unmeasured:
+                raise DeployFailed(f"{name}: {version} runs, but metrics were missing to judge it; see `manor status`")
+            found = _failures(agent, name) if wait and verdict is not None else []
+            if found and verdict is not None and verdict.outcome == "inconclusive":
                 raise DeployFailed(
                     f"{name}: {version} is failing: {visible(found[0])}\n"
                     f"It still runs, because the comparison was inconclusive; see `manor releases {version}`."
@@ -92,6 +95,8 @@ def report_verdicts(
             continue
         if wait or (verdict is not None and not is_watched):
             display.say(_describe_outcome(name, version, verdict))
+        for failure in found:
+            display.say(f"warning: {visible(failure)}")
         del left[name]
 
 

@@ -54,3 +54,10 @@ def test_a_url_that_breaks_with_a_release_counts_every_time():
     assert count(counter, ["ann / 500"] * 9, "v2", 1.0) == Counter(error=9)
     count(counter, ["ann /cart 200"], "v2", 20.0)
     assert count(counter, ["ann /cart 500"] * 9, "v2", 21.0) == Counter(error=1, repeated=8)
+
+
+def test_nor_does_a_label_that_is_late_or_changes_again():
+    counter = OutcomeCounter()
+    count(counter, ["ann / 200", "ann / 500"])
+    for now, label in ((10.0, "v2"), (40.0, "v1,v2"), (80.0, "v2")):
+        assert count(counter, ["ann / 500"] * 9, label, now) == Counter(error=9)

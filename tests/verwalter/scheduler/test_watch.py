@@ -219,8 +219,6 @@ def lose_one_node_s_metrics(document):
             90,
             "inconclusive",
         ),
-        (lambda shop: setattr(shop, "edit", lambda document: document["metrics"].clear()), 90, "inconclusive"),
-        (lambda shop: setattr(shop, "edit", lose_one_node_s_metrics), 90, "inconclusive"),
         (lambda shop: None, 25, "rolled back"),
     ],
 )
@@ -324,3 +322,40 @@ def test_a_release_whose_predecessor_no_longer_starts_is_reported():
     shop.edit = lambda document: report(document, "shop/worker-a", "failed")
     assert (shop.run(60), shop.state.update) == ("v2", None)
     assert shop.verdict.kept_because == "the rollback to v1 did not succeed" and "release_worse" in problems(shop)
+
+
+@pytest.mark.parametrize("loss", [lambda document: document["metrics"].clear(), lose_one_node_s_metrics])
+@pytest.mark.parametrize("returns", [True, False])
+def test_missing_metrics_prolong_the_watch(loss, returns):
+    shop = WatchedProject(failing=HALF)
+    usual = shop.edit
+    shop.edit = loss
+    shop.deploy("v2", "web", update_watch=SHORT)
+    assert (shop.run(200), shop.verdict.outcome) == ("v2", "watching")
+    if returns:
+        shop.edit = usual
+        assert shop.run(40) == "v1"
+    else:
+        assert (shop.run(500), shop.verdict.outcome, shop.verdict.unmeasured) == ("v2", "inconclusive", True)
+
+
+@pytest.mark.parametrize(("failing", "version"), [(HALF, "v1"), ({}, "v2")])
+def test_a_canary_does_not_spread_without_metrics(failing, version):
+    shop = WatchedProject(failing=failing)
+    usual = shop.edit
+    shop.edit = lose_one_node_s_metrics
+    shop.deploy("v2", "web", role={"update": {"steps": [{"share": "50%", "hold": "30s"}]}})
+    assert (shop.run(120), shop.state.update.step) == ("v1", 0)
+    shop.edit = usual
+    assert (shop.run(40), shop.state.update) == (version, None)
+
+
+def test_a_retry_right_after_a_rollback_is_rolled_back_too():
+    shop = WatchedProject(failing=HALF | {"web.v3": 0.5})
+    shop.deploy("v2", "web")
+    while shop.verdict.outcome == "watching" or shop.state.update is not None:
+        shop.run(1)
+    (first,) = shop.verdict.evidence
+    shop.deploy("v3", "web")
+    assert shop.run(40) == "v1"
+    assert shop.verdict.evidence[0].old == first.old

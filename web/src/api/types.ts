@@ -778,6 +778,7 @@ export type Verdict = {
   fallback?: string | null
   kept_because?: string | null
   evidence?: Array<Evidence>
+  unmeasured?: boolean
 }
 
 export type VolumeInfo = {

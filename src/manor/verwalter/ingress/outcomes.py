@@ -17,6 +17,7 @@ METRIC: Final = "manor_ingress_outcomes_total"
 _VISITS_MAX: Final = 4_096
 _SUCCESSES_SAMPLED: Final = 16  # of a batch without errors, which is the case that must stay cheap
 _TOGETHER_S: Final = 10.0
+_LABEL_LAG_S: Final = 15.0  # a busy node routes to new instances before its ingress learns their version
 _BEFORE_CHANGE_S: Final = 60.0
 _CHANGE_S: Final = 5.0  # old instances drain, and nginx buffers its log
 
@@ -29,6 +30,7 @@ class _Visit:
     succeeded_at: float = float("-inf")
     failing_since: float | None = None
     failed_query: bytes = b""
+    broke_with_release: bool = False  # stays until it succeeds again, whatever the versions do meanwhile
 
 
 @dataclass(slots=True)
@@ -75,6 +77,7 @@ class OutcomeCounter:
             else:
                 visit.succeeded_at = now
                 visit.failing_since = None
+                visit.broke_with_release = False
         return counts
 
     def _note_version(self, name: str, label: str, now: float) -> None:
@@ -107,5 +110,5 @@ def _classify_failure(service: _Service, visit: _Visit, query: bytes, now: float
     service.cut_off_client = visit.client
     service.cut_off_at = now
     worked_until_change = service.arrived_at - _BEFORE_CHANGE_S <= visit.succeeded_at <= service.changed_at + _CHANGE_S
-    broke_with_release = worked_until_change and visit.failing_since >= service.arrived_at - _CHANGE_S
-    return "error" if broke_with_release or now - service.other_cut_off_at < _TOGETHER_S else "repeated"
+    visit.broke_with_release |= worked_until_change and visit.failing_since >= service.arrived_at - _LABEL_LAG_S
+    return "error" if visit.broke_with_release or now - service.other_cut_off_at < _TOGETHER_S else "repeated"

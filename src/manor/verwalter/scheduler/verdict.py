@@ -68,6 +68,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     fallback: str | None = None  # the release to roll back to, if this one is worse
     kept_because: str | None = None  # why a worse release was not rolled back
     evidence: list[Evidence] = []
+    unmeasured: bool = False  # it is inconclusive because metrics were missing
 
 
 def has_higher_share(old: Counts, new: Counts, exposure: float = 1.0) -> bool:

@@ -24,6 +24,7 @@ from manor.verwalter.scheduler.roles.slots import activate, finish
 from manor.verwalter.scheduler.roles.starts import final_failure, initializing_daemon
 from manor.verwalter.scheduler.roles.state import Update
 from manor.verwalter.scheduler.roles.update_health import awaits_health, why_unhealthy
+from manor.verwalter.scheduler.roles.watch_judge import why_undecided
 
 IMAGES_WITHIN_MS: Final = 120_000  # then an update does without the nodes that lack the image
 RETRY_MS: Final = (1_000, 10_000)  # of the commands before a first version: doubled from the first to the last
@@ -152,6 +153,9 @@ def _hold_is_over(this: RoleRound, update: Update, step: Step) -> bool:
     ends_at = update.hold_ts + int(step.hold * 1000)
     this.wake(ends_at)
     this.waits_for = f"hold until {_clock(ends_at)}"
+    if this.now >= ends_at and (doubt := why_undecided(this)):
+        this.waits_for = f"hold while {doubt}, or until `proceed`"
+        return False
     return this.now >= ends_at
 
 

@@ -76,8 +76,17 @@ def _begin(this: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:
     )
     if previous is not None and previous.verdict.version == state.version:
         _take_over(watch, previous)
+    elif previous is not None and previous.verdict.compared_with == state.version:
+        _keep_longer_baseline(watch, previous.baseline)
     if watch.changed:
         state.watch = watch
+
+
+def _keep_longer_baseline(watch: Watch, earlier: Baseline) -> None:
+    """Soon after a rollback, the old release has served too little again to be a yardstick."""
+    own = watch.baseline
+    if earlier.counts and earlier.until_ts - earlier.since_ts > own.until_ts - own.since_ts:
+        watch.baseline = replace(earlier, down=own.down)
 
 
 def _restarted_daemons(this: RoleRound) -> list[str]:

@@ -19,7 +19,8 @@ from manor.verwalter.scheduler.roles.update_health import why_unhealthy
 from manor.verwalter.scheduler.verdict import Counts, Evidence, Outcome
 
 _NOTE_EVERY_MS: Final = 30_000  # new evidence is a new schedule
-_OVERTIME_MS: Final = 30_000  # for a suspicion, or for missing metrics
+_OVERTIME_MS: Final = 30_000  # for a suspicion, or an interruption
+_METRICS_AWAITED_MS: Final = 600_000
 _COUNTED_SHARE_MIN: Final = 0.2  # of the watch, for a release to pass
 _EVIDENCE_MAX: Final = 10  # services
 
@@ -60,6 +61,17 @@ def gather_evidence(this: RoleRound, watch: Watch) -> list[Evidence] | None:
         return None
     affected = filter(new.__contains__, watch_pauses.affected_daemons(this, watch.changed))
     return [Evidence(service=name, old=old.get(name, Counts()), new=new[name]) for name in affected] or None
+
+
+def why_undecided(this: RoleRound) -> str | None:
+    """Why a canary must not spread yet, although its time is up."""
+    watch = this.state.watch
+    if watch is None or watch.verdict.outcome != "watching" or watch.verdict.version != this.incoming_version:
+        return None
+    evidence = gather_evidence(this, watch)
+    if evidence is None:
+        return watch.verdict.reason or "metrics are missing"
+    return "the release looks worse" if any(_findings(this, watch, evidence)) else None
 
 
 def conclude(
@@ -177,8 +189,11 @@ def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
     until = watch.verdict.until
     if until is None:
         return
-    if evidence is None or watch.suspected_ts is not None:
-        until += _OVERTIME_MS
+    is_unmeasured = evidence is None and watch.verdict.reason is None
+    if is_unmeasured:
+        until += _METRICS_AWAITED_MS
+    elif evidence is None or watch.suspected_ts is not None:
+        until = min(max(until, watch.suspected_ts or 0), until + _METRICS_AWAITED_MS) + _OVERTIME_MS
     this.wake(until)
     if this.now < until:
         return
@@ -189,4 +204,5 @@ def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
         doubt = doubt or "most requests were repeats of failing URLs"
     if doubtful := next(filter(rule.is_doubtful, evidence or ()), None):
         doubt = f"too little evidence against {doubtful.service}"
+    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured)
     conclude(this, watch, "inconclusive" if doubt else "passed", doubt, evidence)
