@@ -99,3 +99,10 @@ def test_an_installed_sdist_builds_the_same_package_which_passes_lintian(tmp_pat
         assert name in listing
     lintian = subprocess.run(["lintian", "--fail-on=error", package], capture_output=True, text=True)
     assert lintian.returncode == 0, lintian.stdout + lintian.stderr
+
+
+def test_restarts_of_verwalter_cannot_exhaust_the_units_that_it_starts():
+    units = Path(__file__).parents[2] / "packaging/root/lib/systemd/system"
+    wanted = re.findall(r"manor-\w+\.(?:service|timer)", (units / "verwalter.service").read_text())
+    assert "manor-sync.timer" in wanted
+    assert [name for name in wanted if "StartLimitIntervalSec=0" not in (units / name).read_text()] == []
