@@ -86,6 +86,15 @@ def test_settings_are_repaired_and_faults_end_with_their_cause(guest, tmp_path):
         a.run("iptables", "-F")
         assert (a.machine.log_dir / "master.log").read_text().count("deleted or flushed") == 1
 
+        saved = tmp_path / "nftables.conf"
+        saved.write_text("flush ruleset\n" + a.run("nft", "list table ip manor"))
+        lan.schedule["roles"]["shop"]["services"]["db"]["listen"] = [80, 81]
+        lan.publish()
+        current = a.run("nft", "list set ip manor node_ports")
+        assert current.count("tcp . ") == 2
+        a.run("nft", "-f", str(saved))
+        wait_until(lambda: a.run("nft", "list set ip manor node_ports").count("tcp . ") == 2, "the stale table")
+
         monitor = NetworkMonitor(MasterConfig())
         services = read_service_map(a.machine.root / "var/services.json")
 

@@ -16,12 +16,11 @@ _NFNLGRP_NFTABLES: Final = 7  # linux/netfilter/nfnetlink.h
 _DELETIONS: Final = (0x0A02, 0x0A05, 0x0A08, 0x0A03)
 
 
-def run(commands: str) -> str:
+def run(commands: str, *, with_elements: bool = False) -> str:
     """Run the commands as one transaction and return their output. Raises OSError."""
+    command = ["nft", "-f", "-"] if with_elements else ["nft", "--terse", "-f", "-"]
     try:
-        done = subprocess.run(
-            ["nft", "--terse", "-f", "-"], input=commands, text=True, capture_output=True, timeout=NFT_WITHIN_S
-        )
+        done = subprocess.run(command, input=commands, text=True, capture_output=True, timeout=NFT_WITHIN_S)
     except FileNotFoundError:
         raise OSError(errno.ENOENT, "nft not found; install the package `nftables`") from None
     except subprocess.TimeoutExpired:

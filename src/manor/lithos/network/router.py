@@ -43,7 +43,7 @@ from manor.lithos.network.name_service import NameService, installed_version, wr
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
 from manor.lithos.network.published_ports import plan_published_ports
 from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
-from manor.lithos.network.ruleset import TABLE, Ruleset, build_ruleset, update_commands
+from manor.lithos.network.ruleset import DIGEST_SET, TABLE, Ruleset, build_ruleset, update_commands
 from manor.lithos.network.shared_namespace import MemberIsStarting, open_shared_namespace
 from manor.lithos.network.temporary_services import TemporaryServices, merge_maps, read_temporary
 
@@ -235,7 +235,7 @@ class Router:
         stamp, records = self.map_stamp(), self._live_records()
         services = self._service_map(stamp)
         if verify and old.ruleset.rules and not _table_is_intact(old.ruleset):
-            log.warning("The nftables table `%s` was deleted or flushed; restoring it", TABLE)
+            log.warning("The nftables table `%s` was replaced, deleted or flushed; restoring it", TABLE)
             old = msgspec.structs.replace(old, ruleset=Ruleset())
         new, routes = self._plan(services, stamp, records, old)
         if new != old or verify:
@@ -416,13 +416,18 @@ def _has_routes(overlay: Overlay | None) -> bool:
 
 
 def _table_is_intact(ruleset: Ruleset) -> bool:
-    """Whether all its chains exist, and none has been flushed. Raises OSError if that is unknown."""
+    """Whether it is the current one, and no chain is missing or empty. Raises OSError if that is unknown."""
     try:
         listed = nftables.run(f"list table {TABLE}")
     except OSError:
         if f"table {TABLE}" in nftables.run("list tables").splitlines():
             raise
         return False
+    if digests := list(ruleset.elements.get(DIGEST_SET, ())):  # an earlier release wrote none
+        if f"set {DIGEST_SET} " not in listed:
+            return False
+        if re.findall("0x[0-9a-f]{8}", nftables.run(f"list set {TABLE} {DIGEST_SET}", with_elements=True)) != digests:
+            return False
     filled = re.findall(r"chain (\w+) \{(?!\s*(?:type .*)?\s*\})", listed)
     return set(re.findall(r"chain (\w+) \{", ruleset.rules)) <= set(filled)
 

@@ -13,6 +13,7 @@ lists the instances that each group may address directly. The tunnel accepts pac
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -24,6 +25,7 @@ from manor.lithos.network.routing import Routes, gateway_address
 TABLE: Final = "ip manor"
 LINK_PREFIX: Final = "lr-"
 TUNNEL_LINK: Final = f"{LINK_PREFIX}vxlan"  # other firewalls' rules for containers cover it too
+DIGEST_SET: Final = "digest"  # of all other elements, to notice a copy of the table from a saved ruleset
 BALANCERS_PER_BLOCK: Final = 32  # adding a chain replaces the table, so they are added in blocks
 
 _RULES: Final = """\
@@ -211,6 +213,8 @@ def build_ruleset(
     blocks = {0, *((count - 1) // BALANCERS_PER_BLOCK for count in counts)}
     needed = (block * BALANCERS_PER_BLOCK + count + 1 for block in blocks for count in range(BALANCERS_PER_BLOCK))
     balancers = sorted({*previous.balancers, *needed})
+    digest = zlib.crc32(msgspec.json.encode(elements, order="sorted"))
+    elements[DIGEST_SET] = {f"{digest:#010x}": ""}
     return Ruleset(_rules(config, routes.node_address, balancers), balancers, elements)
 
 
@@ -284,6 +288,8 @@ def update_commands(old: Ruleset, new: Ruleset) -> str:
     commands = []
     if old.rules != new.rules:
         commands, old = [f"add table {TABLE}", f"delete table {TABLE}", new.rules], Ruleset()
+    if DIGEST_SET in new.elements.keys() - old.elements.keys():  # not in the rules, so an upgrade keeps the table
+        commands.append(f"add set {TABLE} {DIGEST_SET} {{ type mark; }}")
     for name, wanted in new.elements.items():
         present = old.elements.get(name, {})
         if removed := [key for key, _ in present.items() - wanted.items()]:
