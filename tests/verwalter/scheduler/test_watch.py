@@ -8,7 +8,7 @@ from manor.verwalter.health.role_checks import check_roles
 from manor.verwalter.health.snapshot import Snapshot
 from manor.verwalter.health.traffic_checks import check_traffic
 from manor.verwalter.models import Status
-from manor.verwalter.scheduler.verdict import Counts, Evidence, judge_crashes, judge_errors
+from manor.verwalter.scheduler.verdict import Counts, Evidence, has_more_repeats, judge_crashes, judge_errors
 from manor.verwalter.views import describe_roles
 from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
 
@@ -359,3 +359,9 @@ def test_a_retry_right_after_a_rollback_is_rolled_back_too():
     shop.deploy("v3", "web")
     assert shop.run(40) == "v1"
     assert shop.verdict.evidence[0].old == first.old
+
+
+@pytest.mark.parametrize(("before", "is_new"), [(0, True), (100, False)])
+def test_repeats_count_against_a_pass_only_if_they_are_new(before, is_new):
+    evidence = Evidence(service="web", old=Counts(requests=231, repeats=before), new=Counts(requests=163, repeats=70))
+    assert (has_more_repeats(evidence), judge_errors(evidence, Counts())) == (is_new, None)

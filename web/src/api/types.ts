@@ -155,6 +155,7 @@ export type Counts = {
   requests?: number
   errors?: number
   crashes?: number
+  repeats?: number
   oom_kills?: number
 }
 

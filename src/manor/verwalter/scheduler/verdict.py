@@ -32,6 +32,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     requests: int = 0
     errors: int = 0  # responses with a 5xx status
     crashes: int = 0
+    repeats: int = 0  # of a failing URL by one client; neither in `requests` nor in `errors`
     oom_kills: int = 0  # those of the crashes that the out-of-memory killer caused
 
     @property
@@ -99,6 +100,15 @@ def review_errors(old: Counts, later: Counts, waited_ms: int, exposure: float = 
         return "confirmed"
     has_recovered = later.requests >= OLD_REQUESTS_MIN and not has_higher_share(old, later, exposure)
     return "dismissed" if has_recovered and waited_ms >= DISMISS_AFTER_MS else "open"
+
+
+def has_more_repeats(evidence: Evidence) -> bool:
+    """Whether it would look worse if repeats counted. That is no reason to roll back, but one not to pass."""
+    old, new = (
+        Counts(requests=counts.requests + counts.repeats, errors=counts.errors + counts.repeats)
+        for counts in (evidence.old, evidence.new)
+    )
+    return evidence.new.repeats > 0 and has_more_errors(old, new)
 
 
 def is_doubtful(evidence: Evidence) -> bool:

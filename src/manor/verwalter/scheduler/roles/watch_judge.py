@@ -200,8 +200,8 @@ def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
     doubt = watch.verdict.reason or watch.doubt or ("metrics are missing" if evidence is None else None)
     if this.now - (watch.requests_ts or this.now) < watch.settings.seconds * 1000 * _COUNTED_SHARE_MIN:
         doubt = doubt or "it was interrupted until shortly before the end"
-    if any(watch_queries.has_mostly_repeats(this, watch, one.service) for one in evidence or ()):
-        doubt = doubt or "most requests were repeats of failing URLs"
+    if repeating := next(filter(rule.has_more_repeats, evidence or ()), None):
+        doubt = doubt or f"{repeating.service} also failed {repeating.new.repeats} repeats of a client's failing URL"
     if doubtful := next(filter(rule.is_doubtful, evidence or ()), None):
         doubt = f"too little evidence against {doubtful.service}"
     watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured)

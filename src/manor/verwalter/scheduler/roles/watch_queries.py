@@ -57,13 +57,6 @@ def counts_since_suspicion(this: RoleRound, watch: Watch) -> dict[str, Counts]:
     return _read(this, _confirming(this, watch), None) or {}
 
 
-def has_mostly_repeats(this: RoleRound, watch: Watch, daemon: str) -> bool:
-    """Whether most of its requests failed without counting."""
-    samples = (sample for name in _current(this, watch) for sample in this.values.get(name, ()))
-    own = {one["labels"].get("outcome"): one["value"] for one in samples if one["labels"].get("daemon") == daemon}
-    return bool(2 * own.get("repeated", 0) > sum(own.values()))
-
-
 def counted_ms(this: RoleRound, since: int) -> int:
     return max(SAMPLE_MS, this.now - _open_period(this, since).since)
 
@@ -124,6 +117,7 @@ def _read(this: RoleRound, queries: dict[str, str], slot: str | None) -> dict[st
         daemon: Counts(
             requests=total["ok"] + total["error"],
             errors=total["error"],
+            repeats=total["repeated"],
             crashes=max(total["crashes"], total["oom_kills"]),  # an older lithos counts only the latter
             oom_kills=total["oom_kills"],
         )
