@@ -138,7 +138,7 @@ def test_nothing_ready_is_seen_otherwise_over_restarts_and_crashes(machine: Mach
     ]
     fields = ["name", "image", "config", "state", "since", "pid", "restarts", "ports", "address", "overlay_address"]
     fields += ["listening", "output", "error", "next_start", "oom_kills", "exit_status", "pending", "waits_for"]
-    assert all(list(one) == fields for one in document["instances"])
+    assert sorted(map(list, document["instances"])) == [fields, [*fields, "writes_to_host"]]
     assert document["instances"][0]["output"] == str(machine.log_dir / "output/shop/api.0.log")
     shown = json.loads(machine.run("lithos_ps", "-C", machine.config, "--json").stdout)["trees"][0]
     assert shown["pid"] == document["master"]

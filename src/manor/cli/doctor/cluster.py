@@ -107,7 +107,8 @@ def compare_hosts(looked: Sequence[Facts]) -> Iterator[Finding]:
 def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Finding]:
     """Can this machine reach the others' agents?"""
     targets = [f"{one.address}/{port}" for one in looked if one.login != remote.login for port in PORTS]
-    script = 'for target in "$@"; do timeout 2 bash -c "exec 3<>/dev/tcp/$target" 2>/dev/null || echo "$target"; done'
+    # Under sshd, bash would read .bashrc, which may print a greeting.
+    script = 'for target; do timeout 2 bash --norc -c "exec 3<>/dev/tcp/$target" >&2 || echo "$target"; done'
     try:
         closed = remote.run(script, *targets).split()
     except ManorError:

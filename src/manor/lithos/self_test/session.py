@@ -208,7 +208,7 @@ def _adopt_apparmor_profile(supervisor: int) -> None:
         label = Path(f"/proc/{supervisor}/attr/apparmor/current").read_text()
     except OSError:  # AppArmor is not enabled
         return
-    if label != own.read_text():
+    if label.strip() != "unconfined" and label != own.read_text():  # a confined `manor doctor` cannot become that
         profile = label.strip().partition(" (")[0]
         try:
             own.write_text(f"changeprofile {profile}")
