@@ -84,3 +84,8 @@ def test_failing_requests_are_no_success_although_the_old_release_had_no_traffic
 def test_a_release_that_could_not_be_measured_fails_the_wait(report):
     with pytest.raises(DeployFailed, match="metrics were missing"):
         report(role("inconclusive", unmeasured=True))
+
+
+def test_so_does_one_that_hangs(report):
+    with pytest.raises(DeployFailed, match="is failing: clients gave up"):
+        report(role("inconclusive", hangs=True, reason="clients gave up"))

@@ -60,6 +60,8 @@ def report_verdicts(
             if wait and verdict is not None and verdict.unmeasured:
                 raise DeployFailed(f"{name}: {version} runs, but metrics were missing to judge it; see `manor status`")
             found = _failures(agent, name) if wait and verdict is not None else []
+            if wait and verdict is not None and verdict.hangs:
+                found.insert(0, verdict.reason or "")
             if found and verdict is not None and verdict.outcome == "inconclusive":
                 raise DeployFailed(
                     f"{name}: {version} is failing: {visible(found[0])}\n"

@@ -61,3 +61,8 @@ def test_nor_does_a_label_that_is_late_or_changes_again():
     count(counter, ["ann / 200", "ann / 500"])
     for now, label in ((10.0, "v2"), (40.0, "v1,v2"), (80.0, "v2")):
         assert count(counter, ["ann / 500"] * 9, label, now) == Counter(error=9)
+
+
+def test_a_client_that_gave_up_waiting_was_not_served():
+    found = OutcomeCounter().count([b"shop/web 499 2.001", b"shop/web 499 0.100"], [b"", b""], {}, 0.0)
+    assert found == {("shop/web", "abandoned"): 1, ("shop/web", "ok"): 1}

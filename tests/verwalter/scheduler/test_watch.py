@@ -365,3 +365,26 @@ def test_a_retry_right_after_a_rollback_is_rolled_back_too():
 def test_repeats_count_against_a_pass_only_if_they_are_new(before, is_new):
     evidence = Evidence(service="web", old=Counts(requests=231, repeats=before), new=Counts(requests=163, repeats=70))
     assert (has_more_repeats(evidence), judge_errors(evidence, Counts())) == (is_new, None)
+
+
+def hang(document):
+    for samples in document["metrics"].values():
+        for sample in samples:
+            if sample["labels"].get("outcome") == "ok":
+                sample["labels"]["outcome"] = "abandoned"
+
+
+def exit_with_0(document):
+    for node in document["nodes"].values():
+        for instance in node["report"]["instances"].values():
+            instance["crash_loop"] = True
+
+
+@pytest.mark.parametrize(("edit", "reason"), [(hang, "clients gave up on"), (exit_with_0, "web keeps restarting")])
+def test_failures_that_are_neither_errors_nor_crashes_do_not_pass(edit, reason):
+    shop = WatchedProject()
+    shop.deploy("v2", "web", update_watch=SHORT)
+    shop.run(15)
+    shop.edit = edit
+    assert (shop.run(80), shop.verdict.outcome, shop.verdict.hangs) == ("v2", "inconclusive", edit is hang)
+    assert reason in shop.verdict.reason

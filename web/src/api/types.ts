@@ -155,6 +155,7 @@ export type Counts = {
   requests?: number
   errors?: number
   crashes?: number
+  abandoned?: number
   repeats?: number
   oom_kills?: number
 }
@@ -779,6 +780,7 @@ export type Verdict = {
   fallback?: string | null
   kept_because?: string | null
   evidence?: Array<Evidence>
+  hangs?: boolean
   unmeasured?: boolean
 }
 

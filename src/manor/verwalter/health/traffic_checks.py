@@ -75,7 +75,7 @@ def _outcomes(snapshot: Snapshot, query: str) -> defaultdict[tuple[str, str], Co
 
 
 def _failed(outcomes: Counter[str]) -> int:
-    return outcomes.total() - outcomes["ok"]
+    return outcomes["error"] + outcomes["repeated"]
 
 
 def _failed_share(outcomes: Counter[str]) -> float:

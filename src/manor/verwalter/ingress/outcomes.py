@@ -12,10 +12,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-OUTCOMES: Final = ("ok", "error", "repeated")
+OUTCOMES: Final = ("ok", "error", "repeated", "abandoned")
 METRIC: Final = "manor_ingress_outcomes_total"
 _VISITS_MAX: Final = 4_096
 _SUCCESSES_SAMPLED: Final = 16  # of a batch without errors, which is the case that must stay cheap
+_CLIENT_LEFT: Final = b"499"  # nginx's status, if that was before the response
 _TOGETHER_S: Final = 10.0
 _LABEL_LAG_S: Final = 15.0  # a busy node routes to new instances before its ingress learns their version
 _BEFORE_CHANGE_S: Final = 60.0
@@ -64,6 +65,8 @@ class OutcomeCounter:
             self._note_version(service, versions.get(service, ""), now)
             if words[1].startswith(b"5"):
                 failed[head] = service, b"".join(words[3:])
+            elif words[1] == _CLIENT_LEFT and not words[2].startswith(b"0."):  # it waited for a second or more
+                counts[service, "abandoned"] += count
             else:
                 counts[service, "ok"] += count
         step = 1 if failed else 1 + len(heads) // _SUCCESSES_SAMPLED

@@ -32,6 +32,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     requests: int = 0
     errors: int = 0  # responses with a 5xx status
     crashes: int = 0
+    abandoned: int = 0  # of the requests: the client gave up waiting
     repeats: int = 0  # of a failing URL by one client; neither in `requests` nor in `errors`
     oom_kills: int = 0  # those of the crashes that the out-of-memory killer caused
 
@@ -69,6 +70,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     fallback: str | None = None  # the release to roll back to, if this one is worse
     kept_because: str | None = None  # why a worse release was not rolled back
     evidence: list[Evidence] = []
+    hangs: bool = False  # it is inconclusive because clearly more clients gave up waiting
     unmeasured: bool = False  # it is inconclusive because metrics were missing
 
 
@@ -109,6 +111,12 @@ def has_more_repeats(evidence: Evidence) -> bool:
         for counts in (evidence.old, evidence.new)
     )
     return evidence.new.repeats > 0 and has_more_errors(old, new)
+
+
+def has_more_abandoned(evidence: Evidence) -> bool:
+    """By the rule for errors. Clients can cause this at will, so it rolls nothing back."""
+    old, new = (Counts(requests=counts.requests, errors=counts.abandoned) for counts in (evidence.old, evidence.new))
+    return judge_errors(Evidence(service=evidence.service, old=old, new=new), Counts()) is not None
 
 
 def is_doubtful(evidence: Evidence) -> bool:

@@ -71,7 +71,8 @@ def why_undecided(this: RoleRound) -> str | None:
     evidence = gather_evidence(this, watch)
     if evidence is None:
         return watch.verdict.reason or "metrics are missing"
-    return "the release looks worse" if any(_findings(this, watch, evidence)) else None
+    looks_worse = any(_findings(this, watch, evidence)) or any(map(rule.has_more_abandoned, evidence))
+    return "the release looks worse" if looks_worse else None
 
 
 def conclude(
@@ -185,6 +186,14 @@ def _obstacle(this: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
     return fallback.risk
 
 
+def _new_restart_loops(this: RoleRound, watch: Watch) -> Iterator[str]:
+    """Exits with status 0 are no crashes, yet a server that keeps exiting has not passed."""
+    slot = watch_queries.watched_slot(this, watch)
+    for daemon in sorted(this.state.slots[slot].daemons.keys() & set(watch.changed) - set(watch.baseline.restarted)):
+        if any(instance.get("crash_loop") for _, instance in reported_instances(this, daemon, slot)):
+            yield daemon
+
+
 def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | None) -> None:
     until = watch.verdict.until
     if until is None:
@@ -204,5 +213,9 @@ def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
         doubt = doubt or f"{repeating.service} also failed {repeating.new.repeats} repeats of a client's failing URL"
     if doubtful := next(filter(rule.is_doubtful, evidence or ()), None):
         doubt = f"too little evidence against {doubtful.service}"
-    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured)
+    if looping := next(_new_restart_loops(this, watch), None):
+        doubt = doubt or f"{looping} keeps restarting"
+    if hanging := next(filter(rule.has_more_abandoned, evidence or ()), None):
+        doubt = f"clients gave up on {hanging.new.abandoned} of {hanging.new.requests} requests to {hanging.service}"
+    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured, hangs=hanging is not None)
     conclude(this, watch, "inconclusive" if doubt else "passed", doubt, evidence)

@@ -115,7 +115,8 @@ def _read(this: RoleRound, queries: dict[str, str], slot: str | None) -> dict[st
             totals[daemon][sample["labels"].get("outcome")] += int(sample["value"] + 0.01)  # `increase` extrapolates
     return {
         daemon: Counts(
-            requests=total["ok"] + total["error"],
+            requests=total["ok"] + total["error"] + total["abandoned"],
+            abandoned=total["abandoned"],
             errors=total["error"],
             repeats=total["repeated"],
             crashes=max(total["crashes"], total["oom_kills"]),  # an older lithos counts only the latter
