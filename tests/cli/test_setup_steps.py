@@ -57,7 +57,7 @@ def test_good_machines_have_no_problems() -> None:
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"machine_id": "web1" * 8}, "has the machine id of web1 (cloned?); run `rm /etc/machine-id"),
+        ({"machine_id": "web1" * 8}, "has the machine id of web1 (cloned?); run `rm -f /etc/machine-id /var"),
         ({"name": "web1"}, "is called web1, as web1 is; `hostnamectl hostname NAME`"),
         ({"time": "1300.0"}, "its clock is +300 s off; let `systemd-timesyncd`"),
         ({"listening": "589A"}, "port 22682 is in use, which cantal needs"),

@@ -137,3 +137,11 @@ def test_setup_waits_for_apt_but_not_for_ever(tmp_path, monkeypatch):
     server.display.node.side_effect = lambda *_: setattr(server, "prefix", "")
     assert server.warnings() == []
     server.display.node.assert_called_once()
+
+
+@pytest.mark.parametrize("setting", ["allowtcpforwarding no", "disableforwarding yes"])
+def test_an_sshd_without_forwarding_is_refused_if_the_login_uses_it(tmp_path, setting):
+    condition = f"export SSH_CONNECTION='192.0.2.1 5 192.0.2.2 22'; fake sshd 'echo {setting}'; fake ss "
+    assert Server(tmp_path, condition + "true").warnings() == []
+    with pytest.raises(SetupFailed, match="AllowTcpForwarding local"):
+        Server(tmp_path, condition + r"""'echo \"sshd'""").warnings()

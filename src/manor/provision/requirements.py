@@ -16,6 +16,7 @@ import msgspec
 
 from manor.container.requirements import KERNEL_LEAST
 from manor.delivery.progress import Display
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.provision.errors import refuse_if
 from manor.provision.remote import Remote
 
@@ -68,6 +69,11 @@ grep -q '^flags' /proc/cpuinfo && ! grep -qw sse4_2 /proc/cpuinfo && echo has_ol
 awk '$1 == "MemTotal:" { print "memory_mib=" int($2 / 1024) }' /proc/meminfo
 [ -z "$(ip -4 route show default table all)" ] && [ -n "$(ip -6 route show default)" ] && echo is_ipv6_only=true
 [ ! -e /etc/sudoers ] || grep -qE '^\s*[@#]include|verwalter' /etc/sudoers || echo reads_sudoers_d=false
+client="${SSH_CONNECTION:-}"; client="${client%% *}"
+if [ -n "$client" ] && ss -Htnp dst "[$client]" | grep -q '"sshd'; then  # not another server, such as Tailscale's
+    sshd -T -C "user=${SUDO_USER:-root},host=$client,addr=$client" |
+        grep -Eqx 'allowtcpforwarding (no|remote)|disableforwarding yes|permitopen none' && echo forwards_ports=false
+fi
 for path in /etc /usr /var/lib; do [ -w $path ] || echo "read_only=$path"; done
 
 for kind in mnt pid ipc uts net user cgroup; do
@@ -129,6 +135,7 @@ class _Machine(msgspec.Struct, frozen=True, kw_only=True):
     has_old_cpu: bool = False
     memory_mib: int = _MEMORY_MIB_LOW
     is_ipv6_only: bool = False
+    forwards_ports: bool = True
     reads_sudoers_d: bool = True
     read_only: tuple[str, ...] = ()
     disabled_namespaces: tuple[str, ...] = ()
@@ -251,6 +258,10 @@ def _check_server(machine: _Machine) -> Iterator[Unmet]:
         yield Unmet(Need.OPTIONAL, f"has {machine.memory_mib} MiB of memory; use a server with 512 MB or more")
     if not machine.reads_sudoers_d:
         yield Unmet(Need.ALWAYS, "sudo would not read manor's rule; add `@includedir /etc/sudoers.d` with `visudo`")
+    if not machine.forwards_ports:
+        permitted = f"`PermitOpen 127.0.0.1:{VERWALTER_PORT} 127.0.0.1:{CANTAL_PORT}`"
+        remedy = f"set `AllowTcpForwarding local`, `DisableForwarding no` and {permitted} for this account"
+        yield Unmet(Need.ALWAYS, f"sshd forwards no port, which manor's commands need; {remedy}, and reload sshd")
     if machine.is_ipv6_only:
         cause = "has a default route only for IPv6, so its containers and builds cannot reach the internet"
         yield Unmet(Need.OPTIONAL, f"{cause}; add an IPv4 address or a NAT gateway if they must")

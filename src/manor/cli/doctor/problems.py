@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.config.errors import ManorError, visible
+from manor.http.client import NoConnection
 from manor.verwalter.health.client import fetch_problems, format_remedy
 
 
@@ -15,6 +16,10 @@ def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Find
         return  # machines that are not nodes yet
     try:
         problems = fetch_problems(cluster.any_agent()).problems
+    except NoConnection as error:
+        remedy = "check `systemctl status verwalter`, and that `sshd -T` allows TCP forwarding"
+        yield Finding("cluster", Verdict.LACKING, f"health is unknown: {error}; {remedy}")
+        return
     except ManorError as error:
         yield Finding("cluster", Verdict.WARNING, f"health is unknown: {error}")
         return
