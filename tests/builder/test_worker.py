@@ -107,7 +107,7 @@ def test_new_checkout_sends_nothing_and_gets_the_same_image(tmp_path):
         (second / "Dockerfile").write_text("FROM oci:base\nRUN busybox head -c 300000000 /dev/urandom > /large\n")
         sent, failed, output = build(ask, second)
         assert sent == {"Dockerfile"} and failed.error
-        assert "No space left" in output or "I/O error" in output, output
+        assert "no space left" in output.lower() or "I/O error" in output, output  # from the step, or from buildah
 
 
 @pytest.mark.slow
