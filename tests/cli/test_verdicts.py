@@ -65,9 +65,9 @@ def test_a_bad_end_fails(report, last, message):
 
 
 def test_a_first_release_is_observed_and_fails_on_a_late_crash_loop(report, monkeypatch):
-    first = [{"version": "v2", "rollback_to": None}] * 10
+    first = [{"version": "v2", "rollback_to": None}] * 12
     assert "has no crash loop" in report(*first, watch_s={"shop": 0})[-1]
-    loop = SimpleNamespace(role="shop", kind="crash_loop", message="worker keeps crashing")
+    loop = SimpleNamespace(role="shop", kind="crash_loop", subject="worker", message="worker keeps crashing")
     looks = iter([[]] * 5 + [[loop]])
     monkeypatch.setattr(verdicts, "fetch_problems", lambda _: SimpleNamespace(problems=next(looks)))
     with pytest.raises(DeployFailed, match="v2 is failing: worker keeps crashing"):

@@ -66,11 +66,6 @@ def residents(view: ClusterView, node: str) -> Iterator[Resident]:
             )
 
 
-def services_to_move(view: ClusterView, node: str) -> Iterator[str]:
-    """Yield each `PROJECT/SERVICE` that still runs on the node, and has no volume there. Global ones stay too."""
-    return (resident.name for resident in residents(view, node) if resident.tie not in (Tie.VOLUME, Tie.GLOBAL))
-
-
 def host_writers(view: ClusterView, node: str) -> list[str]:
     """The services that run only on the node and write to its own paths, yet would move: their files would not."""
     report = view.nodes[node].report if node in view.nodes else None

@@ -55,19 +55,10 @@ def report_verdicts(
         name, version = next(iter(left.items()))
         try:
             verdict = _fetch_verdict(agent, name, version, thorough=wait)
-            if wait and (lost := leader_problem(fetch_problems(agent).problems)):
-                raise NoConnection(lost.message)
-            if wait and verdict is not None and verdict.unmeasured:
-                raise DeployFailed(f"{name}: {version} runs, but metrics were missing to judge it; see `manor status`")
-            found = _failures(agent, name) if wait and verdict is not None else []
-            if wait and verdict is not None and verdict.hangs:
-                found.insert(0, verdict.reason or "")
-            if found and verdict is not None and verdict.outcome == "inconclusive":
-                raise DeployFailed(
-                    f"{name}: {version} is failing: {visible(found[0])}\n"
-                    f"It still runs, because the comparison was inconclusive; see `manor releases {version}`."
-                )
-            is_first = wait and verdict is None and name in watch_s and _is_healthy_first(agent, name, version)
+            found = _fetch_failures(agent, name) if wait else []
+            if wait and verdict is not None:
+                _refuse_if_undecided_and_failing(name, verdict, found)
+            is_first = wait and verdict is None and name in watch_s and _is_healthy_first(agent, name, version, found)
         except ClientError as error:
             if not wait:  # the deployment itself has succeeded
                 return
@@ -97,8 +88,9 @@ def report_verdicts(
             continue
         if wait or (verdict is not None and not is_watched):
             display.say(_describe_outcome(name, version, verdict))
-        for failure in found:
-            display.say(f"warning: {visible(failure)}")
+        if verdict is not None:
+            for failure in found:
+                display.say(f"warning: {visible(failure)}")
         del left[name]
 
 
@@ -108,13 +100,13 @@ def watch_seconds(releases: Iterable[Release]) -> dict[str, float]:
     return {name: watch.seconds for name, watch in watches.items() if watch.action != "off"}
 
 
-def _is_healthy_first(agent: Client, name: str, version: str) -> bool:
+def _is_healthy_first(agent: Client, name: str, version: str, found: list[str]) -> bool:
     """False if another release has served before. Raises DeployFailed if none has, and this one fails."""
     role = msgspec.convert(agent.get("/v1/roles").get(name) or {}, RoleInfo)
     if role.rollback_to is not None or role.version != version:
         return False
     failures = [f"{service}: {cause}" for service, cause in role.given_up.items()]
-    failures += _failures(agent, name)
+    failures += found
     if failures:
         raise DeployFailed(
             f"{name}: {version} is failing: {visible(failures[0])}\n"
@@ -123,9 +115,25 @@ def _is_healthy_first(agent: Client, name: str, version: str) -> bool:
     return True
 
 
-def _failures(agent: Client, name: str) -> list[str]:
-    problems = (problem for problem in fetch_problems(agent).problems if problem.role == name)
-    return [problem.message for problem in problems if problem.kind in (Kind.CRASH_LOOP, Kind.REQUESTS_FAILING)]
+def _fetch_failures(agent: Client, name: str) -> list[str]:
+    """The role's crash loops and failing services. Raises NoConnection without a leader, which alone knows them."""
+    problems = fetch_problems(agent).problems
+    if lost := leader_problem(problems):
+        raise NoConnection(lost.message)
+    kinds = (Kind.CRASH_LOOP, Kind.REQUESTS_FAILING)
+    return [problem.message for problem in problems if problem.role == name and problem.kind in kinds]
+
+
+def _refuse_if_undecided_and_failing(name: str, verdict: Verdict, found: list[str]) -> None:
+    version = verdict.version
+    if verdict.unmeasured:
+        raise DeployFailed(f"{name}: {version} runs, but metrics were missing to judge it; see `manor status`")
+    failures = [verdict.reason or ""] if verdict.hangs else found
+    if failures and verdict.outcome == "inconclusive":
+        raise DeployFailed(
+            f"{name}: {version} is failing: {visible(failures[0])}\n"
+            f"It still runs, because the comparison was inconclusive; see `manor releases {version}`."
+        )
 
 
 def _fetch_verdict(agent: Client, name: str, version: str, *, thorough: bool) -> Verdict | None:
