@@ -261,3 +261,32 @@ def test_access_logs_come_from_all_nodes_and_an_older_node_is_named(nodes, node,
     node.access_log = None
     lines, warnings = run("--access shop")
     assert lines == ["GET /3"] and "a: its output is missing: an older version keeps no access log" in warnings
+
+
+def test_long_line_is_printed_whole(node, run, capsys):
+    text = json.dumps({"body": "x" * 1_200_000})
+    node.write(f"{text}\n\nlast\n", age_s=10)
+    assert logs.logs(["shop", "--no-log-prefix"]) == 0
+    assert [len(row) for row in capsys.readouterr().out.splitlines()] == [len(text), 0, len("last")]
+
+
+@pytest.mark.parametrize(
+    ("writes", "rows"),
+    [
+        ([("a", "Setting up..."), ("a", " done\n")], [("a", "Setting up... done")]),
+        ([("a", "one"), ("b", "two"), ("a", "\n"), ("b", "!\n")], [("a", "one"), ("b", "two!")]),
+        ([("a", "1%"), ("a", "\r2%\r"), ("a", "3%")], [("a", "1%"), ("a", "2%"), ("a", "3%")]),
+    ],
+)
+def test_follow_joins_the_pieces_of_a_line(nodes, run, capsys, monkeypatch, writes, rows):
+    def follow(agent, sources, printer, reconnect):
+        for name, text in writes:
+            nodes[name].write(text, age_s=10)
+            logs._print_available(agent, sources, printer)
+
+    for node in nodes.values():
+        node.write("")
+    monkeypatch.setattr(log_search, "UNFINISHED_AFTER_S", 0)
+    monkeypatch.setattr(logs, "_follow", follow)
+    assert logs.logs(["shop", "-f"]) == 0
+    assert capsys.readouterr().out == "".join(f"{name} shop/web-a.0 | {text}\n" for name, text in rows)

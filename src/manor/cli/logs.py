@@ -54,7 +54,7 @@ def _run(context: Context) -> None:
     try:
         cluster = context.cluster
         preload_msgspec_types()
-        with contextlib.ExitStack() as connection:
+        with contextlib.ExitStack() as connection, contextlib.closing(_Printer(options)) as printer:
             agent = connection.enter_context(tunnel(cluster))
 
             def reconnect() -> Client:
@@ -67,12 +67,14 @@ def _run(context: Context) -> None:
             nodes = [_NodeLog(name, role, query, access=options.access) for role, query in sources for name in chosen]
             if not nodes:
                 raise ManorError(f"unknown node `{options.node}`; the nodes are {', '.join(known)}")
-            _print_available(agent, nodes, options)
+            _print_available(agent, nodes, printer)
+            if not options.follow:
+                printer.close()  # before the warnings
             _report_failures(context, agent, nodes)
             for role, query in sources:
                 _report_omissions([node for node in nodes if node.source == (role, query)], query)
             if options.follow:
-                _follow(agent, nodes, options, reconnect)
+                _follow(agent, nodes, printer, reconnect)
     except BrokenPipeError:
         discard_closed_stdout()
 
@@ -257,32 +259,70 @@ class _NodeLog:
         return found[omitted:]
 
 
-def _follow(
-    agent: Client, nodes: Sequence[_NodeLog], options: argparse.Namespace, reconnect: Callable[[], Client]
-) -> None:
+def _follow(agent: Client, nodes: Sequence[_NodeLog], printer: _Printer, reconnect: Callable[[], Client]) -> None:
     """Poll for ever. `reconnect` opens a tunnel to another node when the current one is gone."""
     while True:
         if any(isinstance(node.error, NoConnection) and not isinstance(node.error, NoAnswer) for node in nodes):
             agent = reconnect()
         time.sleep(POLL_INTERVAL_S)
-        _print_available(agent, nodes, options)
+        _print_available(agent, nodes, printer)
 
 
 # --- printing ---------------------------------------------------------------------------------------------------------
 
 
-def _print_available(agent: Client, nodes: Sequence[_NodeLog], options: argparse.Namespace) -> None:
-    colour = sys.stdout.isatty() and not options.no_color and not os.environ.get("NO_COLOR")
+class _Printer:
+    """Prints lines, and joins the pieces of a long or unfinished one unless other output came between them."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options = options
+        self._colour = sys.stdout.isatty() and not options.no_color and not os.environ.get("NO_COLOR")
+        self._unfinished: set[tuple[str, str]] = set()  # (node, instance)
+        self._open_row: tuple[str, str] | None = None  # whose row has no newline yet
+
+    def write(self, node: str, line: OutputLine) -> None:
+        if self._options.json:
+            print(msgspec.json.encode({"node": node, **msgspec.to_builtins(line)}).decode())
+            return
+        origin = (node, line.instance)
+        text = line.text
+        if origin == self._open_row:
+            continuation, _, text = text.partition("\r")
+            sys.stdout.write(printable(continuation, colour=self._colour))
+        if text or origin not in self._unfinished:
+            self._end_row()
+            sys.stdout.write(self._format(node, msgspec.structs.replace(line, text=text)))
+            self._open_row = origin
+        if line.partial:
+            self._unfinished.add(origin)
+        else:
+            self._unfinished.discard(origin)
+        # A search omits pieces, so the next one may belong to another line.
+        stays_open = line.partial and not line.text.endswith("\r") and not self._options.grep
+        if origin == self._open_row and not stays_open:
+            self._end_row()
+
+    def close(self) -> None:
+        self._end_row()
+        sys.stdout.flush()
+
+    def _end_row(self) -> None:
+        if self._open_row is not None:
+            self._open_row = None
+            print()
+
+    def _format(self, node: str, line: OutputLine) -> str:
+        if not self._options.no_log_prefix:
+            return format_line(node, line, colour=self._colour, timestamp=self._options.timestamps)
+        moment = f"{_format_time(line.at)} " if self._options.timestamps else ""
+        return moment + printable(line.text, colour=self._colour)
+
+
+def _print_available(agent: Client, nodes: Sequence[_NodeLog], printer: _Printer) -> None:
     with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
         streams = list(pool.map(lambda node: node.read(agent), nodes))
     for name, line in heapq.merge(*streams, key=lambda item: item[1].at):
-        if options.json:
-            print(msgspec.json.encode({"node": name, **msgspec.to_builtins(line)}).decode())
-        elif options.no_log_prefix:
-            moment = f"{_format_time(line.at)} " if options.timestamps else ""
-            print(moment + printable(line.text, colour=colour))
-        else:
-            print(format_line(name, line, colour=colour, timestamp=options.timestamps))
+        printer.write(name, line)
     sys.stdout.flush()
 
 
