@@ -93,3 +93,10 @@ def test_a_narrow_terminal_moves_cells_below_their_row_and_cuts_nothing():
         "      overrides the file",
     ]
     assert list(fit_rows(header, rows, 12))[:4] == ["SERVICE", "db", "    note: ok", "web"]
+
+
+@pytest.mark.parametrize("command", ["exec", "run"])
+def test_an_optional_program_is_not_reported_as_missing(command, capsys):
+    with pytest.raises(SystemExit):
+        cli.main([command])
+    assert capsys.readouterr().err.endswith("required: SERVICE\n")

@@ -153,6 +153,9 @@ class Command:
     def _add_options(self, parser: Parser, parent: Command | None) -> None:
         if self.arguments is not None:
             self.arguments(parser)
+        for action in parser._actions:
+            if action.nargs == argparse.REMAINDER:
+                action.required = False  # it may be empty, but argparse would list it among the missing arguments
         add = parser.add_argument
         unset = argparse.SUPPRESS  # a subcommand must not reset an option that was given before its name
         if self.json is not None:
