@@ -176,7 +176,7 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
     ]
     said: list[Any] = []
     monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
-    monkeypatch.setattr(Client, "get", lambda *_: {"site": answers.pop(0)})
+    monkeypatch.setattr(Client, "get", lambda _, path: {"site": answers.pop(0)} if path == "/v1/roles" else {})
     monkeypatch.setattr(Client, "send", lambda *asked: said.append(asked[3]))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: Client("a"))
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))

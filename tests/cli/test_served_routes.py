@@ -5,7 +5,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.deployment import served_routes
+from manor.cli import deploy, restart
+from manor.delivery.progress import LinesDisplay
+from manor.deployment import follow, rollback, served_routes
 from manor.deployment.release import DeployFailed
 from manor.verwalter.ingress.routes import declared_routes
 from manor.verwalter.ingress.status import routes_digest
@@ -72,3 +74,50 @@ def test_silence_confirms_nothing(monkeypatch):
 def test_an_older_node_is_named():
     note, *lines = printed({"a": {"report": {"id": "a", "hostname": "a", "at": 0}}})
     assert note.startswith("note: a cannot confirm") and lines == [PORT, URL]
+
+
+@pytest.fixture
+def port_taken():
+    """An agent of a cluster whose only node cannot open the port."""
+    responses = {
+        "/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES), "errors": {"shop/db": "taken"}}}},
+        "/v1/certificates": [],
+        "/v1/roles": {"shop": {"version": "v1", "declared_by": "release"}},
+        "/v1/nodes?brief=1": {"a": node({"text": "in use", "port": "8000/tcp", "cannot_bind": True})},
+    }
+    return SimpleNamespace(get=lambda path, kind=object: msgspec.convert(responses[path], kind))
+
+
+def test_repeating_the_deployment_fails_again(port_taken, monkeypatch):
+    for step in ("declare_role", "check_routes", "differs"):
+        monkeypatch.setattr(deploy, step, lambda *_: False)
+    release = SimpleNamespace(name="shop", metadata={"role": {"daemons": {"web": {"publish": ["8000:80"]}}}})
+
+    def repeat(*, dry_run):
+        options = SimpleNamespace(dry_run=dry_run, no_follow=False)
+        reads = SimpleNamespace(agent=port_taken, get=port_taken.get)
+        return deploy._roll_out(options, None, reads, [release], LinesDisplay())
+
+    assert repeat(dry_run=True) == 0
+    with pytest.raises(DeployFailed, match="no node serves port 8000"):
+        repeat(dry_run=False)
+
+
+def test_a_rollback_to_a_taken_port_fails(port_taken, monkeypatch):
+    monkeypatch.setattr(follow, "follow_all", lambda *_, **__: 0)
+    with pytest.raises(DeployFailed, match="no node serves port 8000"):
+        rollback.follow_rollbacks(None, port_taken, {"shop": "v1"}, LinesDisplay())
+
+
+def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
+    monkeypatch.setattr(restart, "_restart", lambda *_: None)
+    warnings = []
+
+    def run(name):
+        project, options = SimpleNamespace(services=lambda names: ("shop", names)), SimpleNamespace(names=[name])
+        restart._run(SimpleNamespace(project=project, options=options, agent=port_taken, warn=warnings.append))
+
+    run("db")
+    with pytest.raises(DeployFailed, match="no node serves port 8000"):
+        run("web")
+    assert warnings == ["shop/db: taken", "shop/web: port 8000 is not served on a: in use"]

@@ -32,9 +32,10 @@ from manor.deployment.preflight import check_native_roles, check_project, requir
 from manor.deployment.published_routes import check_routes, is_in_roles_file, routes_of
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes, differs
-from manor.deployment.rollback import dismiss_rollback, start_rollbacks
+from manor.deployment.rollback import dismiss_rollback, follow_rollbacks, start_rollbacks
 from manor.deployment.safeguard import Safeguard, choose_reaction
 from manor.deployment.scaling import describe_manual_counts
+from manor.deployment.served_routes import describe_served
 from manor.deployment.services import manual_counts, schedule_of
 from manor.deployment.shipped_notices import fetch_shipped_notices, has_shipped_volumes
 from manor.deployment.start_times import limit_patience, record_base_images
@@ -200,7 +201,7 @@ def _roll_back_all(
     options: argparse.Namespace, cluster: Cluster, agent: Client, roles: list[str], display: Display
 ) -> int:
     targets = start_rollbacks(agent, roles, options.version, display, dry_run=options.dry_run)
-    return _follow(options, cluster, agent, targets, display)
+    return 0 if options.no_follow or options.dry_run else follow_rollbacks(cluster, agent, targets, display)
 
 
 def _follow(
@@ -229,6 +230,7 @@ def _roll_out(
         for warning in describe_manual_counts(schedule, one.name, set(one.metadata.get("daemons") or ())):
             display.say(warning)
     changed = [one for one in releases if differs(agent, one, present.get(one.name) or {})]
+    declaring = [release for release in releases if not is_in_roles_file(present.get(release.name) or {})]
     if not changed:
         unlock()
         names = [one.name for one in releases if not options.dry_run]
@@ -246,6 +248,8 @@ def _roll_out(
             _report_verdicts(
                 options, cluster, agent, releases, {name: present[name]["version"] for name in names} | running, display
             )
+        if status == 0 and not options.dry_run:
+            _report_routes(options, agent, declaring, display)
         return status
     if options.dry_run:
         end_rows(display)
@@ -264,14 +268,11 @@ def _roll_out(
     _report_shipped_files(options, agent, changed, display)
     _report_verdicts(options, cluster, agent, changed, {one.name: one.version for one in changed}, display)
     if status == 0:
-        declaring = [release for release in releases if not is_in_roles_file(present.get(release.name) or {})]
         _report_routes(options, agent, declaring, display)
     return status
 
 
 def _report_routes(options: argparse.Namespace, agent: Client, releases: list[Release], display: Display) -> None:
-    from manor.deployment.served_routes import describe_served
-
     routes = [route for release in releases for route in routes_of(release)]
     if not options.no_follow:
         for line in describe_served(agent, routes):

@@ -9,6 +9,7 @@ from typing import Final
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
+from manor.deployment.served_routes import check_served
 from manor.deployment.services import ClusterView, pick_services
 from manor.deployment.updates import send_action
 from manor.http.client import Client
@@ -29,6 +30,7 @@ def _run(context: Context) -> None:
         names = [service.service for service in services if names or service.instances]
     for name in names:
         _restart(context.agent, project, name)
+    check_served(context.agent, project, context.warn, names)
 
 
 def _restart(agent: Client, project: str, service: str) -> None:

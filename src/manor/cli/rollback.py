@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from manor.cli.runner import Command, Context, Parser
 from manor.delivery.progress import QuietDisplay
-from manor.deployment.follow import follow_all
-from manor.deployment.rollback import start_rollbacks
+from manor.deployment.rollback import follow_rollbacks, start_rollbacks
 
 
 def _arguments(parser: Parser) -> None:
@@ -20,9 +19,9 @@ def _run(context: Context) -> int:
     options, project = context.options, context.project.name
     display = context.display if options.verbose or options.json else QuietDisplay(context.display)
     targets = start_rollbacks(context.agent, [project], options.version, display, dry_run=options.dry_run)
-    return follow_all(
-        context.cluster, context.agent, targets, display, follow=not (options.no_follow or options.dry_run)
-    )
+    if options.no_follow or options.dry_run:
+        return 0
+    return follow_rollbacks(context.cluster, context.agent, targets, display)
 
 
 main = Command(

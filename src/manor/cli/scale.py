@@ -10,6 +10,7 @@ from manor.cli.run_containers import select_runs, stop_runs
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.scaling import set_counts, wait_for_images
+from manor.deployment.served_routes import check_served
 from manor.deployment.services import ClusterView, ServiceStatus, long_running, role_state
 from manor.verwalter.schedule import COUNT_MAX
 from manor.verwalter.scheduler.roles.releases import declared_role
@@ -45,7 +46,9 @@ def _apply(context: Context, project: str, counts: Mapping[str, int | None]) -> 
 def _scale(context: Context) -> None:
     project, names = context.project.services([name for name, _ in context.options.counts])
     long_running(ClusterView.fetch(context.agent), project, names)
-    _apply(context, project, {name: count for name, (_, count) in zip(names, context.options.counts, strict=True)})
+    counts = {name: count for name, (_, count) in zip(names, context.options.counts, strict=True)}
+    _apply(context, project, counts)
+    check_served(context.agent, project, context.warn, [name for name, count in counts.items() if count != 0])
 
 
 def _stop(context: Context) -> None:
@@ -77,6 +80,7 @@ def _start(context: Context) -> None:
     if not stopped:
         print("nothing is stopped")
     _apply(context, project, dict.fromkeys(stopped))
+    check_served(context.agent, project, context.warn, names)
 
 
 scale = Command(

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from manor.delivery.progress import Display, show_row
 from manor.deployment.release import DeployFailed
+from manor.deployment.served_routes import POLL_S, SCHEDULED_WITHIN_S, check_served
+from manor.deployment.services import role_state, schedule_of
+from manor.deployment.shipped_notices import fetch_shipped_notices
 from manor.deployment.updates import previous_version, roll_back, send_action, update_target
-from manor.http.client import Client
+from manor.http.client import Client, ClientError
+from manor.provision.clusters import Cluster
 from manor.verwalter.models import Kind
+from manor.verwalter.scheduler.roles.state import Slot
 
 
 def start_rollbacks(
@@ -32,6 +38,32 @@ def start_rollbacks(
             roll_back(agent, name, target, role.get("update"), display)
         show_row(display, name, f"rolling back to {target}")
     return targets
+
+
+def follow_rollbacks(cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display) -> int:
+    """Wait for rollbacks that have just started, and check their result like a deployment's. Raises DeployFailed."""
+    from manor.deployment.follow import follow_all
+
+    began_at = time.monotonic()
+    status = follow_all(cluster, agent, targets, display, follow=True)
+    for name, version in targets.items():
+        slot = _wait_for_slot(agent, name, version)
+        if slot and any(setup.shipped_volumes for setup in (*slot.daemons.values(), *slot.commands.values())):
+            for notice in fetch_shipped_notices(agent, name, began_at):
+                display.say(notice)
+        check_served(agent, name, lambda text: display.say(f"warning: {text}"))
+    return status
+
+
+def _wait_for_slot(agent: Client, name: str, version: str) -> Slot | None:
+    """The role's running slot, once the queried node's schedule has caught up with the leader's. None if unknown."""
+    deadline = time.monotonic() + SCHEDULED_WITHIN_S
+    with contextlib.suppress(ClientError):  # `check_served` reports it
+        while state := role_state(schedule_of(agent.get("/v1/schedule")), name):
+            if (state.version == version and state.update is None) or time.monotonic() > deadline:
+                return state.slots[state.slot]
+            time.sleep(POLL_S)
+    return None
 
 
 def _target(name: str, role: Mapping[str, Any], version: str | None) -> str:

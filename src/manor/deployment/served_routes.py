@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from manor.config.errors import visible
 from manor.deployment.published_routes import describe_routes, site_urls
 from manor.deployment.release import DeployFailed
 from manor.deployment.services import schedule_of
@@ -46,12 +47,9 @@ def describe_served(agent: Client, routes: Sequence[Route]) -> Iterator[str]:
     try:
         survey = _wait_for_nodes(agent, routes)
     except ClientError as error:
-        yield f"warning: cannot tell whether the ports and domains are served: {error}; see `manor status`"
+        yield f"warning: {_describe_unknown(error)}"
         return
-    for (subject, cause), nodes in survey.causes.items():
-        yield f"warning: {subject} is not served{f' on {name_nodes(nodes)}' if nodes else ''}: {cause}"
-    for text, nodes in survey.restrictions.items():
-        yield f"warning: on {name_nodes(nodes)}, {text}"
+    yield from (f"warning: {text}" for text in _warnings(survey))
     if survey.too_old:
         yield f"note: {name_nodes(survey.too_old)} cannot confirm ports and domains; upgrade with `manor setup`"
     yield from describe_routes(
@@ -62,6 +60,44 @@ def describe_served(agent: Client, routes: Sequence[Route]) -> Iterator[str]:
     for domain, url in zip(domains, site_urls(agent, domains), strict=True):
         if (domain, "443/tcp" if url.startswith("https:") else "80/tcp") in open_ports:
             yield url
+    _require_open_ports(survey)
+
+
+def check_served(agent: Client, role: str, warn: Callable[[str], None], daemons: Collection[str] | None = None) -> None:
+    """The warnings and the DeployFailed of `describe_served`, for what the schedule has of a role or some daemons."""
+
+    def is_wanted(service: str) -> bool:
+        owner, _, daemon = service.partition("/")
+        return owner == role and (daemons is None or daemon in daemons)
+
+    try:
+        schedule = schedule_of(agent.get("/v1/schedule"))
+        routes = [route for route in scheduled_routes(schedule) if is_wanted(route.service)]
+        survey = _wait_for_nodes(agent, routes) if routes else _Survey()
+    except ClientError as error:
+        warn(visible(_describe_unknown(error)))
+        return
+    errors = found_at(schedule, "network", "errors")  # such as a port that another project has taken since
+    if isinstance(errors, Mapping):
+        for service in filter(is_wanted, errors):
+            warn(visible(f"{service}: {errors[service]}"))
+    for text in _warnings(survey):
+        warn(visible(text))
+    _require_open_ports(survey)
+
+
+def _describe_unknown(error: ClientError) -> str:
+    return f"cannot tell whether the ports and domains are served: {error}; see `manor status`"
+
+
+def _warnings(survey: _Survey) -> Iterator[str]:
+    for (subject, cause), nodes in survey.causes.items():
+        yield f"{subject} is not served{f' on {name_nodes(nodes)}' if nodes else ''}: {cause}"
+    for text, nodes in survey.restrictions.items():
+        yield f"on {name_nodes(nodes)}, {text}"
+
+
+def _require_open_ports(survey: _Survey) -> None:
     if lost := sorted(survey.refused - {(route.service, str(route)) for route, _ in survey.served}):
         listed = ", ".join(f"{route} of {service}" for service, route in lost)
         raise DeployFailed(f"the release runs, but no node serves {listed}; free the port, or publish another")
