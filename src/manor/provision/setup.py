@@ -118,6 +118,8 @@ class _Setup:
         leader = can_elect and (self.cluster.file.default_sandbox or has_scheduler)
         wait_until_joined(present, hosts, self.display, leader=leader)
         readmitted = can_elect and readmit(present, hosts, self.display, expects_leader=leader)
+        if not self.survey.unlisted:  # the record lacks their addresses
+            allowed |= ufw.delete_old_rules(self.cluster, self.facts, self.record, self.display)
         prove_nodes(present, hosts, self.display)
         self._report(hosts, changed=installed or allowed or mesh_changed or configured or readmitted)
 

@@ -11,6 +11,7 @@ from manor.provision import wireguard
 from manor.provision.clusters import Cluster
 from manor.provision.joining import in_parallel
 from manor.provision.preflight import Facts
+from manor.provision.record import Record
 
 PROFILE: Final = "manor"
 _AGENT_PORTS: Final = f"{VERWALTER_PORT},{CANTAL_PORT}"
@@ -32,6 +33,17 @@ for rule; do
     printf '%s\\n' "$present" | sed "s/^ufw [a-z]* //; s/ comment .*//" | grep -qxF "$rule" && continue
     ufw allow $rule comment manor >/dev/null </dev/null || exit
     echo "$rule"
+done
+"""
+# Arguments: the addresses to keep. Deletes only rules that setup has added, and prints their addresses.
+_DELETE_OTHERS: Final = rf"""
+export LC_ALL=C PATH="$PATH:/usr/sbin"
+present=$(ufw show added) || exit
+own="^ufw allow from \([0-9a-f.:]*\) to any app {PROFILE} comment 'manor'$"
+for address in $(printf '%s\n' "$present" | sed -n "s/$own/\1/p"); do
+    case " $* " in *" $address "*) continue ;; esac
+    ufw delete allow from "$address" to any app {PROFILE} >/dev/null </dev/null || exit
+    echo "$address"
 done
 """
 
@@ -56,3 +68,19 @@ def allow_cluster_traffic(cluster: Cluster, nodes: Sequence[Facts], display: Dis
         return bool(added)
 
     return any(in_parallel(allow, nodes))
+
+
+def delete_old_rules(cluster: Cluster, nodes: Sequence[Facts], record: Record, display: Display) -> bool:
+    """Delete setup's rules for addresses that members no longer use. Returns whether there were any.
+
+    Without WireGuard, a removed member keeps its rule, which it needs to learn of its removal.
+    """
+    members = record.live_members if cluster.file.wireguard_network else record.members
+    addresses = [member.address for member in members.values()]
+
+    def delete(node: Facts) -> bool:
+        if deleted := cluster.remote(node.login).run(_DELETE_OTHERS, *addresses).split():
+            display.say(f"{node.login}: ufw no longer allows manor's ports from {', '.join(deleted)}")
+        return bool(deleted)
+
+    return any(in_parallel(delete, [node for node in nodes if node.has_ufw]))
