@@ -24,7 +24,7 @@ def test_a_single_node_gets_a_peer_over_the_internet(tmp_path, monkeypatch):
         netlink.set_up("lo")
         with machines(2, base=base) as cluster:
             user = User(cluster, tmp_path, package)
-            for step in (start_alone, fall_back, forget_and_rotate, encrypt_unasked):
+            for step in (start_alone, fall_back, forget_and_rotate, encrypt_unasked, forget_in_the_mesh):
                 step(user)
 
     network = namespaces.new_network_namespace()
@@ -73,6 +73,25 @@ def encrypt_unasked(user):
     assert f"node2 10.212.0.2 (WireGuard at {user.cluster.address('node2')}:51821)" in user.setup("node2").stdout
     cross_overlay_in_one_piece(user, mtu=1170)
     assert list(user.service_map()["nodes"]) == ["node1", "node2"]
+
+
+def forget_in_the_mesh(user):
+    cluster = user.cluster
+    cluster.run("node1", "systemctl", "stop", "cantal")
+    cluster.run("node2", "systemctl", "start", "manor-sync")
+    assert not cluster.file("node2", "/etc/manor/removed").exists(), "silence is no removal"
+    cluster.run("node1", "systemctl", "start", "cantal")
+    assert "httpd" in cluster.run("node2", "ps", "ax")
+    cluster.run("node2", "systemctl", "stop", "cantal", "verwalter")
+    user.manor("node", "forget", "node2", "--yes")
+    cluster.run("node2", "systemctl", "start", "cantal", "verwalter")
+
+    def has_stopped():
+        cluster.run("node2", "systemctl", "start", "manor-sync")
+        return "httpd" not in cluster.run("node2", "ps", "ax")
+
+    wait_until(has_stopped, user.describe)
+    assert cluster.run("node1", "wg", "show", "manor0", "allowed-ips").split()[1::2] == ["(none)"]
 
 
 def cross_overlay_in_one_piece(user, *, mtu):

@@ -281,5 +281,6 @@ def encrypt(user):
 def lose_a_node(user):
     user.cluster.kill_node("node3")
     user.manor("setup", "--remove", "node3")
-    assert user.cluster.run("node1", "wg", "show", "manor0", "allowed-ips").split()[1::2] == ["10.212.0.2/32"]
+    allowed = user.cluster.run("node1", "wg", "show", "manor0", "allowed-ips").split()[1::2]
+    assert set(allowed) - {"(none)"} == {"10.212.0.2/32"}  # a peer without addresses announces the removal
     wait_until(lambda: all(user.fetch() == "v2" for _ in range(8)), user.describe)

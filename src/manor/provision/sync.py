@@ -17,6 +17,7 @@ from manor.http.client import Client, ClientError
 from manor.ports import CANTAL_PORT
 from manor.provision.node_store import NodeStore
 from manor.provision.record import Record, merge_records
+from manor.provision.removal_handshake import announce_removals, probe_removal
 from manor.provision.sealed_record import open_notice, open_record
 from manor.trust.node_name import node_name
 
@@ -59,14 +60,19 @@ def catch_up(store: NodeStore, name: str, fetch: Callable[[str], bytes | None] =
     for sealed in unreadable:  # after the merge, which may show that the sender is no member any more
         if (notice := open_notice(sealed, merged, store.node_key())) and notice.name == name:
             changed += store.note_removal(notice)
+    if not records and (notice := probe_removal(own, name, store.node_key())):
+        changed += store.note_removal(notice)
     return changed
 
 
 def main() -> str | None:
     """Return an error message, or None."""
+    store = NodeStore()
     try:
-        if changed := catch_up(NodeStore(), node_name()):
+        if changed := catch_up(store, node_name()):
             print(f"<5>updated from other nodes: {', '.join(changed)}")  # priority `notice` in the journal
+        if record := store.read_record():
+            announce_removals(record)
     except (ManorError, OSError) as error:
         return f"<3>{error}"
     return None

@@ -77,6 +77,8 @@ systemctl $action wg-quick@manor0 || {
     echo failed
     exit
 }
+# A reload drops the peers that announce removals.
+[ $action = restart ] || systemctl start --no-block manor-sync || true
 echo changed
 """
 # $1: seconds to wait; $2: public keys. Prints those of them that have not completed a handshake.
@@ -93,6 +95,8 @@ _REMOVE: Final = """
 systemctl disable --now --quiet wg-quick@manor0 || ! ip link show manor0
 rm -rf /etc/wireguard/manor0.key /etc/wireguard/manor0.conf /etc/systemd/system/wg-quick@manor0.service.d
 """
+# On a machine that is only forgotten, verwalter needs its address to start, and then to stop the containers.
+_REMOVE_IF_WIPED: Final = f"[ ! -e /etc/manor/cluster.key ] || exit 0{_REMOVE}"
 
 
 def parse_network(text: str) -> str:
@@ -162,13 +166,13 @@ def remove_mesh(cluster: Cluster, logins: Sequence[str]) -> None:
 
 
 def leave_mesh(cluster: Cluster, removed: Host, display: Display) -> None:
-    """Revoke the key of a node that is no longer in `cluster`, and stop WireGuard on it if it is reachable."""
+    """Revoke the key of a node that is no longer in `cluster`, and stop WireGuard on it if it was wiped."""
     network = cluster.file.wireguard_network
     if network is None:
         return
     peers = {host.login: host.wireguard for host in cluster.file.hosts if host.wireguard is not None}
     with contextlib.suppress(RemoteFailed):
-        cluster.remote(removed).run(_REMOVE, timeout_s=30)
+        cluster.remote(removed).run(_REMOVE_IF_WIPED, timeout_s=30)
     try:
         in_parallel(lambda login: _configure(cluster, login, network, peers), peers)
     except SetupFailed as error:
