@@ -107,6 +107,7 @@ CLIENT = cli deployment provision compose packaging http trust config verwalter/
 lint: web
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
+	.venv/bin/shellcheck --external-sources --source-path=SCRIPTDIR $$(grep -rIlE '^.!/.*[/ ](ba)?sh\b' src/manor/shell scripts .ci packaging)
 	$(CC) -Os -Wall -Wextra -Werror -c -o /dev/null src/manor/container/init.c
 	.venv/bin/mypy
 	.venv/bin/mypy --platform darwin --follow-imports silent --no-warn-unused-ignores --cache-dir .mypy_cache/darwin \

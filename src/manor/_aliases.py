@@ -511,6 +511,7 @@ NAMES: Final[dict[str, str]] = {
     "verwalter.scheduler.roles.rollout:pace": "verwalter.scheduler.roles.pacing:pace",
     "verwalter.scheduler.roles.rollout:replace": "verwalter.scheduler.roles.slots:replace",
     "verwalter.scheduler.roles.rollout:turn_back": "verwalter.scheduler.roles.rollback:revert_update",
+    "trust.node_name:PRINT_NODE_NAME": "shell:PRINT_NODE_NAME",
     "cli.status:look": "fetch_overview",
     "cli.status:measured": "fetch_load",
     "verwalter.api.actions:Acting": "ActionHandlers",

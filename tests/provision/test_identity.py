@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from manor.provision.clones import clone_problems
 from manor.provision.errors import SetupFailed
 from manor.provision.node_state import NodeState, Peer
-from manor.trust.node_name import PRINT_NODE_NAME, node_name
+from manor.shell import PRINT_NODE_NAME
+from manor.trust.node_name import node_name
 from tests.provision.simulated_nodes import Computer, Machines
 
 FILES = {

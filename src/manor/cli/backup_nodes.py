@@ -19,6 +19,7 @@ from manor.backup.restore_plan import is_selected as is_selected
 from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
 from manor.provision.remote import Remote, RemoteFailed
+from manor.shell import shell_script
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import Inventory, take_inventory
 from manor.volumes.space import Space
@@ -109,8 +110,8 @@ class BackupNodes:
     def _copy_stored(self, snapshot: Snapshot, node: str) -> None:
         """Through this machine, because nodes have no SSH keys."""
         read = shlex.join(["cat", f"{STORED_DIRECTORY}/{snapshot.volume}/{snapshot.id}"])
-        script = 'umask 077; rm -rf "$0"; mkdir -p "$0"; cat > "$0/$1"'
-        write = shlex.join(["sh", "-ec", script, f"{UPLOADS_DIRECTORY}/{snapshot.volume}", snapshot.id])
+        directory = f"{UPLOADS_DIRECTORY}/{snapshot.volume}"
+        write = shlex.join(["sh", "-euc", shell_script("backup_receive"), "sh", directory, snapshot.id])
         command = self.transfer.remote(snapshot.node).command(read)
         with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as reader:
             run_on(node, self.transfer.remote(node).command(write), stdin=reader.stdout)

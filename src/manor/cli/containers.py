@@ -15,13 +15,9 @@ from manor.config.errors import ManorError
 from manor.provision.clusters import Host
 from manor.provision.new_members import learn_logins
 from manor.provision.remote import CONNECTIONS_AT_ONCE
+from manor.shell import shell_script
 
-# Runs on the node, ahead of a script that uses options of lithos_cmd which older nodes lack.
-REQUIRE_NEW_NODE: Final = """
-case "$(lithos_cmd --help)" in *--one-off*) ;; *)
-    echo 'manor: this node is too old for that; upgrade it with `manor setup`' >&2; exit 1;;
-esac
-"""
+REQUIRE_NEW_NODE: Final = shell_script("require_one_off")
 
 
 def add_process_options(parser: Parser) -> None:

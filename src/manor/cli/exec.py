@@ -18,18 +18,10 @@ from manor.cli.containers import (
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.services import schedule_of
+from manor.shell import shell_script
 from manor.verwalter.schedule import count_of, entries, found_at
 
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
-
-# Runs on the node, with the candidate instances in $0. Only the node knows which of them is running right now.
-_SCRIPT: Final = """
-for name in $0; do
-    lithos_ps --pid "$name" >/dev/null 2>&1 && exec lithos_cmd --in "$name" "$@"
-done
-echo "manor exec: not running on this node: $0; see manor status" >&2
-exit 1
-"""
 
 
 def _arguments(parser: Parser) -> None:
@@ -57,7 +49,7 @@ def instance_command(
     schedule = schedule_of(context.agent.get("/v1/schedule"))
     reachable = [name for name in hosts if options.node in (None, name)]
     node, instances = choose_instances(schedule, *context.project.service(service, schedule), reachable, options.index)
-    script = REQUIRE_NEW_NODE + _SCRIPT if flags else _SCRIPT
+    script = REQUIRE_NEW_NODE + shell_script("exec") if flags else shell_script("exec")
     return lambda words: script_command(
         context, hosts[node], script, [" ".join(instances), *flags, *words], terminal=terminal
     )

@@ -6,7 +6,6 @@ import argparse
 import signal
 import time
 from collections.abc import Mapping, Sequence
-from typing import Final
 
 from manor.cli.containers import run_on_nodes
 from manor.cli.run_containers import select_runs, stop_runs
@@ -15,14 +14,7 @@ from manor.config.errors import ManorError
 from manor.deployment.scaling import POLL_S, SETTLES_WITHIN_S
 from manor.deployment.services import ClusterView, long_running
 from manor.deployment.updates import send_action
-
-# Runs on a node, with the signal and the instances. Prints those that were running.
-_SCRIPT: Final = """
-signal=$1; shift
-for name; do
-    if pid=$(lithos_ps --pid "$name" 2>/dev/null) && kill "-$signal" "$pid" 2>/dev/null; then echo "$name"; fi
-done
-"""
+from manor.shell import shell_script
 
 
 def _parse_signal(text: str) -> signal.Signals:
@@ -79,7 +71,9 @@ def _kill(context: Context, project: str, names: Sequence[str]) -> None:
 
 def _send(context: Context, number: int, instances: Mapping[str, Sequence[str]]) -> int:
     """Signal the instances, which are given by node. Returns how many were running."""
-    outputs = run_on_nodes(context, _SCRIPT, {node: [str(int(number)), *names] for node, names in instances.items()})
+    outputs = run_on_nodes(
+        context, shell_script("kill"), {node: [str(int(number)), *names] for node, names in instances.items()}
+    )
     return sum(len(output.split()) for output in outputs.values())
 
 

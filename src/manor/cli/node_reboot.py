@@ -27,14 +27,10 @@ from manor.provision.errors import SetupFailed
 from manor.provision.joining import POLL_S, wait_for
 from manor.provision.proof import prove_nodes
 from manor.provision.remote import THIS_MACHINE, RemoteFailed
+from manor.shell import shell_script
 from manor.verwalter.models import Status
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-_DAEMONS_RUN: Final = """
-for unit in lithos cantal verwalter; do
-    state=$(systemctl is-active $unit) || { echo "$unit is $state; see journalctl -b -u $unit"; exit 1; }
-done
-"""
 _ANSWER_WITHIN_S: Final = 20.0
 
 
@@ -104,7 +100,9 @@ class RollingReboot:
             boot_id = self._reboot(host, before)
             self.display.node(host.login, "rejoining")
             remote = self.cluster.remote(host)
-            wait_for(self.within_s, f"{name}: manor has not started", lambda: remote.run(_DAEMONS_RUN) == "")
+            wait_for(
+                self.within_s, f"{name}: manor has not started", lambda: remote.run(shell_script("daemons_run")) == ""
+            )
             agent = self.cluster.agent(host)
             wait_for(self.within_s, f"{name}: it has no leader", lambda: agent.get("/v1/status")["leader"] is not None)
             wait_for_view(agent, self.within_s, partial(reboot_plan.awaited_return, node=name, boot_id=boot_id))
@@ -153,7 +151,7 @@ class RollingReboot:
         witness = self._witness(host, view)
         refusal = ""
         with contextlib.suppress(RemoteFailed):  # the shutdown may end the connection first
-            refusal = remote.run('said=$(systemctl reboot 2>&1) || echo "$said"', timeout_s=self.within_s).strip()
+            refusal = remote.run(shell_script("reboot"), timeout_s=self.within_s).strip()
         deadline = time.monotonic() + (_ANSWER_WITHIN_S if refusal else self.within_s)
         while True:
             try:

@@ -28,19 +28,11 @@ from manor.provision.forgetting import FORGOTTEN_WITHIN_S, forget_in_gossip, for
 from manor.provision.joining import FAILURE_DETECTED_WITHIN_S, POLL_S, wait_for
 from manor.provision.members import record_removal
 from manor.provision.removal_plan import ClusterView, Risk
+from manor.shell import shell_script
 
 DRAINED_WITHIN_S: Final = 600.0
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
-WIPE: Final = """
-cd /etc/manor
-rm -f proxies.json receivers.json node.id removed
-rm -f cluster.key tokens.yaml cluster.json cluster.sealed node.key setup.json /etc/default/cantal /etc/default/verwalter
-systemctl stop manor-backup 'manor-transfer@*' 2>/dev/null || true
-rm -rf backup.json /var/lib/manor/backup /var/lib/manor/backup-status.json /var/lib/manor-transfer/*
-rm -rf /etc/lithos/keys/* /etc/lithos/processes/* /etc/verwalter/runtime/* /var/lib/manor-ingress/*
-cd /var/lib/verwalter
-rm -rf certificates.json deployed.json election.json history schedule.json* schedules services.json volumes.json
-"""
+WIPE: Final = shell_script("wipe")
 WIPE_BACKUPS: Final = "rm -rf /var/lib/verwalter/backups"
 
 

@@ -8,7 +8,6 @@ import secrets
 import subprocess
 import sys
 from collections.abc import Sequence
-from typing import Final
 
 from manor.cli.containers import REQUIRE_NEW_NODE, add_process_options, process_flags, reachable_hosts, script_command
 from manor.cli.run_containers import pin_written_volumes, run_attached, tracks_runs, wait_until_listed
@@ -19,16 +18,10 @@ from manor.deployment.dependencies import dependency_graph, plan_dependencies, s
 from manor.deployment.one_off import deployed_setup, per_node_volumes, plan_one_off
 from manor.deployment.services import ClusterView
 from manor.deployment.setup_release import wait_for_pins
+from manor.shell import shell_script
 from manor.verwalter.projects.runs import run_name
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Setup
-
-# Runs on the node. An older lithos_cmd rejects --tee.
-_SCRIPT: Final = """
-case "$(lithos_cmd --help)" in *--tee*) exec lithos_cmd --tee "$@";; esac
-echo "manor run: this node's older version prints only interactive commands; for others use: manor logs $0/$2" >&2
-exec lithos_cmd "$@"
-"""
 
 
 def _arguments(parser: Parser) -> None:
@@ -161,7 +154,7 @@ def _run_declared_command(context: Context, view: ClusterView, role: str, words:
         raise ManorError(f"`{role}` has no command `{words[0]}`; it has {', '.join(known) or 'none'}")
     sandbox = str(found_at(view.schedule, "roles", role, "sandbox") or role)
     if not tracks_runs(view, node):
-        return _run_on_old_node(context, node, _SCRIPT, [role, sandbox, *words])
+        return _run_on_old_node(context, node, shell_script("run_declared"), [role, sandbox, *words])
     tee = [] if context.options.detach else ["--tee"]
     return _run_container(context, role, words[0], node, [*tee, sandbox, *words])
 

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import Final
 
 from manor.cli import port_relay
 from manor.cli.containers import add_instance_options, reachable_hosts, script_command
@@ -18,17 +18,11 @@ from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.services import schedule_of
 from manor.http.client import NoConnection
+from manor.provision.clusters import Host
+from manor.provision.remote import RemoteFailed, RootRefused
+from manor.shell import shell_script
 
 LOOPBACK: Final = "127.0.0.1"
-
-# Runs on the node, with the candidate instances in $0. It enters only the network namespace, so any image will do.
-_SCRIPT: Final = """
-for name in $0; do
-    pid=$(lithos_ps --pid "$name" 2>/dev/null) && exec nsenter -t "$pid" -n /usr/lib/manor/bin/python3 -ISc "$@"
-done
-echo "not running on this node: $0; see manor ps" >&2
-exit 1
-"""
 
 
 def _port(text: str) -> int:
@@ -64,7 +58,21 @@ class _Target:
     def __str__(self) -> str:
         return f"{self.project}/{self.service}:{self.port}"
 
-    def command(self, mode: Literal["check", "relay"]) -> list[str]:
+    def check(self) -> None:
+        host, words = self._choose()
+        try:
+            self._context.cluster.remote(host).run(shell_script("tunnel"), *words, "check")
+        except RootRefused as error:
+            raise ManorError(f"a tunnel to {self} needs root on its node: {error}") from error
+        except RemoteFailed as error:
+            raise ManorError(f"cannot reach {self}: {error}") from error
+
+    def relay_command(self) -> list[str]:
+        host, words = self._choose()
+        return script_command(self._context, host, shell_script("tunnel"), ["sh", *words, "relay"], terminal=False)
+
+    def _choose(self) -> tuple[Host, list[str]]:
+        """Return a node, and the script's arguments there."""
         try:
             envelope = self._agent.get("/v1/schedule")
         except NoConnection:
@@ -73,8 +81,7 @@ class _Target:
         options = self._context.options
         nodes = [name for name in self._hosts if options.node in (None, name)]
         node, instances = choose_instances(schedule_of(envelope), self.project, self.service, nodes, options.index)
-        words = [" ".join(instances), inspect.getsource(port_relay), str(self.port), mode]
-        return script_command(self._context, self._hosts[node], _SCRIPT, words, terminal=False)
+        return self._hosts[node], [" ".join(instances), inspect.getsource(port_relay), str(self.port)]
 
 
 def listen(chosen: int | None, default: int) -> socket.socket:
@@ -110,15 +117,12 @@ def relay(client: socket.socket, command: Sequence[str]) -> None:
 
 def _run(context: Context) -> None:
     target = _Target(context)
-    check = subprocess.run(target.command("check"), input="", capture_output=True, text=True, errors="replace")
-    if check.returncode != 0:
-        reason = check.stderr.strip().rpartition("\n")[2]
-        raise ManorError(f"cannot reach {target}: {reason}")
+    target.check()
 
     def serve(client: socket.socket) -> None:
         with client:
             try:
-                relay(client, target.command("relay"))
+                relay(client, target.relay_command())
             except (ManorError, OSError) as error:
                 context.warn(str(error))
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import msgspec
 
 from manor.cli.containers import run_on_nodes
@@ -11,11 +9,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.deployment.services import ClusterView, pick_services
 from manor.lithos.commands.process_list import ContainerProcess
 from manor.lithos.commands.ps import size
-
-_SCRIPT: Final = """
-case "$(lithos_ps --help)" in *--processes*) exec lithos_ps --processes "$@";; esac
-echo 'this node is too old for `manor top`; upgrade it with `manor setup`' >&2; exit 1
-"""
+from manor.shell import shell_script
 
 
 class ServiceProcess(ContainerProcess, kw_only=True):
@@ -38,7 +32,7 @@ def _run(context: Context) -> None:
             service_of |= dict.fromkeys(instances, service.service)
     processes = [
         ServiceProcess(service=service_of[process.instance], node=node, **msgspec.structs.asdict(process))
-        for node, output in run_on_nodes(context, _SCRIPT, by_node).items()
+        for node, output in run_on_nodes(context, shell_script("top"), by_node).items()
         for process in msgspec.json.decode(output, type=list[ContainerProcess])
     ]
     processes.sort(key=lambda process: (process.service, process.node, process.instance, process.pid))

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import shlex
+import signal
 import socket
 import subprocess
+import sys
+import threading
 import time
 from collections.abc import Iterator
 from typing import Final
@@ -39,7 +42,7 @@ def tunnel(cluster: Cluster, port: int = 0) -> Iterator[Client]:
         "--",
         str(login),
     ]
-    with subprocess.Popen(words, stdin=subprocess.DEVNULL) as ssh:
+    with _unwinding_on_signals(), subprocess.Popen(words, stdin=subprocess.DEVNULL) as ssh:
         try:
             agent = Client(f"http://127.0.0.1:{port}", token=cluster.token)
             deadline = time.monotonic() + TUNNEL_WITHIN_S
@@ -52,6 +55,17 @@ def tunnel(cluster: Cluster, port: int = 0) -> Iterator[Client]:
             yield agent
         finally:
             ssh.terminate()
+
+
+@contextlib.contextmanager
+def _unwinding_on_signals() -> Iterator[None]:
+    """Exit by an exception at SIGTERM and SIGHUP. `ssh -N` would not notice that this process has gone."""
+    with contextlib.ExitStack() as restore:
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if threading.current_thread() is threading.main_thread() and signal.getsignal(number) == signal.SIG_DFL:
+                signal.signal(number, lambda received, _frame: sys.exit(128 + received))
+                restore.callback(signal.signal, number, signal.SIG_DFL)
+        yield
 
 
 def _answers(agent: Client) -> bool:

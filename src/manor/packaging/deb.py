@@ -22,6 +22,7 @@ from typing import Final
 
 import msgspec
 
+from manor.features import Feature
 from manor.kernel.files import write_whole
 from manor.packaging import manuals, sources
 from manor.packaging.archive import MTIME, File, Layer, pack_deb, pack_layer
@@ -162,6 +163,7 @@ def _commands(target: Target) -> dict[str, File]:
     config = f"home = /usr/bin\ninclude-system-site-packages = false\nversion = {target.python}\n"
     files = {
         f"{HOME}/pyvenv.cfg": File(config.encode()),
+        f"{HOME}/features": File("".join(f"{feature}\n" for feature in Feature).encode()),
         f"{HOME}/bin/python3": File(mode=0o777, link=f"/usr/bin/python{target.python}"),
     }
     for name, entry in sources.entry_points().items():

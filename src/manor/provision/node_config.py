@@ -17,15 +17,10 @@ from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed, refuse_if
 from manor.provision.key_files import generate_identity, identities_file, sandbox_key_paths
 from manor.provision.planning import EtcFiles
+from manor.shell import shell_script
 
 ON_NODE: Final = "exec /usr/lib/manor/bin/python3 -Im manor.cli.on_node"  # the path that every release has
 CONFIGURE_TIMEOUT_S: Final = 1800.0
-# Leaves out what the daemons write, what describes one machine, and keys.
-_COPY_ETC: Final = """
-cd /etc
-tar -ch --exclude=lithos/processes --exclude=lithos/keys --exclude=verwalter/runtime --exclude=verwalter/machine \\
-    --exclude='.*' --hard-dereference --ignore-failed-read lithos verwalter cantal | base64
-"""
 
 
 def request_for(cluster: Cluster, host: Host, *, delete: bool) -> dict[str, Any]:
@@ -68,7 +63,9 @@ def etc_files(directory: Path) -> dict[str, tuple[bytes, bool]]:
 def copy_etc(cluster: Cluster, login: str) -> EtcFiles:
     """Read a member's configuration, for a new node."""
     files = {}
-    with tarfile.open(fileobj=io.BytesIO(base64.b64decode(cluster.remote(login).run(_COPY_ETC)))) as archive:
+    with tarfile.open(
+        fileobj=io.BytesIO(base64.b64decode(cluster.remote(login).run(shell_script("copy_etc"))))
+    ) as archive:
         for member in archive:
             parts = member.name.split("/")
             is_inside = parts[0] in ("lithos", "verwalter", "cantal") and ".." not in parts

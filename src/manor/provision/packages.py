@@ -21,67 +21,22 @@ from manor.packaging.sources import cache_directory, package_version
 from manor.packaging.targets import Target, local_target
 from manor.packaging.versions import is_older
 from manor.provision.remote import Remote, RemoteFailed
+from manor.shell import shell_script
 
 CACHE: Final = cache_directory() / "packages"
 FETCH_TIMEOUT_S: Final = 600.0
 INSTALL_TIMEOUT_S: Final = 1800.0
 
-# The script of a setup that was killed goes on, and deletes the uploaded files when it ends.
-WAIT_FOR_EARLIER: Final = "exec 9>/run/manor-install.lock; flock -w 600 9 || true\n"
-# $1: the file name. Only root can write there, because every package in the directory is installed.
-RECEIVE: Final = 'mkdir -p /var/cache/manor-setup && cat > "/var/cache/manor-setup/$1"'
+WAIT_FOR_EARLIER: Final = shell_script("apt_wait")
+RECEIVE: Final = shell_script("apt_receive")
 CLEAR: Final = "rm -rf /var/cache/manor-setup\n"
-# Installs the uploaded files and the packages "$@". Downgrades are checked beforehand.
-# On a new machine, unattended-upgrades often holds dpkg's lock.
-INSTALL: Final = """
-export DEBIAN_FRONTEND=noninteractive MANOR_CONFIGURED_LATER=1 NEEDRESTART_SUSPEND=1 LC_ALL=C
-cd /var/cache/manor-setup
-for file in ./*.deb; do [ ! -e "$file" ] || set -- "$@" "$file"; done
-apt-get install -y -q --no-install-recommends --allow-downgrades -o DPkg::Lock::Timeout=600 \
-    -o Dpkg::Options::=--force-confold -o Dpkg::Options::=--force-confmiss "$@" >install.log 2>&1 || {
-    echo "$(tail -n 1 install.log); see $PWD/install.log" >&2
-    exit 1
-}
-cd / && rm -rf /var/cache/manor-setup
-"""
-# After a power loss or a full disk during an installation, apt refuses to work until dpkg has finished it.
-REPAIR: Final = """
-export DEBIAN_FRONTEND=noninteractive MANOR_CONFIGURED_LATER=1
-case "$(dpkg-query -W -f '${Status}' manor 2>/dev/null)" in
-*reinstreq* | *half-* | *unpacked)
-    dpkg --force-confold --force-confmiss -i /var/cache/manor-setup/manor.deb >/dev/null 2>&1 || true ;;
-esac
-[ -z "$(ls /var/lib/dpkg/updates)" ] || dpkg --force-confold --configure -a >/dev/null 2>&1 || true
-"""
-# Prints dpkg's status file if apt cannot install "$@" (default: manor). Short timeouts: the node may be offline.
-REACHES: Final = """
-cd /var/cache/manor-setup
-wanted="${*:-./manor.deb}"
-simulate() { apt-get install -s -q --no-install-recommends $wanted >plan 2>&1; }
-simulate && ! grep -v '^Inst manor ' plan | grep -q ^Inst && exit 0
-apt-get update -q -o Acquire::Retries=0 -o Acquire::http::Timeout=5 -o Acquire::https::Timeout=5 >/dev/null 2>&1 || true
-simulate || cat /var/lib/dpkg/status
-"""
+INSTALL: Final = shell_script("apt_install")
+REPAIR: Final = shell_script("apt_repair")
+REACHES: Final = shell_script("apt_reaches")
 INGRESS_PACKAGES: Final = ("nginx", "libnginx-mod-stream")
-# Prints a word if any of the packages "$@" is missing. The ingress runs its own nginx, so the distribution's service
-# must not take port 80; one that was installed before is the administrator's.
-PREPARE_INGRESS: Final = """
-[ "$(dpkg-query -W -f '${db:Status-Status}\\n' "$@" 2>/dev/null | grep -cx installed)" != $# ] || exit 0
-[ -e /usr/sbin/nginx ] || systemctl mask --quiet nginx.service
-rm -rf /var/cache/manor-setup && mkdir /var/cache/manor-setup
-echo missing
-"""
-# Prints the node's architecture if restic is missing.
-PREPARE_RESTIC: Final = """
-! command -v restic >/dev/null || exit 0
-rm -rf /var/cache/manor-setup && mkdir /var/cache/manor-setup
-dpkg --print-architecture
-"""
-# Prints those of the packages "$@" that are missing.
-PREPARE_MISSING: Final = """
-rm -rf /var/cache/manor-setup && mkdir /var/cache/manor-setup
-for name; do [ "$(dpkg-query -W -f '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || echo "$name"; done
-"""
+PREPARE_INGRESS: Final = shell_script("apt_prepare_ingress")
+PREPARE_RESTIC: Final = shell_script("apt_prepare_restic")
+PREPARE_MISSING: Final = shell_script("apt_prepare_missing")
 
 
 class NoPackage(ManorError):

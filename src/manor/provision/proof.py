@@ -25,6 +25,8 @@ from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import has_leader
 from manor.provision.proof_plan import agreeing_nodes, plan_services, split_into_groups
+from manor.provision.remote import TOO_OLD
+from manor.shell import shell_script
 from manor.verwalter.health.snapshot import name_nodes
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.scheduler.services import routable_ipv4
@@ -35,11 +37,6 @@ NODES_LEAST: Final = 3  # fewer are joined by other members, as their peers
 GROUPS_AT_ONCE: Final = 8
 AGREED_WITHIN_S: Final = 20.0  # a node that has just joined or booted is not in every service map yet
 POLL_S: Final = 0.2
-TOO_OLD: Final = 64
-_SCRIPT: Final = (
-    "ls /usr/lib/manor/lib/python3*/site-packages/manor/lithos/self_test/session.py >/dev/null 2>&1 "
-    f"|| exit {TOO_OLD}; exec lithos_cmd --self-test"
-)
 
 
 def prove_nodes(cluster: Cluster, hosts: Sequence[Host], display: Display) -> None:
@@ -65,7 +62,7 @@ def run_self_test(cluster: Cluster, hosts: Sequence[Host]) -> dict[str, list[Fin
     """Return what did not pass, by node name. That includes other members, which join a few nodes as peers."""
     peers, findings = _choose_peers(cluster, hosts)
     everybody = {host.name: host for host in (*hosts, *peers)}
-    words = shlex.join(["sh", "-c", _SCRIPT])
+    words = shlex.join(["sh", "-c", shell_script("self_test")])
 
     def test(group: Sequence[str]) -> dict[str, list[Finding]]:
         commands = {name: cluster.remote(everybody[name].login).command(words) for name in group}

@@ -18,12 +18,22 @@ COMMAND_TIMEOUT_S: Final = 600.0
 ERROR_CHARACTERS_MAX: Final = 300
 THIS_MACHINE: Final = "this machine"  # in place of a login: run without ssh
 SSH_FAILED: Final = 255
+TOO_OLD: Final = 64  # see shell/features.sh
 KILLED: Final = 128  # a shell adds the signal's number to this
 CONNECTIONS_AT_ONCE: Final = 8  # a jump host's sshd drops unauthenticated connections from the tenth on
+_IS_ROOT: Final = b"--manor-root--\n"  # follows MARKER once sudo has started the script
 
 
 class RemoteFailed(ManorError):
     """A remote command failed or timed out, or the host is unreachable."""
+
+
+class RootRefused(RemoteFailed):
+    """The login works, but cannot become root."""
+
+
+class NodeTooOld(RemoteFailed):
+    """The node's release lacks a feature. Nothing was run."""
 
 
 def as_root(words: str) -> str:
@@ -47,18 +57,25 @@ class Remote:
             return self._shell(as_root(words), options)
         return [*SKIP_GREETING, *self._shell(PRINT_MARKER + as_root(words), options)]
 
-    def run(self, script: str, *arguments: str, data: bytes = b"", timeout_s: float = COMMAND_TIMEOUT_S) -> str:
+    def run(self, script: str, *arguments: str, data: bytes = b"", timeout_s: float | None = COMMAND_TIMEOUT_S) -> str:
         """Run a shell script with arguments and return its standard output. Raises RemoteFailed."""
         # sudo drops SSH_CONNECTION, and keeps a restrictive umask.
-        shell = shlex.join(["sh", "-euc", f"SSH_CONNECTION=$1; shift; umask 022\n{script}", "sh"])
+        prelude = f"SSH_CONNECTION=$1; shift; umask 022; echo {_IS_ROOT.decode()}"
+        shell = shlex.join(["sh", "-euc", prelude + script, "sh"])
         command = self._shell(PRINT_MARKER + as_root(f'{shell} "${{SSH_CONNECTION:-}}" {shlex.join(arguments)}'))
         try:
             done = subprocess.run(command, input=data, capture_output=True, timeout=timeout_s)
         except subprocess.TimeoutExpired as error:
             raise RemoteFailed(f"{self.login}: timed out after {timeout_s:.0f} s") from error
-        if done.returncode != 0:
-            raise RemoteFailed(self._describe(done))
-        return strip_greeting(done.stdout).decode(errors="replace")
+        has_started = _IS_ROOT in done.stdout
+        done.stdout = done.stdout.replace(_IS_ROOT, b"", 1)
+        if done.returncode == 0:
+            return strip_greeting(done.stdout).decode(errors="replace")
+        if MARKER in done.stdout and not has_started and 0 < done.returncode < KILLED:
+            raise RootRefused(f"{self._describe(done)}; log in as root, or as a user with passwordless sudo")
+        if has_started and done.returncode == TOO_OLD:
+            raise NodeTooOld(f"{self.login}: its manor is too old for that; upgrade it with `manor setup`")
+        raise RemoteFailed(self._describe(done))
 
     def _shell(self, script: str, options: Sequence[str] = ()) -> list[str]:
         if self.login == THIS_MACHINE:
@@ -71,8 +88,7 @@ class Remote:
         output = done.stderr or (b"" if is_cut_off else strip_greeting(done.stdout))
         lines = output.decode(errors="replace").strip().splitlines()
         last = shortened(lines[-1].strip(), ERROR_CHARACTERS_MAX) if lines else "no message"
-        remedy = "; log in as root, or as a user with passwordless sudo" if re.search(r"\bsudo(-rs)?: ", last) else ""
-        return f"{self.login}: {last} (exit status {done.returncode}){remedy}"
+        return f"{self.login}: {last} (exit status {done.returncode})"
 
     def connect(self, *, prompt: bool) -> str | None:
         """Open the shared connection, and return the error if that fails. `prompt` lets ssh use the terminal."""

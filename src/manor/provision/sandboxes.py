@@ -13,42 +13,10 @@ from manor.provision.errors import SetupFailed
 from manor.provision.joining import in_parallel
 from manor.provision.revocation import Revocation, is_equivalent, narrow
 from manor.provision.sandbox_text import parse_sandbox, with_options
+from manor.shell import shell_script
 from manor.verwalter.allowances import Allowances, format_memory, format_ports
 
-# $1: the project. Then the host paths, each after `r` or `w`. lithos refuses a writable path that local users could
-# reach, because root in the container could leave a setuid program there.
-_READ: Final = """
-own="/etc/lithos/sandboxes/$1.yaml"; shift
-fail() { echo "$*" >&2; exit 1; }
-while [ $# -gt 0 ]; do
-    [ -e "$2" ] || fail "$2 does not exist; create it on every node"
-    parent=$(dirname "$(realpath "$2")")
-    while [ "$1" = w ] && [ -z "$(find "$parent" -maxdepth 0 -user root ! -perm /011)" ]; do
-        [ "$parent" != / ] || fail "other users could reach $2; move it below a directory of root with mode 0700"
-        parent=$(dirname "$parent")
-    done
-    shift 2
-done
-[ -e "$own" ] || own=/etc/lithos/default-sandbox.yaml
-[ -e "$own" ] || fail "the project has no sandbox; run manor setup --default-sandbox"
-cat "$own"
-"""
-# $2: the size, because a lost connection looks like the end of the input.
-_WRITE: Final = """
-cd /etc/lithos/sandboxes
-cat > ".$1.new"
-[ "$(wc -c < ".$1.new")" = "$2" ]
-sync ".$1.new"
-mv ".$1.new" "$1.yaml"
-systemctl reload lithos
-"""
 _DEFAULT: Final = "/etc/lithos/default-sandbox.yaml"
-_READ_DEFAULT: Final = f"[ ! -e {_DEFAULT} ] || cat {_DEFAULT}"
-_REMOVE: Final = """
-rm -f "/etc/lithos/sandboxes/$1.yaml"
-sync /etc/lithos/sandboxes
-systemctl reload lithos
-"""
 
 
 def allow(cluster: Cluster, role: str, needed: Allowances, say: Callable[[str], None]) -> None:
@@ -60,7 +28,7 @@ def allow(cluster: Cluster, role: str, needed: Allowances, say: Callable[[str], 
     warnings: set[str] = set()
 
     def plan(host: Host) -> tuple[Host, str | None]:
-        text, place = cluster.remote(host).run(_READ, role, *paths), f"{host.login}:{file}"
+        text, place = cluster.remote(host).run(shell_script("sandbox_read"), role, *paths), f"{host.login}:{file}"
         warnings.update(_useless_grants(parse_sandbox(text, place), needed))
         widened = widen(text, place, needed)
         return host, None if widened == text else widened
@@ -80,7 +48,10 @@ def revoke(cluster: Cluster, role: str, revoked: Revocation, say: Callable[[str]
 
     def plan(host: Host) -> dict[str, str | None]:
         remote, place = cluster.remote(host), f"{host.login}:{file}"
-        text, default_text = remote.run(_READ, role), remote.run(_READ_DEFAULT)
+        text, default_text = (
+            remote.run(shell_script("sandbox_read"), role),
+            remote.run(shell_script("sandbox_read_default")),
+        )
         default = parse_sandbox(default_text, f"{host.login}:{_DEFAULT}") if default_text else None
         narrowed = narrow(text, place, revoked, default)
         is_default = default is not None and is_equivalent(parse_sandbox(narrowed, place), default)
@@ -106,10 +77,10 @@ def _editable_file(cluster: Cluster, role: str) -> str:
 def _write(cluster: Cluster, login: str, role: str, text: str | None) -> None:
     """None removes the file."""
     if text is None:
-        cluster.remote(login).run(_REMOVE, role)
+        cluster.remote(login).run(shell_script("sandbox_remove"), role)
     else:
         content = text.encode()
-        cluster.remote(login).run(_WRITE, role, str(len(content)), data=content)
+        cluster.remote(login).run(shell_script("sandbox_write"), role, str(len(content)), data=content)
 
 
 def _useless_grants(sandbox: SandboxConfig, needed: Allowances) -> list[str]:

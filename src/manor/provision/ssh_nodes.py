@@ -23,56 +23,12 @@ from manor.provision.node_state import NodeState, Peer, parse_files
 from manor.provision.record import Record, live_tokens, tokens_file_for_older_releases
 from manor.provision.remote import RemoteFailed, connection_errors
 from manor.provision.survey import Survey
-from manor.trust.node_name import PRINT_NODE_NAME
+from manor.shell import shell_script
 
 NODE_STORE: Final = "/usr/lib/manor/bin/python3 -Im manor.provision.node_store"
 READ_TIMEOUT_S: Final = 120.0
 LOCKED_MEMBERS: Final = 3
 HEARTBEAT_S: Final = 10.0
-
-# Prints a name and a value in base64 on each line. A shell script, because manor may be missing or of any release.
-_READ: Final = rf"""
-put() {{ printf '%s %s\n' "$1" "$(base64 -w0)"; }}
-sandboxes="/etc/lithos/sandboxes/*.yaml /etc/lithos/default-sandbox.yaml"
-keys="$(sed -n 's|^[^#]*secrets[-_]private[-_]key[^/]*\(/[^ ",}}'"'"'\r]*\).*|\1|p' $sandboxes 2>/dev/null || true)"
-cd /etc/manor 2>/dev/null && own="$PWD/cluster.json $PWD/cluster.key $PWD/tokens.yaml $PWD/node.pub $PWD/setup.json"
-[ ! -e /etc/manor/cluster.lock ] || {{ exec 9</etc/manor/cluster.lock; flock -s -w 60 9; }}
-for file in ${{own:-}} $sandboxes $keys /etc/default/cantal; do
-    [ ! -f "$file" ] || put "$file" < "$file"
-done
-exec 9<&-
-hostname | put hostname
-{PRINT_NODE_NAME} | put name
-cat /etc/machine-id 2>/dev/null | put machine_id
-ip -o address show 2>/dev/null | awk '{{ sub("/.*", "", $4); print $4 }}' | put addresses
-grep -sv PrivateKey /etc/wireguard/manor0.conf | put wireguard
-find /etc/verwalter/scheduler /etc/lithos/sandboxes -type f -print -quit 2>/dev/null | put etc
-ls /usr/lib/manor/lib/python3*/site-packages/manor/provision/node_store.py 2>/dev/null | put node_store
-grep -s '^[^#]*roles[-_]from[-_]releases' /etc/verwalter/verwalter.yaml | put roles_from_releases
-[ ! -e /etc/manor/cluster.key ] || /usr/lib/manor/bin/python3 -ISc 'import http.client as h, sys
-c = h.HTTPConnection("127.0.0.1", {CANTAL_PORT}, timeout=20)
-c.request("GET", "/v1/peers", headers={{"Accept": "application/json"}})
-sys.stdout.buffer.write(c.getresponse().read())' 2>/dev/null | put peers
-"""
-# $1: the size, because a lost connection looks like the end of the input.
-_WRITE_TOKENS: Final = """
-cd /etc/manor
-cp -p tokens.yaml .tokens.new
-cat > .tokens.new
-[ "$(wc -c < .tokens.new)" = "$1" ]
-sync .tokens.new
-mv .tokens.new tokens.yaml
-systemctl reload cantal verwalter || true
-"""
-# $1: the holder. The lock ends with the connection, or two minutes after the last heartbeat.
-_LOCK: Final = """
-umask 077
-exec 9>>/run/manor-setup.lock
-flock -w 3 9 || { echo "busy $(cat /run/manor-setup.lock)"; exit; }
-echo "$1 since $(date -u '+%H:%M:%S UTC')" > /run/manor-setup.lock
-echo locked
-while [ -n "$(timeout 120 head -c 1)" ]; do :; done
-"""
 
 
 class _Peers(msgspec.Struct):
@@ -99,7 +55,7 @@ class SshNodes:
     def _read(self, login: str) -> NodeState | str:
         try:
             return self._connections[login] or parse_state(
-                self._cluster.remote(login).run(_READ, timeout_s=READ_TIMEOUT_S)
+                self._cluster.remote(login).run(shell_script("read_state"), str(CANTAL_PORT), timeout_s=READ_TIMEOUT_S)
             )
         except RemoteFailed as error:
             return str(error)
@@ -127,7 +83,7 @@ class SshNodes:
                 remote.run(f"exec {NODE_STORE} install", data=msgspec.json.encode(record))
             elif state.tokens is not None:
                 content = tokens_file_for_older_releases(live_tokens(record)).encode()
-                remote.run(_WRITE_TOKENS, str(len(content)), data=content)
+                remote.run(shell_script("write_tokens"), str(len(content)), data=content)
 
         in_parallel(share, survey.configured)
 
@@ -152,7 +108,7 @@ class SshNodes:
 
     @contextlib.contextmanager
     def _lock(self, login: str) -> Iterator[None]:
-        words = shlex.join(["sh", "-euc", _LOCK, "sh", "@".join(this_user())])
+        words = shlex.join(["sh", "-euc", shell_script("lock_setup"), "sh", "@".join(this_user())])
         command, pipe = self._cluster.remote(login).command(words), subprocess.PIPE
         released = threading.Event()
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0) as holder:

@@ -15,15 +15,9 @@ from typing import Final
 SETUP_OPTIONS: Final = "/etc/manor/setup.json"
 NAME_OWNER: Final = "/etc/manor/node.id"  # the machine id that setup saw; older releases did not write it
 
-# Prints the same as `node_name`, on a machine with any release of manor or none.
-PRINT_NODE_NAME: Final = rf"""{{
-    [ -e /etc/manor/cluster.key ] && {{ [ ! -s {NAME_OWNER} ] || cmp -s {NAME_OWNER} /etc/machine-id; }} &&
-        sed -n 's/.*--hostname \([^ "]*\).*/\1/p' {SETUP_OPTIONS} 2>/dev/null | grep . || hostname
-}}"""
-
 
 def node_name(root: Path = Path("/")) -> str:
-    """The name that setup gave verwalter, or the host name outside a cluster."""
+    """The name that setup gave verwalter, or the host name outside a cluster. `shell/node_name.sh` must agree."""
 
     def read(path: str) -> str:
         try:

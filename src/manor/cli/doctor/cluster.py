@@ -20,6 +20,7 @@ from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
 from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
+from manor.shell import shell_script
 
 
 def check_cluster(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
@@ -54,10 +55,7 @@ def check_size(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding
 def _remote_findings(remote: Remote) -> Iterator[Finding]:
     """Run `manor doctor` on a host and return its problems."""
     try:
-        answer = remote.run(
-            "command -v manor >/dev/null || { echo null; exit; }\n"
-            f"{SKIP_VARIABLE}=1 manor doctor --json 2>/dev/null || true"
-        )
+        answer = remote.run(shell_script("doctor"), f"{SKIP_VARIABLE}=1")
     except ManorError as error:
         yield Finding(remote.login, Verdict.LACKING, str(error))
         return
@@ -107,10 +105,8 @@ def compare_hosts(looked: Sequence[Facts]) -> Iterator[Finding]:
 def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Finding]:
     """Can this machine reach the others' agents?"""
     targets = [f"{one.address}/{port}" for one in looked if one.login != remote.login for port in PORTS]
-    # Under sshd, bash would read .bashrc, which may print a greeting.
-    script = 'for target; do timeout 2 bash --norc -c "exec 3<>/dev/tcp/$target" >&2 || echo "$target"; done'
     try:
-        closed = remote.run(script, *targets).split()
+        closed = remote.run(shell_script("closed_ports"), *targets).split()
     except ManorError:
         return
     for target in closed:

@@ -1,0 +1,84 @@
+"""What a node can do. Nodes list their features; those of releases that did not are inferred from the table here."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final, NamedTuple, Protocol
+
+
+class Feature(StrEnum):
+    """Something that a client uses and some release lacks. The values are sent to other releases: never change one."""
+
+    ACCESS_LOG = "access-log"
+    BACKUP_TOOLS = "backup-tools"  # measuring or removing a snapshot
+    BACKUPS = "backups"  # off-site, and the options of roles that came with them
+    CERTIFICATES = "certificates"
+    DELETE_VOLUME = "delete-volume"  # with a token
+    MAINTENANCE = "maintenance"
+    ONE_OFF = "one-off"  # `lithos_cmd --one-off`, and its options for the process
+    PROCESSES = "processes"  # `lithos_ps --processes`
+    RECORD = "record"  # it stores the cluster record
+    SELF_TEST = "self-test"
+    SHIPPED_LOG = "shipped-log"
+    TEE = "tee"  # `lithos_cmd --tee`
+    TRANSFERS = "transfers"  # it moves, loads and restores volumes by itself
+    VOLUMES = "volumes"
+
+
+class _Release(NamedTuple):
+    """A release that lists no features, and how it differs from the one before."""
+
+    module: str  # the first that has this file
+    state_format: int
+    ingress_format: int
+    added: tuple[Feature, ...]
+
+
+# The first release has none of the features. This table is complete: a new feature is only added to `Feature`.
+OLDER_RELEASES: Final = (
+    _Release(
+        module="verwalter/volume_files.py",
+        state_format=2,
+        ingress_format=1,
+        added=(Feature.CERTIFICATES, Feature.TEE, Feature.VOLUMES),
+    ),
+    _Release(
+        module="provision/node_store.py",
+        state_format=2,
+        ingress_format=2,
+        added=(
+            Feature.ACCESS_LOG,
+            Feature.BACKUPS,
+            Feature.MAINTENANCE,
+            Feature.ONE_OFF,
+            Feature.PROCESSES,
+            Feature.RECORD,
+        ),
+    ),
+    _Release(
+        module="transfer/launcher.py",
+        state_format=2,
+        ingress_format=3,
+        added=(Feature.BACKUP_TOOLS, Feature.DELETE_VOLUME, Feature.SELF_TEST, Feature.SHIPPED_LOG, Feature.TRANSFERS),
+    ),
+)
+
+
+class _Report(Protocol):
+    @property
+    def features(self) -> list[str] | None: ...
+    @property
+    def state_format(self) -> int: ...
+    @property
+    def ingress_format(self) -> int: ...
+
+
+def has_feature(report: _Report, feature: Feature) -> bool:
+    """An older leader drops the list from the reports that it passes on, so a node may seem older than it is."""
+    if report.features is not None:
+        return feature in report.features
+    return any(
+        feature in release.added
+        for release in OLDER_RELEASES
+        if (report.ingress_format, report.state_format) >= (release.ingress_format, release.state_format)
+    )

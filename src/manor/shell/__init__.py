@@ -1,0 +1,26 @@
+"""The shell scripts that clients run on nodes, where manor may be missing or of any release.
+
+A script's text is sent with each command, and values are its arguments. Its first line only informs shellcheck.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from pathlib import Path
+from typing import Final
+
+from manor.features import OLDER_RELEASES
+
+
+@functools.cache
+def shell_script(name: str) -> str:
+    """Return NAME.sh without comment lines, and with the files in place that it sources as `. ./OTHER.sh`."""
+    text = Path(__file__).with_name(f"{name}.sh").read_text()
+    text = re.sub(r"(?m)^ *#.*\n", "", text)
+    text = re.sub(r"(?m)^\. \./(\w+)\.sh\n", lambda found: shell_script(found[1]), text)
+    releases = " ".join(f"{release.module}:{':'.join(release.added)}:" for release in OLDER_RELEASES)
+    return "\n" + text.replace("@OLDER_RELEASES@", releases)
+
+
+PRINT_NODE_NAME: Final = f"{{{shell_script('node_name')}node_name\n}}"

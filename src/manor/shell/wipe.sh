@@ -1,0 +1,10 @@
+#!/bin/sh -eu
+# Deletes the keys and state of a node that leaves its cluster. Volumes stay.
+cd /etc/manor
+rm -f proxies.json receivers.json node.id removed
+rm -f cluster.key tokens.yaml cluster.json cluster.sealed node.key setup.json /etc/default/cantal /etc/default/verwalter
+systemctl stop manor-backup 'manor-transfer@*' 2>/dev/null || true
+rm -rf backup.json /var/lib/manor/backup /var/lib/manor/backup-status.json /var/lib/manor-transfer/*
+rm -rf /etc/lithos/keys/* /etc/lithos/processes/* /etc/verwalter/runtime/* /var/lib/manor-ingress/*
+cd /var/lib/verwalter
+rm -rf certificates.json deployed.json election.json history schedule.json* schedules services.json volumes.json
