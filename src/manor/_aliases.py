@@ -5,6 +5,11 @@ All paths are relative to `manor`.
 
 from typing import Final
 
+# Released constants that `provision/calls.py` has replaced. The commands still work.
+CONFIGURE_COMMAND: Final = "exec /usr/lib/manor/bin/python3 -Im manor.cli.on_node"
+STORE_COMMAND: Final = "/usr/lib/manor/bin/python3 -Im manor.provision.node_store"
+VOLUME_COMMAND: Final = "/usr/lib/manor/bin/python3 -Im manor.verwalter.volume_files"
+
 # Old module or package -> current one. A package's entry covers those of its modules that have none of their own.
 MODULES: Final[dict[str, str]] = {
     "backup.watchdog": "kernel.watchdog",
@@ -170,7 +175,10 @@ NAMES: Final[dict[str, str]] = {
     "provision.on_node:having": "units_in_state",
     "provision.packages:BUILT": "packaging.deb:BUILT",
     "cli.setup:CONFIGURE_TIMEOUT_S": "provision.node_config:CONFIGURE_TIMEOUT_S",
-    "cli.setup:ON_NODE": "provision.node_config:ON_NODE",
+    "cli.setup:ON_NODE": "_aliases:CONFIGURE_COMMAND",
+    "provision.node_config:ON_NODE": "_aliases:CONFIGURE_COMMAND",
+    "provision.ssh_nodes:NODE_STORE": "_aliases:STORE_COMMAND",
+    "cli.volume_transfer:ON_NODE": "_aliases:VOLUME_COMMAND",
     "cli.setup:configure": "provision.node_config:configure",
     "cli.setup:etc_files": "provision.node_config:etc_files",
     "cli.setup:request_for": "provision.node_config:request_for",

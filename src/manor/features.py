@@ -9,9 +9,9 @@ from typing import Final, NamedTuple, Protocol
 class Feature(StrEnum):
     """Something that a client uses and some release lacks. The values are sent to other releases: never change one."""
 
-    ACCESS_LOG = "access-log"
     BACKUP_TOOLS = "backup-tools"  # measuring or removing a snapshot
     BACKUPS = "backups"  # off-site, and the options of roles that came with them
+    CALLS = "calls"  # `cli/node_calls.py`
     CERTIFICATES = "certificates"
     DELETE_VOLUME = "delete-volume"  # with a token
     MAINTENANCE = "maintenance"
@@ -47,7 +47,6 @@ OLDER_RELEASES: Final = (
         state_format=2,
         ingress_format=2,
         added=(
-            Feature.ACCESS_LOG,
             Feature.BACKUPS,
             Feature.MAINTENANCE,
             Feature.ONE_OFF,

@@ -193,7 +193,7 @@ def test_only_a_person_is_asked(monkeypatch, is_terminal, ci, reaction):
 @pytest.mark.parametrize("option", [{"schedule": "every 1h", "restore": ["load"]}, {}])
 def test_old_nodes_get_no_backup_option_that_they_reject(acme, option):
     cluster = Cluster(acme)
-    old = SimpleNamespace(state="alive", report=SimpleNamespace(ingress_format=1))
+    old = SimpleNamespace(state="alive", report=SimpleNamespace(features=None, state_format=2, ingress_format=1))
     cluster.responses["/v1/nodes?brief=1"] = {"node1": old}
 
     def check(backup):

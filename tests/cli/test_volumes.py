@@ -5,10 +5,8 @@ import gzip
 import itertools
 import os
 import random
-import shlex
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,10 +14,11 @@ import pytest
 
 from manor.backup.volume_mount import mount_privately
 from manor.cli.volume_sources import stage
-from manor.cli.volume_transfer import ON_NODE, Transfer
+from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
 from manor.verwalter.volume_files import Volume
+from tests.provision.installed_node import installed_node
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
 
 pytestmark = pytest.mark.system
@@ -42,6 +41,8 @@ class Nodes(Transfer):
             (directory / host / "master.yaml").write_text("{}")
             sandbox = f"image-dir: /images\nown-ids: true\nvolumes-dir: {self.data(host).parent}\n"
             (directory / host / "sandboxes/site.yaml").write_text(sandbox)
+        older = {"n1": ["verwalter/volume_files.py"]}
+        self.remote = {host: installed_node(directory / host, older.get(host)) for host in self.play.machines}.get
         self.data("n1").mkdir(parents=True)
         edit_input(self.play, self.write_and_report)
         settle(self.play)
@@ -70,18 +71,15 @@ class Nodes(Transfer):
             return {"n1": {"report": {"id": "n1", "hostname": "n1", "at": 0}}}
         return {"data": self.play.round().outcome.data}
 
-    def command(self, node, operation, key):
-        if operation not in ("state", "receive", "staged-links"):
+    def on_node(self, node, operation, key, **streams):
+        if operation not in ("state", "staged-links"):
             self.step()
-        return [
-            sys.executable,
-            "-m",
-            "manor.verwalter.volume_files",
-            f"--master={self.directory}/{node}/master.yaml",
-            operation,
-            key,
-            self.id,
-        ]
+        return super().on_node(node, operation, key, **streams)
+
+    def command(self, node, operation, key):
+        if operation.startswith("send"):
+            self.step()
+        return super().command(node, operation, key)
 
     def assert_serves_all_rows_on(self, host):
         settle(self.play)
@@ -191,20 +189,9 @@ def test_a_backup_is_not_taken_for_a_user(tmp_path):
         assert not Volume(data).is_mounted_by(backup.pid)
 
 
-class Shell:
-    """A node's login. The installed package is this checkout."""
-
-    def __init__(self, nodes, node):
-        self._program = shlex.join(nodes.command(node, "state", KEY)[:4])
-
-    def command(self, words):
-        return ["sh", "-c", words.replace(ON_NODE, self._program)]
-
-
 @pytest.mark.parametrize("place", ["", "n1:", "n2:"])
 def test_load_takes_a_directory_here_or_on_a_node_and_a_missing_one_changes_nothing(tmp_path, place):
     nodes, source = Nodes(tmp_path), tmp_path / "docker's data"
-    nodes.remote = lambda node: Shell(nodes, node)
     with pytest.raises((ManorError, OSError), match="No such file"):
         stage(nodes, KEY, "n1", Path(f"{place}{source}"))
     nodes.assert_serves_all_rows_on("n1")

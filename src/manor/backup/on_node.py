@@ -1,4 +1,4 @@
-"""The node's side of `manor backup`: reads a Request on standard input, and prints a Response."""
+"""The node's side of `manor backup`."""
 
 from __future__ import annotations
 
@@ -68,12 +68,17 @@ def _check(restic: Restic) -> Response:
     return Response(id=found)
 
 
-def main() -> None:
+def respond(request: Request) -> Response:
     try:
-        response = perform(Node(), msgspec.json.decode(sys.stdin.buffer.read(), type=Request))
+        return perform(Node(), request)
     except (ManorError, OSError) as error:
-        response = Response(failure=failure_of(error))
-    sys.stdout.buffer.write(msgspec.json.encode(response))
+        return Response(failure=failure_of(error))
+
+
+def main() -> None:
+    """For clients that predate `cli/node_calls.py`."""
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
+    sys.stdout.buffer.write(msgspec.json.encode(respond(request)))
 
 
 if __name__ == "__main__":

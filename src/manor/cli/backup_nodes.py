@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shlex
 import subprocess
-from dataclasses import dataclass
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from manor.backup.config import STORED_DIRECTORY, TRANSFER_WITHIN_S, UPLOADS_DIRECTORY
@@ -18,28 +17,34 @@ from manor.backup.protocol import Request, Response
 from manor.backup.restore_plan import is_selected as is_selected
 from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
+from manor.features import Feature
+from manor.provision.calls import Call
 from manor.provision.remote import Remote, RemoteFailed
 from manor.shell import shell_script
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import Inventory, take_inventory
 from manor.volumes.space import Space
 
-_CALL: Final = """
-[ -e /lib/systemd/system/manor-backup.service ] || { echo 'has an older release; run `manor setup`' >&2; exit 1; }
-exec /usr/lib/manor/bin/python3 -Im manor.backup.on_node
-"""
+_BACKUP: Final[Call[Request, Response]] = Call(
+    name="backup",
+    response=Response,
+    needs=Feature.BACKUPS,
+    older=lambda _: ["manor.backup.on_node"],
+    timeout_s=TRANSFER_WITHIN_S,
+)
+_BACKUP_TOOLS: Final = dataclasses.replace(_BACKUP, needs=Feature.BACKUP_TOOLS)
 
 
 def call(remote: Remote, request: Request) -> Response:
     """Raises BackupFailed, RemoteFailed."""
-    output = remote.run(_CALL, data=msgspec.json.encode(request), timeout_s=TRANSFER_WITHIN_S)
-    response = msgspec.json.decode(output, type=Response)
+    send = _BACKUP_TOOLS if request.operation in ("measure", "remove") else _BACKUP
+    response = send(remote, request)
     if response.failure is not None:
         raise BackupFailed(response.failure.cause, f"{remote.login}: {response.failure.text}")
     return response
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class BackupNodes:
     transfer: Transfer
 

@@ -9,6 +9,8 @@ from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
+from manor.deployment.node_features import require_feature
+from manor.features import Feature
 from manor.http.client import Refused
 from manor.verwalter.ctl.tables import span_ms
 from manor.verwalter.models import CertificateInfo
@@ -50,7 +52,7 @@ def _request(context: Context) -> list[CertificateInfo]:
         found: list[CertificateInfo] = agent.send(method, path, body, list[CertificateInfo])
     except Refused as error:
         if error.status == 404:
-            raise ManorError("the nodes are too old for certificates; upgrade them with `manor setup`") from None
+            require_feature(agent, Feature.CERTIFICATES, "for certificates")
         files = f"{', '.join(options.arguments)}: " if options.action == "add" else ""
         raise ManorError(f"{files}{error.document.get('error', error)}") from None
     return found

@@ -7,9 +7,10 @@ from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
-from manor.deployment.published_routes import old_ingress_nodes
+from manor.deployment.node_features import require_feature
 from manor.deployment.services import ClusterView, long_running
 from manor.deployment.updates import send_action
+from manor.features import Feature
 from manor.verwalter.ingress.maintenance import PAGE_BYTES_MAX
 
 DEFAULT_PAGE: Final = Path("maintenance.html")
@@ -39,8 +40,8 @@ def _run(context: Context) -> None:
     file = options.page or (DEFAULT_PAGE if DEFAULT_PAGE.is_file() else None)
     page = _read_page(file) if is_on and file else None
     long_running(ClusterView.fetch(context.agent), project, names)
-    if is_on and (old := old_ingress_nodes(context.agent)):
-        raise ManorError(f"manor on {', '.join(old[:5])} is too old for this; upgrade with `manor setup`")
+    if is_on:
+        require_feature(context.agent, Feature.MAINTENANCE, "for this")
     send_action(context.agent, project, action="maintenance", on=is_on, daemons=names, page=page)
     print(f"{project}: maintenance is {options.mode} for {', '.join(names) or 'all services'}")
 

@@ -16,14 +16,18 @@ from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.one_off import runs_on_volumes
 from manor.deployment.services import ClusterView
+from manor.features import Feature
 from manor.http.client import Client, ClientError
+from manor.provision.calls import Call
 from manor.provision.remote import Remote
 from manor.transfer.order import Content, Order, Peer
 from manor.trust.keys import KEY_BYTES
 from manor.verwalter.models import NodeInfo
 from manor.volumes.operation import Operation, Phase, read_operations, running_on
 
-_START: Final = "exec /usr/lib/manor/bin/python3 -Im manor.transfer.launcher start"
+_START: Final[Call[Order, str]] = Call(
+    name="start-transfer", response=str, needs=Feature.TRANSFERS, older=lambda _: ["manor.transfer.launcher", "start"]
+)
 _POLL_S: Final = 0.25
 _RUN_REPORTED_WITHIN_S: Final = 10.0
 _VISIBLE_WITHIN_S: Final = 60.0
@@ -110,7 +114,7 @@ class Operations:
         peers = {name: Peer(id=nodes[name].id, address=_url_host(nodes[name].address or name)) for name in involved}
         for node in operation.nodes:
             order = Order(id=id, node=node, steps=operation.steps, contents=dict(contents), peers=peers, key=key)
-            self.remote(node).run(_START, data=msgspec.json.encode(order))
+            _START(self.remote(node), order)
         self._act("start_volume_operation", id, operation=msgspec.to_builtins(operation))
         self.say("the nodes carry this out, also if this command ends")
         return self.follow(id)

@@ -11,6 +11,8 @@ from urllib.parse import urlencode
 from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
+from manor.deployment.node_features import require_feature
+from manor.features import Feature
 from manor.http.client import NotAuthorised, Refused
 from manor.trust.tokens import CLUSTER, Identity
 from manor.verwalter.models import Caller
@@ -65,7 +67,7 @@ class VolumeRemoval:
                 agent.send("POST", f"/v1/delete_volume?{urlencode({'node': host, **query})}", {"volume": self._key})
             except Refused as error:
                 if error.status in (404, 405):
-                    raise ManorError("a node is too old to delete volumes for a token; run `manor setup`") from error
+                    require_feature(agent, Feature.DELETE_VOLUME, "to delete volumes for a token")
                 if error.status not in (409, 503) or time.monotonic() > deadline:
                     raise ManorError(f"{host}: {error.document.get('error') or error}") from error
                 time.sleep(RETRY_EVERY_S)

@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.cli.volume_transfer import ON_NODE, Transfer, run_on
+from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
+from manor.shell import shell_script
 
 _PACK: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls", "--sparse", "-cf", "-")
 _REMEDY: Final = "nothing was loaded; check that the directory exists and is readable, and that nothing writes there"
@@ -32,10 +33,10 @@ def stage(transfer: Transfer, key: str, node: str, source: Path) -> None:
         pack = transfer.remote(on_node[1]).command(shlex.join([*_PACK, "-C", on_node[2], "."]))
         _pipe(transfer, key, node, pack, str(source))
     else:  # the data need not pass through this machine
-        extract = f"{ON_NODE} -- extract {shlex.quote(key)} {transfer.id}"
-        script = f"cd {shlex.quote(on_node[2])} && {shlex.join(_PACK)} . | {extract}"
+        arguments = [on_node[2], str(len(_PACK)), *_PACK, *transfer.node_command("extract", key)]
+        words = ["bash", "--norc", "-c", shell_script("pack_into"), "bash", *arguments]
         try:
-            run_on(node, transfer.remote(node).command(shlex.join(["bash", "-o", "pipefail", "-c", script])))
+            run_on(node, transfer.remote(node).command(shlex.join(words)))
         except ManorError as error:
             raise ManorError(f"cannot copy {source}: {error}; {_REMEDY}") from error
 

@@ -24,14 +24,23 @@ from manor.cli.remote import Remote
 from manor.cli.volume_operations import Operations
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
+from manor.features import Feature
 from manor.http.client import Client
+from manor.provision.calls import Call
 from manor.provision.new_members import learn_logins
 from manor.transfer.order import Content
 from manor.volumes.operation import Operation, Step
 from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.request import FileOperation, VolumeRequest
 from manor.volumes.space import Space, require_space
 
-ON_NODE: Final = "/usr/lib/manor/bin/python3 -Im manor.verwalter.volume_files"
+_VOLUME: Final[Call[VolumeRequest, str]] = Call(
+    name="volume",
+    response=str,
+    needs=Feature.VOLUMES,
+    older=lambda request: ["manor.verwalter.volume_files", "--", request.operation, request.volume, request.transfer],
+    timeout_s=None,
+)
 RENEW_EVERY_S: Final = 20.0
 STOP_WITHIN_S: Final = 300.0
 POLL_S: Final = 0.2
@@ -71,12 +80,24 @@ class Transfer:
                 return self.cluster.remote(host)
         raise ManorError(f"no SSH login is known for `{node}`; run this where `manor setup` was run")
 
-    def command(self, node: str, operation: str, key: str) -> list[str]:
-        return self.remote(node).command(f"{ON_NODE} -- {operation} {shlex.quote(key)} {self.id}")
+    def node_command(self, operation: FileOperation, key: str) -> list[str]:
+        """What a node runs for an operation that reads or writes a stream."""
+        return _VOLUME.streaming(VolumeRequest(operation=operation, volume=key, transfer=self.id))
+
+    def command(self, node: str, operation: FileOperation, key: str) -> list[str]:
+        return self.remote(node).command(shlex.join(self.node_command(operation, key)))
 
     def on_node(
-        self, node: str, operation: str, key: str, *, stdin: IO[bytes] | None = None, stdout: IO[bytes] | None = None
+        self,
+        node: str,
+        operation: FileOperation,
+        key: str,
+        *,
+        stdin: IO[bytes] | None = None,
+        stdout: IO[bytes] | None = None,
     ) -> str:
+        if stdin is None and stdout is None:
+            return _VOLUME(self.remote(node), VolumeRequest(operation=operation, volume=key, transfer=self.id))
         return run_on(node, self.command(node, operation, key), stdin=stdin, stdout=stdout)
 
     def copy(self, key: str, source: str, target: str, *, final: bool, in_place: bool = False) -> None:
@@ -197,7 +218,7 @@ class Transfer:
         for one, source in sources.items():
             self.say(f"copying {one} from {source} to {target} while it is in use")
             self.copy(one, source, target, final=False)
-        in_place = {one: self._can_update_in_place(one, source, target) for one, source in sources.items()}
+        in_place = {one: self._can_update_in_place(one, target) for one in sources}
         with self.stopped(list(sources), f"a move to {target}"):
             for one, source in sources.items():
                 self.copy(one, source, target, final=True, in_place=in_place[one])
@@ -210,9 +231,8 @@ class Transfer:
         for one, source in sources.items():
             self.on_node(source, "discard-retired", one)
 
-    def _can_update_in_place(self, key: str, source: str, target: str) -> bool:
+    def _can_update_in_place(self, key: str, target: str) -> bool:
         try:
-            self.on_node(source, "staged-links", key)  # fails on a node that is too old to send in place
             return self.on_node(target, "staged-links", key) == "none"
         except ManorError:
             return False

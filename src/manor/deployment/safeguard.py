@@ -17,9 +17,10 @@ from manor.delivery.progress import Display
 from manor.deployment import hazards
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.checkout import commits_apart, read_origin
-from manor.deployment.published_routes import old_ingress_nodes
+from manor.deployment.node_features import nodes_without
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.updates import destination
+from manor.features import Feature
 from manor.http.client import Client, Refused
 from manor.vagga.steps.image_config import is_image_volume
 
@@ -156,7 +157,7 @@ def require_known_options(reads: CachedReads, declared: object) -> None:
         "for a backup without a `schedule`": any("schedule" not in one for one in options),
     }
     for purpose in (purpose for purpose, is_needed in needs.items() if is_needed):
-        if old := old_ingress_nodes(reads):  # all came in one release
+        if old := nodes_without(reads, Feature.BACKUPS):
             raise DeployFailed(f"manor on {', '.join(old[:5])} is too old {purpose}; run `manor setup`")
 
 

@@ -13,14 +13,27 @@ import msgspec
 
 from manor.delivery.progress import Display
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
+from manor.provision.calls import Call
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed, refuse_if
 from manor.provision.key_files import generate_identity, identities_file, sandbox_key_paths
+from manor.provision.on_node import Request, Result
 from manor.provision.planning import EtcFiles
 from manor.shell import shell_script
 
-ON_NODE: Final = "exec /usr/lib/manor/bin/python3 -Im manor.cli.on_node"  # the path that every release has
 CONFIGURE_TIMEOUT_S: Final = 1800.0
+
+
+class _Result(Result, kw_only=True):
+    """As received: a release that leaves these out does not know them."""
+
+    knows_default_sandbox: bool = False
+    knows_record: bool = False
+
+
+_CONFIGURE: Final[Call[Request, _Result]] = Call(
+    name="configure", response=_Result, needs=None, older=lambda _: ["manor.cli.on_node"], timeout_s=CONFIGURE_TIMEOUT_S
+)
 
 
 def request_for(cluster: Cluster, host: Host, *, delete: bool) -> dict[str, Any]:
@@ -103,8 +116,8 @@ def validate_on_node(cluster: Cluster, host: Host, document: dict[str, Any], dis
     """Validate the new files with lithos and verwalter on one node, before any is replaced."""
     if document["etc"] is not None or cluster.file.default_sandbox:
         display.node(host.login, "checking the files for /etc")
-        result = run_on_node(cluster, host, document | {"check_only": True})
-        if cluster.file.default_sandbox and not result.get("knows_default_sandbox"):
+        result = _send(cluster, host, document | {"check_only": True})
+        if cluster.file.default_sandbox and not result.knows_default_sandbox:
             display.say("this package is too old for the default sandbox; after an upgrade, pass --default-sandbox")
             cluster.file.default_sandbox = False
             cluster.save()
@@ -113,18 +126,21 @@ def validate_on_node(cluster: Cluster, host: Host, document: dict[str, Any], dis
 def configure(cluster: Cluster, host: Host, document: dict[str, Any], display: Display) -> bool:
     """Apply the configuration to a node, and return whether anything changed."""
     display.node(host.login, "configuring")
-    result = run_on_node(cluster, host, document)
-    if result.get("knows_record") and (record := document.get("record")) is not None:
+    result = _send(cluster, host, document)
+    if result.knows_record and (record := document.get("record")) is not None:
         cluster.file.id = record.id
-    for line in result["left_alone"]:
+    for line in result.left_alone:
         display.say(f"{host.login}: {line}")
-    return bool(result["changed"])
+    return bool(result.changed)
 
 
 def run_on_node(cluster: Cluster, host: Host, document: dict[str, Any]) -> dict[str, Any]:
-    response = cluster.remote(host).run(ON_NODE, data=msgspec.json.encode(document), timeout_s=CONFIGURE_TIMEOUT_S)
-    result: dict[str, Any] = msgspec.json.decode(response)
-    if result["problems"]:
+    return msgspec.structs.asdict(_send(cluster, host, document))
+
+
+def _send(cluster: Cluster, host: Host, document: dict[str, Any]) -> _Result:
+    result = _CONFIGURE(cluster.remote(host), Request(**document))
+    if result.problems:
         outcome = "\nno file was replaced" if document["check_only"] else ""
-        raise SetupFailed("\n".join(f"{host.login}: {line}" for line in result["problems"]) + outcome)
+        raise SetupFailed("\n".join(f"{host.login}: {line}" for line in result.problems) + outcome)
     return result

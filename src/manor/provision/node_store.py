@@ -245,6 +245,13 @@ def _ids_of(owner: str | None) -> tuple[int, int] | None:
     return None if user is None else (user.pw_uid, user.pw_gid)
 
 
+def install_on_member(record: Record) -> None:
+    store = NodeStore()
+    if not store.path(CLUSTER_KEY).exists():
+        raise SetupFailed("has no cluster key; run `manor setup`")
+    store.install(record)
+
+
 def main(argv: Sequence[str]) -> str | None:
     """Return an error message, or None."""
     store = NodeStore()
@@ -254,10 +261,8 @@ def main(argv: Sequence[str]) -> str | None:
         elif list(argv) == ["downgrade"]:
             for name in store.prepare_downgrade():
                 print(f"manor: disabled the token {name}, because the older release cannot limit it to a project")
-        elif not store.path(CLUSTER_KEY).exists():
-            return "has no cluster key; run `manor setup`"
         else:
-            store.install(msgspec.json.decode(sys.stdin.buffer.read(), type=Record))
+            install_on_member(msgspec.json.decode(sys.stdin.buffer.read(), type=Record))
     except (ManorError, OSError, msgspec.MsgspecError) as error:
         return str(error)
     return None

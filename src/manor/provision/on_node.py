@@ -1,4 +1,4 @@
-"""The part of `manor setup` that runs on a node, as a program that reads a Request and prints a Result.
+"""The part of `manor setup` that runs on a node.
 
 Only files that differ are replaced, each atomically, and only the daemons that use them are reloaded.
 """
@@ -63,7 +63,13 @@ class Result(msgspec.Struct, kw_only=True):
 
 
 def main() -> int:
+    """For clients that predate `cli/node_calls.py`."""
     wanted = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
+    sys.stdout.buffer.write(msgspec.json.encode(respond(wanted)))
+    return 0
+
+
+def respond(wanted: Request) -> Result:
     told = Result()
     try:
         wanted = with_default_sandbox_key(wanted)
@@ -75,8 +81,7 @@ def main() -> int:
         told.problems.append(str(error))
     except OSError as error:
         told.problems.append(f"{error.filename or ETC}: {error.strerror}")
-    sys.stdout.buffer.write(msgspec.json.encode(told))
-    return 0
+    return told
 
 
 def with_default_sandbox_key(wanted: Request) -> Request:

@@ -16,19 +16,27 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
+from manor.features import Feature
+from manor.provision.calls import Call
 from manor.provision.clusters import CANTAL_PORT, Cluster, Host
 from manor.provision.errors import ClusterBusy
 from manor.provision.joining import in_parallel
 from manor.provision.node_state import NodeState, Peer, parse_files
 from manor.provision.record import Record, live_tokens, tokens_file_for_older_releases
-from manor.provision.remote import RemoteFailed, connection_errors
+from manor.provision.remote import NodeTooOld, RemoteFailed, connection_errors
 from manor.provision.survey import Survey
 from manor.shell import shell_script
 
-NODE_STORE: Final = "/usr/lib/manor/bin/python3 -Im manor.provision.node_store"
 READ_TIMEOUT_S: Final = 120.0
 LOCKED_MEMBERS: Final = 3
 HEARTBEAT_S: Final = 10.0
+
+_INSTALL_RECORD: Final[Call[Record, str]] = Call(
+    name="install-record", response=str, needs=Feature.RECORD, older=lambda _: ["manor.provision.node_store", "install"]
+)
+_NODE_KEY: Final[Call[None, str]] = Call(
+    name="node-key", response=str, needs=Feature.RECORD, older=lambda _: ["manor.provision.node_store", "node-key"]
+)
 
 
 class _Peers(msgspec.Struct):
@@ -63,11 +71,9 @@ class SshNodes:
             return f"{login}: {error} (`manor setup` restores the file if you delete it)"
 
     def write(self, logins: Sequence[str], record: Record) -> Mapping[str, str]:
-        data = msgspec.json.encode(record)
-
         def write(login: str) -> str | None:
             try:
-                self._cluster.remote(login).run(f"exec {NODE_STORE} install", data=data)
+                _INSTALL_RECORD(self._cluster.remote(login), record)
             except RemoteFailed as error:
                 return str(error)
             return None
@@ -80,7 +86,7 @@ class SshNodes:
         def share(name: str) -> None:
             state, remote = survey.reached[name], self._cluster.remote(survey.logins[name])
             if state.stores_record:
-                remote.run(f"exec {NODE_STORE} install", data=msgspec.json.encode(record))
+                _INSTALL_RECORD(remote, record)
             elif state.tokens is not None:
                 content = tokens_file_for_older_releases(live_tokens(record)).encode()
                 remote.run(shell_script("write_tokens"), str(len(content)), data=content)
@@ -89,7 +95,10 @@ class SshNodes:
 
     def create_node_key(self, login: str) -> str:
         """Return the node's public key, or nothing if its package is too old to have one."""
-        return self._cluster.remote(login).run(f"{NODE_STORE} node-key 2>/dev/null || true").strip()
+        try:
+            return _NODE_KEY(self._cluster.remote(login), None)
+        except NodeTooOld:
+            return ""
 
     @contextlib.contextmanager
     def locked(self, survey: Survey) -> Iterator[None]:

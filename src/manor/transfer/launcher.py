@@ -1,6 +1,7 @@
 """Run workers as systemd services: `python -m manor.transfer.launcher start|resume|run ID`.
 
-`start` reads an order on standard input. `resume` runs at boot, for the orders that may have been committed.
+`start` reads an older client's order on standard input.
+`resume` runs at boot, for the orders that may have been committed.
 """
 
 from __future__ import annotations
@@ -24,6 +25,11 @@ def _start_service(id: str) -> None:
     subprocess.run(["systemctl", "start", "--no-block", f"manor-transfer@{id}.service"], check=True)
 
 
+def start(order: Order) -> None:
+    write_whole(WORKERS_DIRECTORY / f"{order.id}.json", msgspec.json.encode(order), mode=0o600)
+    _start_service(order.id)
+
+
 def _run(id: str) -> None:
     from manor.backup.node import Node  # `start` need not wait for these imports
     from manor.transfer.agents import Agents
@@ -44,9 +50,7 @@ def main() -> None:
     os.umask(0o022)
     match sys.argv[1:]:
         case ["start"]:
-            order = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
-            write_whole(WORKERS_DIRECTORY / f"{order.id}.json", msgspec.json.encode(order), mode=0o600)
-            _start_service(order.id)
+            start(msgspec.json.decode(sys.stdin.buffer.read(), type=Order))
         case ["resume"]:
             for journal in _JOURNALS.glob("[0-9a-f]*.json"):
                 _start_service(journal.stem)

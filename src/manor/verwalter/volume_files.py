@@ -1,4 +1,4 @@
-"""Operations on this node's named volumes, as root: `python -m manor.verwalter.volume_files OPERATION SANDBOX/NAME`.
+"""Operations on this node's named volumes, as root.
 
 `manor volumes` calls it over SSH, and the renderer for backups. New content is staged in `.incoming/`, flushed, and
 made visible by one rename, so a kill at any moment leaves a whole volume. Beside the volumes of a sandbox:
@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, get_args
 
 from manor.config.errors import ManorError
 from manor.kernel.file_systems import exchange, sync_file_system
@@ -30,6 +30,7 @@ from manor.kernel.files import locked_directory, remove_tree, sync_directory, wr
 from manor.kernel.mounts import read_mounts
 from manor.lithos import process_config as lithos
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes, remove_label, require_current, require_disk
+from manor.volumes.request import FileOperation, VolumeRequest
 from manor.volumes.space import available_bytes
 
 _TAR: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls")
@@ -272,40 +273,47 @@ def _archive_if_current(volume: Volume, master: Path, key: str) -> None:
     volume.archive()
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    operations: dict[str, Callable[[Volume], object]] = {
+def respond(request: VolumeRequest, master: Path = Path(lithos.DEFAULT_MASTER_CONFIG)) -> str:
+    operations: dict[FileOperation, Callable[[Volume], object]] = {
         "state": Volume.state,
         "size": lambda volume: str(volume.size()),
         "available": Volume.available,
-        "archive": lambda volume: _archive_if_current(volume, options.master, options.volume),
+        "archive": lambda volume: _archive_if_current(volume, master, request.volume),
         "send": lambda volume: volume.send(final=False),
         "send-final": lambda volume: volume.send(final=True),
         "send-in-place": lambda volume: volume.send(final=True, in_place=True),
         "staged-links": Volume.staged_links,
         "staged-surprise": Volume.staged_surprise,
-        "receive": lambda volume: volume.receive(options.id),
-        "extract": lambda volume: volume.extract(options.id, gzip=False),
-        "extract-gzip": lambda volume: volume.extract(options.id, gzip=True),
-        "activate": lambda volume: volume.activate(options.id),
+        "receive": lambda volume: volume.receive(request.transfer),
+        "extract": lambda volume: volume.extract(request.transfer, gzip=False),
+        "extract-gzip": lambda volume: volume.extract(request.transfer, gzip=True),
+        "activate": lambda volume: volume.activate(request.transfer),
         "keep-shipped": Volume.keep_shipped,
         "retire": Volume.retire,
         "reinstate": Volume.reinstate,
         "discard-retired": Volume.discard_retired,
         "remove": Volume.remove,
     }
+    result = operations[request.operation](find_volume(master, request.volume))
+    return "" if result is None else str(result)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """For clients that predate `cli/node_calls.py`."""
     parser = argparse.ArgumentParser(description="The node's side of `manor volumes`.")
     parser.add_argument("--master", type=Path, default=lithos.DEFAULT_MASTER_CONFIG, help="lithos' master config")
-    parser.add_argument("operation", choices=operations, help="see the methods of `Volume`")
+    parser.add_argument("operation", choices=get_args(FileOperation), help="see the methods of `Volume`")
     parser.add_argument("volume", help="the volume to operate on, as SANDBOX/NAME")
     parser.add_argument("id", nargs="?", default="", help="identifies a transfer")
     options = parser.parse_args(argv)
     os.umask(0o022)
+    request = VolumeRequest(operation=options.operation, volume=options.volume, transfer=options.id)
     try:
-        result = operations[options.operation](find_volume(options.master, options.volume))
+        result = respond(request, options.master)
     except (ManorError, OSError) as error:
         print(error, file=sys.stderr)
         return 1
-    if result is not None:
+    if result:
         print(result)
     return 0
 

@@ -448,6 +448,7 @@ export type NodeReport = {
   backups?: BackupReport | null
   volume_operations?: Record<string, Progress> | null
   commands?: Record<string, CommandContainer> | null
+  features?: Array<string> | null
   boot_id?: string
   reboot_pending?: boolean
 }

@@ -21,6 +21,7 @@ from manor import VERSION
 from manor.config.errors import ConfigError
 from manor.delivery.layers import missing_layers
 from manor.delivery.receiver import Place
+from manor.features import Feature
 from manor.kernel.inotify import Watches
 from manor.kernel.pending_reboot import is_reboot_pending
 from manor.kernel.process import boot_id
@@ -291,6 +292,7 @@ class Reporter:
             state_format=STATE_FORMAT,
             container_format=CONTAINER_FORMAT,
             ingress_format=INGRESS_FORMAT,
+            features=[feature.value for feature in Feature],
             at=node.outside.wall_ms(),
             schedule=None if stable is None else self._stored,
             roles={

@@ -1,0 +1,68 @@
+"""The node's end of `provision/calls.py`: `python -m manor.cli.node_calls NAME [REQUEST]`, as root.
+
+The request is on standard input unless it is given. A failure is exit status 1, and one line on standard error.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import TYPE_CHECKING, cast
+
+import msgspec
+from msgspec.json import decode
+
+from manor.config.errors import ManorError
+
+if TYPE_CHECKING:
+    from manor.provision.calls import CallName
+
+
+def _respond(name: CallName, request: bytes) -> msgspec.Struct | str:
+    """Each call imports only its own code, because imports take most of its time."""
+    match name:
+        case "backup":
+            from manor.backup import on_node as backups
+            from manor.backup.protocol import Request
+
+            return backups.respond(decode(request, type=Request))
+        case "configure":
+            from manor.provision import on_node
+
+            return on_node.respond(decode(request, type=on_node.Request))
+        case "install-record":
+            from manor.provision.node_store import install_on_member
+            from manor.provision.record import Record
+
+            install_on_member(decode(request, type=Record))
+            return ""
+        case "node-key":
+            from manor.provision.node_store import NodeStore
+            from manor.provision.sealed_record import public_node_key
+
+            return public_node_key(NodeStore().node_key())
+        case "start-transfer":
+            from manor.transfer.launcher import start
+            from manor.transfer.order import Order
+
+            start(decode(request, type=Order))
+            return ""
+        case "volume":
+            from manor.verwalter import volume_files
+            from manor.volumes.request import VolumeRequest
+
+            return volume_files.respond(decode(request, type=VolumeRequest))
+    raise ManorError(f"unknown call `{name}`; upgrade this node with `manor setup`")
+
+
+def _main(name: str = "", request: str = "") -> None:
+    os.umask(0o022)
+    try:
+        response = _respond(cast("CallName", name), request.encode() or sys.stdin.buffer.read())
+    except (ManorError, OSError, msgspec.DecodeError) as error:
+        sys.exit(str(error))
+    sys.stdout.buffer.write(os.fsencode(response) if isinstance(response, str) else msgspec.json.encode(response))
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:3])

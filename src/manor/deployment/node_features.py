@@ -1,0 +1,21 @@
+"""Find the nodes that are too old for a command, by their reports."""
+
+from __future__ import annotations
+
+from manor.config.errors import ManorError
+from manor.deployment.cached_reads import CachedReads
+from manor.features import Feature, has_feature
+from manor.http.client import Client
+from manor.verwalter.models import NodeInfo
+
+
+def nodes_without(agent: Client | CachedReads, feature: Feature) -> list[str]:
+    """Only live nodes that have reported."""
+    nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+    reports = {name: node.report for name, node in nodes.items() if node.state != "dead" and node.report}
+    return sorted(name for name, report in reports.items() if not has_feature(report, feature))
+
+
+def require_feature(agent: Client, feature: Feature, purpose: str) -> None:
+    if old := nodes_without(agent, feature):
+        raise ManorError(f"manor on {', '.join(old[:5])} is too old {purpose}; upgrade with `manor setup`")

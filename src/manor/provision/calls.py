@@ -1,0 +1,51 @@
+"""Call manor on a node, as root over SSH. `cli/node_calls.py` is the other end.
+
+A call is one SSH session and one start of Python, on a node of any release: `shell/call.sh` chooses the program there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Generic, Literal, TypeVar
+
+import msgspec
+
+from manor.features import Feature
+from manor.provision.remote import COMMAND_TIMEOUT_S, Remote, RemoteFailed
+from manor.shell import shell_script
+
+_Request = TypeVar("_Request")
+_Response = TypeVar("_Response")
+
+CallName = Literal["backup", "configure", "install-record", "node-key", "start-transfer", "volume"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Call(Generic[_Request, _Response]):
+    """Requests and responses travel as JSON, except that a response of type `str` is plain text."""
+
+    name: CallName
+    response: type[_Response]
+    needs: Feature | None
+    older: Callable[[_Request], Sequence[str]]  # the module and arguments for a node without `Feature.CALLS`
+    timeout_s: float | None = COMMAND_TIMEOUT_S
+
+    def __call__(self, remote: Remote, request: _Request) -> _Response:
+        """Raises RemoteFailed, or its subclasses NodeTooOld and RootRefused."""
+        data = msgspec.json.encode(request)
+        output = remote.run(shell_script("call"), *self._arguments(request, ""), data=data, timeout_s=self.timeout_s)
+        if self.response is str:
+            return msgspec.convert(output.strip(), self.response)
+        try:
+            return msgspec.json.decode(output, type=self.response)
+        except msgspec.DecodeError as error:
+            raise RemoteFailed(f"{remote.login}: invalid response to `{self.name}`: {error}") from error
+
+    def streaming(self, request: _Request) -> list[str]:
+        """The node's command for a call whose input and output carry data. `ps` shows the request: pass no secret."""
+        arguments = self._arguments(request, msgspec.json.encode(request).decode())
+        return ["sh", "-euc", shell_script("call"), "sh", *arguments]
+
+    def _arguments(self, request: _Request, inline: str) -> list[str]:
+        return [self.needs or "", self.name, inline, *self.older(request)]

@@ -1,0 +1,34 @@
+"""What `manor volumes` requests of `verwalter/volume_files.py` on a node."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+FileOperation = Literal[
+    "state",
+    "size",
+    "available",
+    "archive",
+    "send",
+    "send-final",
+    "send-in-place",
+    "staged-links",
+    "staged-surprise",
+    "receive",
+    "extract",
+    "extract-gzip",
+    "activate",
+    "keep-shipped",
+    "retire",
+    "reinstate",
+    "discard-retired",
+    "remove",
+]
+
+
+class VolumeRequest(msgspec.Struct, frozen=True, kw_only=True):
+    operation: FileOperation
+    volume: str  # SANDBOX/NAME
+    transfer: str = ""  # its id
