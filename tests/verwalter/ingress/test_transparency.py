@@ -258,3 +258,20 @@ def test_the_proxy_protocol_is_believed_only_from_a_trusted_address(site):
 
     assert '"x-forwarded-for": "192.0.2.1", "x-forwarded-proto": "https"' in request("127.0.0.9", 443)
     assert request("127.0.0.9", 80).startswith("HTTP/1.1 308") and request("127.0.0.5", 443).startswith("HTTP/1.1 308")
+
+
+def test_a_published_udp_port_passes_whole_datagrams(site):
+    site.serve(declared_routes("shop/web", {"publish": ["9001:8001/udp"]}))
+    wait_until(lambda: site.problems() is not None)
+    client = site.enter_context(site.network.call(socket.socket, type=socket.SOCK_DGRAM))
+    server = site.enter_context(site.network.call(socket.socket, type=socket.SOCK_DGRAM))
+    client.settimeout(PATIENCE_S)
+    server.settimeout(PATIENCE_S)
+    server.bind(("127.0.0.2", 8001))
+
+    for size in (5, 20_000, 65_507):
+        client.sendto(DOWNLOAD[:size], ("127.0.0.1", 9001))
+        request, sender = server.recvfrom(1 << 16)
+        assert len(request) == size
+        server.sendto(request, sender)
+        assert client.recv(1 << 16) == DOWNLOAD[:size]

@@ -109,6 +109,7 @@ proxy_headers_hash_max_size 2048;
     )
 )
 _TO_HTTPS: Final = "return 308 https://$host$request_uri;"
+_UDP: Final = "proxy_timeout 30s; proxy_buffer_size 64k;"  # nginx truncates a datagram to its buffer
 _TCP: Final = "proxy_timeout 24d; proxy_half_close on; proxy_socket_keepalive on;"
 
 
@@ -165,6 +166,6 @@ def _streams(plan: IngressPlan, available: Collection[Listener]) -> Iterator[str
         options = " reuseport" if route.udp else " so_keepalive=on"
         listen = "".join(f"listen {one}{options}; " for one in listeners_of(route) if one in available)
         if listen and not route.is_http:
-            timeouts = f"proxy_connect_timeout 1s; {'proxy_timeout 30s;' if route.udp else _TCP}"
+            settings = f"proxy_connect_timeout 1s; {_UDP if route.udp else _TCP}"
             yield f"upstream route{index} {{ {servers(plan.addresses[route.service], route.target)}}}"
-            yield f"server {{ {listen}{timeouts} proxy_pass route{index}; }}"
+            yield f"server {{ {listen}{settings} proxy_pass route{index}; }}"
