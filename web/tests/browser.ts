@@ -9,7 +9,10 @@ import { World, type Options } from "../dev/world.ts"
 
 let browser: Promise<Browser> | null = null
 export const launched = (): Promise<Browser> =>
-  (browser ??= chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] }))
+  (browser ??= chromium.launch({
+    executablePath: "/usr/bin/chromium-headless-shell",
+    args: ["--no-sandbox", "--disable-gpu"],
+  }))
 if (process.env["NODE_TEST_CONTEXT"] !== undefined) after(async () => (await browser)?.close())
 
 export const DEADLINE_MS = Number(process.env["DEADLINE_MS"] ?? 120_000) // machines that run tests are busy

@@ -1,8 +1,8 @@
 /** Screenshots of a page, to look at: node tests/screenshot.ts OUT.png /path [--dark] [--width 360] [--nodes N] ... */
 import { parseArgs } from "node:util"
-import { chromium } from "playwright-core"
 import { MockServer } from "../dev/server.ts"
 import { World } from "../dev/world.ts"
+import { launched } from "./browser.ts"
 
 const { values, positionals } = parseArgs({
   allowPositionals: true,
@@ -20,7 +20,7 @@ const { values, positionals } = parseArgs({
 })
 const world = new World({ nodes: Number(values.nodes ?? 3), hostile: values.hostile ?? false, project: true })
 const server = await new MockServer({ world, alone: values.alone ?? false }).start()
-const browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] })
+const browser = await launched()
 const page = await browser.newPage({
   viewport: { width: Number(values.width ?? 1280), height: Number(values.height ?? 860) },
   colorScheme: values.dark ? "dark" : "light",
