@@ -7,7 +7,6 @@ import json
 import signal
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -15,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from manor.demo.wait import polls
 from manor.kernel.namespaces import in_network_namespace
 from tests.ports import free_port
 
@@ -34,16 +34,14 @@ sys.exit(main())
 
 def wait_until(condition: Callable[[], Any], within: float = DEADLINE_S, what: str = "") -> Any:
     """The first true value of the condition."""
-    until = time.monotonic() + within
-    while True:
+    for _ in polls(within, 0.05):
         try:
             found = condition()
-        except (OSError, ConnectionError):
-            found = None
+        except OSError:
+            continue
         if found:
             return found
-        assert time.monotonic() < until, f"not within {within} s: {what or condition}"
-        time.sleep(0.05)
+    raise AssertionError(f"not within {within} s: {what or condition}")
 
 
 class Agent:

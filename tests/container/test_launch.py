@@ -24,6 +24,7 @@ import pytest
 from manor.container import launch as launcher
 from manor.container.launch import LaunchFailed, LaunchOptions, launch, open_source
 from manor.container.plan import USUAL_CAPABILITIES, Mount, Plan, capability_mask
+from manor.demo.wait import polls
 from manor.kernel import cgroups, process
 from tests.container.container_starts import USR, Containers
 
@@ -39,10 +40,7 @@ GROUP = f"manor-test-{os.getpid()}-launch"
 
 def wait_for(condition: Callable[..., object], within_s: float = 120.0) -> None:
     """condition: its arguments all have defaults."""
-    deadline = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < deadline, "not in time"
-        time.sleep(0.005)
+    assert any(condition() for _ in polls(within_s, 0.005)), "not in time"
 
 
 def test_a_program_finds_what_the_plan_says_and_nothing_else(containers: Containers) -> None:

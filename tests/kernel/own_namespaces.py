@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import pickle
-import time
 import traceback
 from collections.abc import Callable
 from typing import TypeVar
 
+from manor.demo.wait import polls
 from manor.kernel import mounts, namespaces
 
 T = TypeVar("T")
@@ -39,7 +39,4 @@ def in_own_namespaces(function: Callable[[], T], flags: int = namespaces.NEWNS) 
 
 
 def wait_for(condition: Callable[[], bool], within_s: float = 120.0) -> None:
-    deadline = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < deadline, "not in time"
-        time.sleep(0.01)
+    assert any(condition() for _ in polls(within_s, 0.01)), "not in time"

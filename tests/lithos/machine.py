@@ -9,7 +9,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -17,6 +16,7 @@ from typing import Any, TypeVar
 import pyrage
 import yaml
 
+from manor.demo.wait import polls
 from manor.kernel import cgroups, mounts
 from manor.kernel.files import write_whole
 from manor.lithos.formats.output import output_files
@@ -36,12 +36,10 @@ def wait_until(
 
     condition: its arguments all have defaults. what: said then.
     """
-    deadline = time.monotonic() + patience_s
-    while not (answer := condition()):
-        if time.monotonic() > deadline:
-            raise AssertionError(f"waited {patience_s:g} s in vain for: {what if isinstance(what, str) else what()}")
-        time.sleep(0.02)
-    return answer
+    for _ in polls(patience_s, 0.02):
+        if answer := condition():
+            return answer
+    raise AssertionError(f"waited {patience_s:g} s in vain for: {what if isinstance(what, str) else what()}")
 
 
 class Machine:

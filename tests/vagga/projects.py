@@ -11,12 +11,13 @@ import subprocess
 import sys
 import tempfile
 import textwrap
-import time
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
+from manor.demo.wait import polls
 from manor.kernel import namespaces
 from manor.kernel.files import remove_tree
 from manor.vagga.image_store.store import locked
@@ -179,6 +180,9 @@ def own_project() -> Iterator[ProjectFolder]:
     try:
         yield ProjectFolder(root, home, settings_text(shared_cache()))
     finally:
+        for thread in threading.enumerate():
+            if thread.name == "vagga-output":  # vagga trims its caches after a deployment's build has returned
+                thread.join()
         remove_tree(place)
 
 
@@ -248,10 +252,7 @@ def make_tiny(
 
 
 def wait_for(condition: Callable[[], bool], within_s: float = 60.0) -> None:
-    deadline = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < deadline, "it did not come about in time"
-        time.sleep(0.01)
+    assert any(condition() for _ in polls(within_s, 0.01)), "not in time"
 
 
 def children_of(pid: int) -> list[str]:

@@ -11,13 +11,13 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from manor.demo.wait import polls
 from manor.verwalter.fake_cantal import fake_id
 from tests.ports import PORTS
 
@@ -38,13 +38,10 @@ roles:
 
 def until(holds: Callable[..., Any], what: str = "", deadline_s: float = DEADLINE_S) -> Any:
     """Wait for a condition, whose arguments all have defaults; what it returned is returned."""
-    end = time.monotonic() + deadline_s
-    while True:
-        found = holds()
-        if found:
+    for _ in polls(deadline_s, 0.05):
+        if found := holds():
             return found
-        assert time.monotonic() < end, f"not within {deadline_s} s: {what or holds}"
-        time.sleep(0.05)
+    raise AssertionError(f"not within {deadline_s} s: {what or holds}")
 
 
 def free_block(count: int) -> tuple[list[str], int]:

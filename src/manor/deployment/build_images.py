@@ -87,7 +87,7 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
                     show_progress(display, line)
         running.wait(BUILD_TIMEOUT_S)
 
-    (relaying := threading.Thread(target=relay)).start()  # Python waits for it at exit
+    (relaying := threading.Thread(target=relay, name="vagga-output")).start()  # Python waits for it at exit
     assert running.stdout is not None
     with running.stdout:
         names = list(itertools.islice(running.stdout, len(containers)))  # one line for each finished image
