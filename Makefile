@@ -15,21 +15,21 @@ demo: deb docs/_build/index.html setup
 deb: web
 	@.venv/bin/manor package
 
-# ARGS may select tests from only one of the two runs; pytest's status 5 means that it selected none.
-test: MAY_BE_EMPTY = $(if $(ARGS),|| [ $$? = 5 ])
 test:
 	@scripts/setup demo test
-	.venv/bin/python -m pytest -n $(PYTEST_WORKERS) --dist worksteal -m "not (slow or serial)" $(ARGS) $(MAY_BE_EMPTY); \
-		status=$$?; .venv/bin/python -m pytest -m serial $(ARGS) $(MAY_BE_EMPTY) && exit $$status
+	.venv/bin/python -m pytest -n $(PYTEST_WORKERS) --dist worksteal -m "not slow" $(ARGS)
 
 test-quick: venv
 	.venv/bin/python -m pytest -q -n auto --dist worksteal -m "not (system or slow or simulate)" $(ARGS)
 
+# ARGS may select tests from only one of the two runs; pytest's status 5 means that it selected none.
+test-slow: MAY_BE_EMPTY = $(if $(ARGS),|| [ $$? = 5 ])
 test-slow:
 	@scripts/setup demo test slow
-	.venv/bin/python -m pytest -n 3 --whole-files -m "slow and not (benchmark or example)" $(ARGS)
+	.venv/bin/python -m pytest -n 3 --whole-files -m "slow and not (benchmark or example or serial)" $(ARGS) $(MAY_BE_EMPTY); \
+		status=$$?; .venv/bin/python -m pytest -m serial $(ARGS) $(MAY_BE_EMPTY) && exit $$status
 
-# vagga's examples, the podman guide, imitated providers, and every page of the demo in a browser
+# vagga's examples, the native tutorial, the podman guide, the sdist, imitated providers, and every page of the demo in a browser
 test-examples:
 	@scripts/setup demo test slow
 	.venv/bin/python -m pytest -n 3 --whole-files -m example $(ARGS)
@@ -81,8 +81,8 @@ chaos:
 
 # Two minutes of them from a saved list, and a planted defect for each invariant
 test-chaos:
-	@scripts/setup demo chaos
-	MANOR_CHAOS=1 .venv/bin/python -m pytest -v --timeout 1200 tests/chaos $(ARGS)
+	@scripts/setup demo test chaos
+	MANOR_CHAOS=1 .venv/bin/python -m pytest -v --timeout 1200 tests/chaos tests/sequences $(ARGS)
 
 # Random operator commands on real nodes: SEED=, COMMANDS=, or REPLAY=FILE. See docs/internals/sequences.md.
 sequences:

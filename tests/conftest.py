@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from manor.container.launch import INIT
+from manor.kernel.startup import importing
 from manor.packaging.targets import compile_init, local_architecture
 from tests.no_docker import keep_from_docker
 
@@ -34,6 +35,12 @@ def pytest_sessionstart() -> None:
     for place in Path(__file__).resolve().parents if os.geteuid() == 0 else ():
         if not place.stat().st_mode & 0o001:
             pytest.exit(f"{place} is closed to other users; `chmod o+x {place}`, or clone to a place like /srv", 2)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    with importing():
+        return (yield)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -243,7 +243,7 @@ def test_init_uses_a_dockerfile_and_replaces_nothing(project, monkeypatch):
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.skipif(not os.environ.get("MANOR_TEST_SHAPES"), reason="installs five toolchains; set MANOR_TEST_SHAPES=1")
+@pytest.mark.example  # installs five toolchains
 @each_project
 def test_what_init_writes_runs_unchanged(project, monkeypatch, own_network, server):
     initialise(project, monkeypatch, PROJECTS[server])

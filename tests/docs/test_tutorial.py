@@ -54,6 +54,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.mark.system
 @pytest.mark.slow
+@pytest.mark.example
 @pytest.mark.longest
 @pytest.mark.timeout(2400)
 @pytest.mark.alone("demo")  # whose layers and images it uses

@@ -77,6 +77,7 @@ def test_a_missing_compiler_is_reported_with_the_remedy(monkeypatch, tmp_path, m
 
 @pytest.mark.slow
 @pytest.mark.system
+@pytest.mark.example
 @pytest.mark.timeout(1200)
 def test_an_installed_sdist_builds_the_same_package_which_passes_lintian(tmp_path):
     output(sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-d", tmp_path, cwd=sources.SHARE)

@@ -1,4 +1,4 @@
-"""A few seeded commands on two real nodes, and then a planted defect for each invariant."""
+"""A few seeded commands on two real nodes, and in `make test-chaos` a planted defect for each invariant."""
 
 import os
 import random
@@ -51,7 +51,8 @@ def test_commands_hold_the_invariants_and_planted_defects_do_not(run):
     play(run, Step("drain", "ann", target))
     play(run, Step("activate", "ann", target))
     play(run, Step("boot_without_disk", "ann", subject="shop/data"))
-    plant_defects(run)
+    if "MANOR_CHAOS" in os.environ:  # they test the invariants, not manor
+        plant_defects(run)
 
 
 def play(run, step, **options):

@@ -31,6 +31,7 @@ def what_is_left() -> list[str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.serial
 @pytest.mark.timeout(2400)
 def test_the_tutorials_job_from_building_to_broken_networks() -> None:

@@ -244,13 +244,13 @@ def seen(root: Path) -> dict[str, object]:
     return found
 
 
-@pytest.mark.longest
 @pytest.mark.timeout(1200)
-def test_an_image_of_many_files_takes_no_room_beside_its_layers(project: ProjectFolder, tmp_path: Path) -> None:
+@pytest.mark.parametrize("directories", [10, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.example])])
+def test_an_image_of_many_files_takes_no_room_beside_its_layers(project, tmp_path, directories):
     """And it is what the kernel shows of them."""
     with tarfile.open(project.root / "many.tar", "w") as archive:
-        for number in range(40_000):
-            entry = tarfile.TarInfo(f"{number % 200}/{number}")
+        for number in range(200 * directories):
+            entry = tarfile.TarInfo(f"{number % directories}/{number}")
             content = f"{number}\n".encode() * 150
             entry.size = len(content)
             archive.addfile(entry, io.BytesIO(content))
@@ -275,7 +275,7 @@ def test_an_image_of_many_files_takes_no_room_beside_its_layers(project: Project
         merged = seen(tmp_path)
     finally:
         mounts.unmount(tmp_path)
-    assert len(merged) > 40_000 and seen(image) == merged
+    assert len(merged) > 200 * directories and seen(image) == merged
 
 
 def test_build_takes_a_file_and_a_selection_from_another_container(tiny: Tiny) -> None:

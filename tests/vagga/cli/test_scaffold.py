@@ -1,7 +1,6 @@
-"""`vagga _new` for common project shapes. With MANOR_TEST_SHAPES=1 each is also built and run, which takes minutes."""
+"""`vagga _new` for common project shapes. In `make test-examples` each is also built and run, which takes minutes."""
 
 import json
-import os
 import subprocess
 
 import pytest
@@ -109,7 +108,7 @@ def test_the_shape_is_detected(project, files, first_step, command, run, directo
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.skipif(not os.environ.get("MANOR_TEST_SHAPES"), reason="installs five toolchains; set MANOR_TEST_SHAPES=1")
+@pytest.mark.example  # installs five toolchains
 @pytest.mark.parametrize(
     ("container", "files", "port"),
     [

@@ -399,6 +399,7 @@ def add_layer(layout: Path, members: dict[str, Any]) -> None:
     (layout / "index.json").write_text(json.dumps(index))
 
 
+@pytest.mark.slow
 def test_two_builds_at_different_times_are_equal_to_the_byte(project: ProjectFolder) -> None:
     archive = make_tar({"d/f": b"x", "d/g": special(tarfile.LNKTYPE, "d/f")})
     found = []

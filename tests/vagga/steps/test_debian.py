@@ -14,7 +14,7 @@ import pytest
 from manor.kernel.files import remove_tree
 from tests.vagga.projects import USER, ProjectFolder, make_tiny, own_project
 
-pytestmark = [pytest.mark.system, pytest.mark.alone("debian"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("debian"), pytest.mark.timeout(600)]
 
 DEB = """\
     containers:
