@@ -15,7 +15,7 @@ import pytest
 from manor.backup.volume_mount import mount_privately
 from manor.cli.volume_sources import stage
 from manor.cli.volume_transfer import Transfer
-from manor.cli.volumes import Volumes
+from manor.cli.volumes import Volumes, _new_file
 from manor.config.errors import ManorError
 from manor.verwalter.volume_files import Volume
 from tests.provision.installed_node import installed_node
@@ -86,6 +86,11 @@ class Nodes(Transfer):
         assert [where for where, _ in running(self.play)] == [host]
         assert [one for one in self.play.machines if self.data(one).exists()] == [host]
         assert len((self.data(host) / "rows").read_text()) == self.rows
+
+
+def test_saving_into_a_missing_directory_names_it(tmp_path):
+    with pytest.raises(ManorError, match=r"directory \S+/typo: No such"), _new_file(tmp_path / "typo/data.tgz"):
+        pass
 
 
 def add_odd_files(data):

@@ -289,7 +289,10 @@ def _new_file(path: Path) -> Iterator[IO[bytes]]:
     """A private file that gets its name only when it is complete."""
     if path.exists():
         raise ManorError(f"{path} exists already; name another file")
-    descriptor, partial = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    try:
+        descriptor, partial = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    except OSError as error:
+        raise ManorError(f"cannot write to the directory {path.parent}: {error.strerror}; name another file") from error
     try:
         with open(descriptor, "wb") as file:
             yield file
