@@ -79,6 +79,28 @@ def test_commands_pass_over_a_node_that_hears_the_leader_but_lacks_its_schedule(
     assert cluster.any_agent().url == "b"
 
 
+@pytest.mark.parametrize(
+    ("old_id", "location", "new_id", "counts"),
+    [
+        ("1", "/b", "2", False),
+        ("1", "/a", "2", False),
+        ("", "/b", "2", False),
+        ("1", "/b", "1", True),
+        ("", "/a", "1", True),
+    ],
+)
+def test_backups_count_only_while_their_repository_is_in_use(tmp_path, old_id, location, new_id, counts):
+    own = make_node(tmp_path)
+    own.update_status(KEY, last_good=5)
+    for place, id in (("/a", old_id), (location, new_id)):
+        config = {"repository": {"location": place, "key": "k"}, "cluster": "c", "repository_id": id}
+        own.config_file.write_text(json.dumps(config))
+        daemon.publish_due_times(own)
+    report = report_backups(read_backup_status(own.status_file), [KEY])
+    assert (KEY in report.newest) == counts
+    assert (report.repository_since < 5) == counts
+
+
 def test_a_renamed_machine_keeps_its_name_in_the_cluster(tmp_path, monkeypatch):
     monkeypatch.setattr(node_module, "_STORAGE", tmp_path)
     (tmp_path / "volumes.json").write_text(json.dumps({"node": "its-first-name"}))

@@ -30,6 +30,7 @@ class Repository(msgspec.Struct, frozen=True, kw_only=True):
 class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
     repository: Repository
     cluster: str  # the id of the cluster record
+    repository_id: str = ""  # restic's; empty if an older manor has enabled backups
     schedule: str = "17 2 * * *"
     drill_schedule: str = "47 4 * * 0"
     keep: dict[str, int] = msgspec.field(default_factory=lambda: {"last": 3, "daily": 7, "weekly": 4, "monthly": 6})

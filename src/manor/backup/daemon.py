@@ -95,11 +95,15 @@ def expire_backups(node: Node, keys: list[str]) -> None:
 
 def publish_due_times(node: Node) -> None:
     """From these, verwalter tells that a backup is late, also if this daemon hangs."""
+    repository = node.follow_repository()
     schedule = node.config().schedule
     for key, pin in _own_pins(node, node.schedule()).items():
         node.follow_pin(key, pin)
     statuses = {key: node.status(key) for key in live_volumes(node)}
-    due = {key: next_due(schedule, "UTC", status.last_good or status.since) for key, status in statuses.items()}
+    due = {
+        key: next_due(schedule, "UTC", status.last_good or max(status.since, repository.since))
+        for key, status in statuses.items()
+    }
     now = now_ms()
     expected_since = last_due(schedule, "UTC", now - now % _HOUR_MS - LATE_AFTER_MS) or 0  # each change is reported
     enabled_at = node.config_file.stat().st_mtime * 1000

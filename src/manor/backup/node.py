@@ -20,7 +20,13 @@ from manor.config.errors import ManorError
 from manor.kernel.files import locked_directory, write_whole
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, is_plain_name
 from manor.trust.node_name import node_name
-from manor.verwalter.backup_status import STATUS_FILE, NodeBackups, VolumeBackupStatus, read_backup_status
+from manor.verwalter.backup_status import (
+    STATUS_FILE,
+    NodeBackups,
+    RepositoryInUse,
+    VolumeBackupStatus,
+    read_backup_status,
+)
 from manor.verwalter.volume_files import find_volume
 from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
@@ -98,6 +104,21 @@ class Node:
         """Forget the results of a deleted volume, once there is a new one of its name."""
         if pin is not None and pin.id not in ("", self.status(key).volume_id):
             self.update_status(key, **asdict(VolumeBackupStatus(since=now_ms(), volume_id=pin.id)))
+
+    def follow_repository(self) -> RepositoryInUse:
+        """Stop reporting backups and drills once another repository has replaced theirs."""
+        with locked_directory(self._private()):
+            config, backups = self.config(), read_backup_status(self.status_file)
+            current = RepositoryInUse(location=config.repository.location, id=config.repository_id)
+            known = backups.repository or current
+            is_same = known.id == current.id if known.id and current.id else known.location == current.location
+            current = replace(current, since=known.since if is_same else now_ms())
+            volumes = backups.volumes
+            if not is_same:  # `verified` stays, so that retention spares it if the old repository is enabled again
+                volumes = {key: replace(status, last_good=None, drill=None) for key, status in volumes.items()}
+            if current != backups.repository:
+                self._write_status(replace(backups, volumes=volumes, repository=current))
+        return current
 
     def publish_due_times(self, due: dict[str, int | None], expected_since: int = 0) -> None:
         with locked_directory(self._private()):

@@ -32,6 +32,7 @@ def back_up(node: Node, key: str) -> Snapshot:
     """Take a snapshot, and record the result in the node's status. Raises ManorError, OSError."""
     node.config()  # an attempt before `enable` must not become a problem after it
     with node.locked(key) as directory:
+        node.follow_repository()
         node.follow_pin(key, node.pin(key))
         node.update_status(key, last_attempt=now_ms(), running_since=now_ms())
         work = directory / "work"

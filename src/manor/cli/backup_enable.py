@@ -113,8 +113,15 @@ def enable(context: Context) -> None:
     if unwritable := next((response.unwritable for response in found if response.unwritable), None):
         context.warn(f"you can restore, but not back up yet: {unwritable.text}")
     schedule, keep = options.schedule or before.schedule, options.keep or before.keep
-    config = BackupConfig(repository=repository, cluster=record.id, schedule=schedule, keep=keep)
+    config = BackupConfig(
+        repository=repository, cluster=record.id, repository_id=found[0].id, schedule=schedule, keep=keep
+    )
     _store(context, survey, replace(config, drill_schedule=options.drill_schedule or before.drill_schedule))
+    if before.repository.location != repository.location and before.repository_id != config.repository_id:
+        context.warn(
+            f"this replaces {before.repository.location}, whose backups are not copied; "
+            "keep its recovery key, because restoring from it needs `manor backup enable` with --key-file"
+        )
     print(f"every volume is backed up at `{schedule}` (UTC); `manor backup now` takes a backup at once")
 
 

@@ -61,10 +61,17 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     volume_id: str = ""  # of the volume that all this is about
 
 
+class RepositoryInUse(msgspec.Struct, frozen=True, kw_only=True):
+    location: str
+    id: str = ""  # empty: unknown
+    since: int = 0  # when it replaced another one
+
+
 class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):
     volumes: dict[str, VolumeBackupStatus] = {}  # by `SANDBOX/NAME`
     due: dict[str, int | None] = {}  # the volumes that this node backs up now, and the time of their next backup
     expected_since: int = 0  # by the schedule, a volume without a backup since then is late
+    repository: RepositoryInUse | None = None
 
 
 class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,6 +79,7 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
 
     expected_since: int = 0
     newest: dict[str, OffSiteBackup] = {}
+    repository_since: int = 0  # earlier backups went to another repository
 
 
 def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupReport:
@@ -85,7 +93,8 @@ def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupRepo
         for key, status in backups.volumes.items()
         if status.last_good is not None and key in volumes
     }
-    return BackupReport(expected_since=backups.expected_since, newest=newest)
+    since = 0 if backups.repository is None else backups.repository.since
+    return BackupReport(expected_since=backups.expected_since, newest=newest, repository_since=since)
 
 
 def read_backup_status(path: Path = STATUS_FILE) -> NodeBackups:

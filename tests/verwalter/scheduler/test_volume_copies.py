@@ -4,7 +4,7 @@ import pytest
 
 from manor.backup.model import excluded_volumes
 from manor.verwalter.scheduler.roles.state import Parent, merge_cluster
-from tests.verwalter.scheduler.simulated_cluster import after, answer_to, role, running, settle
+from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle
 from tests.verwalter.scheduler.test_releases import DECLARATION, database, deploy, disks, pin, play, volume_action
 
 __all__ = ["disks", "play"]  # fixtures
@@ -38,6 +38,19 @@ def test_the_schedule_names_the_volumes_that_off_site_backups_leave_out(play, di
     deploy(play, "v2", DECLARATION | {"no-backup": ["data"]})
     settle(play)
     assert excluded_volumes({"roles": {"site": role(after(play, 1))}}) == {"site/data"}
+
+
+def test_a_backup_in_a_replaced_repository_is_no_longer_listed(play, disks):
+    settle(play)
+    backups = {"newest": {"site/data": {"ts": 5, "volume_id": pin(play).get("id", "")}}}
+    edit_input(play, lambda document: document["nodes"]["n2"]["report"].update(backups=dict(backups)))
+    after(play, 1)
+    backups["newest"] = {}
+    after(play, 1)
+    assert pin(play)["off_site"]["ts"] == 5
+    backups["repository_since"] = 6
+    after(play, 1)
+    assert not pin(play).get("off_site")
 
 
 def test_the_users_of_a_volume_wait_until_its_dump_is_loaded(play, disks):

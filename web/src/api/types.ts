@@ -105,6 +105,7 @@ export type AuditEntry = {
 export type BackupReport = {
   expected_since?: number
   newest?: Record<string, OffSiteBackup>
+  repository_since?: number
 }
 
 export type Caller = {

@@ -40,6 +40,7 @@ class Node:
     architecture: str = ""  # empty if it reports none
     prepared_images: Sequence[str] | None = None  # `SANDBOX/IMAGE`; None if its lithos prepares none
     off_site_backups: Mapping[str, Any] = field(default_factory=dict)  # volume -> its newest `OffSiteBackup`
+    repository_since: int = 0  # earlier off-site backups went to another repository
     volume_operations: Mapping[str, Any] = field(default_factory=dict)  # id -> its `Progress`
     reports_host_writers: bool = True  # `writes_to_host` of its instances, which came with `boot_id`
 
@@ -106,6 +107,7 @@ def read_nodes(
             architecture=str(machine.get(ARCHITECTURE_FACT) or ""),
             prepared_images=report.get("prepared_images"),
             off_site_backups=(report.get("backups") or {}).get("newest", {}),
+            repository_since=(report.get("backups") or {}).get("repository_since", 0),
             reports_host_writers=report.get("boot_id") != "",
             volume_operations=report.get("volume_operations") or {},
         )

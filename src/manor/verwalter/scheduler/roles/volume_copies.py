@@ -70,6 +70,8 @@ def _follow(key: str, pin: VolumePin, nodes: Mapping[str, Node], now: int) -> Vo
 def _with_reported_backup(key: str, pin: VolumePin, nodes: Mapping[str, Node]) -> VolumePin:
     """Keep the newest off-site backup in the pin, where it outlives the node."""
     node = nodes.get(pin.host)
+    if node is not None and pin.off_site is not None and pin.off_site.ts < node.repository_since:
+        pin = replace(pin, off_site=None)
     if node is None or key not in node.off_site_backups:
         return pin
     backup = msgspec.convert(node.off_site_backups[key], OffSiteBackup)
