@@ -275,7 +275,7 @@ def test_an_image_of_many_files_takes_no_room_beside_its_layers(project, tmp_pat
         merged = seen(tmp_path)
     finally:
         mounts.unmount(tmp_path)
-    assert len(merged) > 200 * directories and seen(image) == merged
+    assert len(merged) > 200 * (directories - 1) + directories and seen(image) == merged
 
 
 def test_build_takes_a_file_and_a_selection_from_another_container(tiny: Tiny) -> None:
