@@ -16,6 +16,7 @@ from manor.demo import load_generator
 from manor.demo.example_site import DATABASE_NODE, GuestBook, NotYet, StepFailed
 from manor.demo.playground import Playground
 from manor.demo.wait import wait_until
+from manor.deployment.services import role_state, schedule_of
 from manor.provision.packages import find_packages
 from manor.verwalter.health.client import fetch_problems
 from manor.verwalter.models import Kind
@@ -221,11 +222,18 @@ class Check:
         self.scale("auto")
         began = time.monotonic()
         with self.load(rate=LOAD_RATE * 8) as load:
+            # An instance that moves to another node also adds a ready one for a while.
+            self.wait("more workers are wanted", lambda: self._autoscaled_count() > WORKERS_AT_REST)
             self.wait(
                 "more workers serve",
                 lambda: len(self.book.ready("site")) > WORKERS_AT_REST and load.tally.requests > 0,
             )
             self.figures.seconds("load step until more workers are ready", time.monotonic() - began, 8)
+
+    def _autoscaled_count(self) -> int:
+        response = self.book.verwalter(self.book.living()[0]).get("/v1/schedule")
+        state = role_state(schedule_of(response), "site")
+        return state.scaling["web"].count if state else 0
 
     def upgrade_the_package(self) -> None:
         """Reinstall the package under load; no container may restart."""
