@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import hashlib
 import os
 import re
 import secrets
+import shlex
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -16,6 +18,7 @@ from manor.backup.protocol import Request
 from manor.cli.backup_nodes import call
 from manor.cli.runner import Context, Parser
 from manor.config.errors import ManorError
+from manor.kernel.files import write_whole
 from manor.provision.credentials import require_current_release
 from manor.provision.joining import in_parallel
 from manor.provision.packages import install_restic
@@ -116,13 +119,19 @@ def enable(context: Context) -> None:
     config = BackupConfig(
         repository=repository, cluster=record.id, repository_id=found[0].id, schedule=schedule, keep=keep
     )
-    _store(context, survey, replace(config, drill_schedule=options.drill_schedule or before.drill_schedule))
     if before.repository.location != repository.location and before.repository_id != config.repository_id:
-        context.warn(
-            f"this replaces {before.repository.location}, whose backups are not copied; "
-            "keep its recovery key, because restoring from it needs `manor backup enable` with --key-file"
-        )
+        key_file = _save_key(cluster.directory if cluster.directory.is_dir() else Path.home(), before.repository.key)
+        command = shlex.join(["manor", "backup", "enable", before.repository.location, "--key-file", str(key_file)])
+        context.warn(f"this replaces another repository, whose backups are not copied; to use them, run `{command}`")
+    _store(context, survey, replace(config, drill_schedule=options.drill_schedule or before.drill_schedule))
     print(f"every volume is backed up at `{schedule}` (UTC); `manor backup now` takes a backup at once")
+
+
+def _save_key(directory: Path, key: str) -> Path:
+    """Save a recovery key that the nodes are about to forget. Theirs may be the only copy."""
+    file = directory / f"recovery-key-{hashlib.sha256(key.encode()).hexdigest()[:8]}"
+    write_whole(file, f"{key}\n".encode(), mode=0o600)
+    return file
 
 
 def disable(context: Context) -> None:

@@ -7,8 +7,8 @@ def fault_tolerance(nodes: int) -> str | None:
     """A warning for a cluster that cannot lose a node; None from three nodes on."""
     if nodes == 1:
         return (
-            "one node survives crashes and reboots, but not the loss of its disk, which also holds the backups; "
-            "download them with `manor volumes save`"
+            "one node survives crashes and reboots, but not the loss of its disk; "
+            "only off-site backups do, see `manor backup list`"
         )
     if nodes == 2:
         return (
