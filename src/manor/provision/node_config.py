@@ -76,9 +76,8 @@ def etc_files(directory: Path) -> dict[str, tuple[bytes, bool]]:
 def copy_etc(cluster: Cluster, login: str) -> EtcFiles:
     """Read a member's configuration, for a new node."""
     files = {}
-    with tarfile.open(
-        fileobj=io.BytesIO(base64.b64decode(cluster.remote(login).run(shell_script("copy_etc"))))
-    ) as archive:
+    packed = base64.b64decode(cluster.remote(login).run(shell_script("copy_etc")))
+    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
         for member in archive:
             parts = member.name.split("/")
             is_inside = parts[0] in ("lithos", "verwalter", "cantal") and ".." not in parts

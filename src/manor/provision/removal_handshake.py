@@ -17,33 +17,10 @@ from typing import Final
 from manor.provision.errors import SetupFailed
 from manor.provision.record import Record
 from manor.provision.sealed_record import RemovalNotice
+from manor.shell import shell_script
 
 _PEERS_MAX: Final = 10
 _HANDSHAKE_WITHIN_S: Final = 7  # WireGuard repeats a lost one after 5 s
-
-# Ubuntu's AppArmor profile lets `wg` read files only in /etc/wireguard.
-_SAVE_CONFIG: Final = """
-umask 077
-config=/etc/wireguard/manor-removal.tmp
-trap 'rm -f $config; ip link delete manor-removal 2>/dev/null || true' EXIT
-cat > $config
-"""
-# Arguments: the peers to delete.
-_UPDATE_PEERS: Final = """
-for key; do wg set manor0 peer "$key" remove; done
-wg addconf manor0 $config
-"""
-# $1: seconds to wait. Prints the peers that have completed a handshake.
-_HANDSHAKE: Final = """
-ip link show manor-removal >/dev/null 2>&1 ||
-    ip link add manor-removal type wireguard || wireguard-go manor-removal >/dev/null 2>&1
-wg setconf manor-removal $config
-ip link set manor-removal up
-for _ in $(seq "$1"); do
-    sleep 1
-    if wg show manor-removal latest-handshakes | grep -v '[[:space:]]0$'; then break; fi
-done
-"""
 
 
 def announce_removals(record: Record) -> None:
@@ -60,7 +37,7 @@ def announce_removals(record: Record) -> None:
     }
     if wanted or announced:
         config = "".join(f"[Peer]\nPublicKey = {key}\nPresharedKey = {shared}\n" for key, shared in wanted.items())
-        _run(_SAVE_CONFIG + _UPDATE_PEERS, *announced.difference(wanted), config=config)
+        _run(shell_script("removal_announce"), *announced.difference(wanted), config=config)
 
 
 def probe_removal(record: Record, name: str, node_key: bytes) -> RemovalNotice | None:
@@ -74,7 +51,7 @@ def probe_removal(record: Record, name: str, node_key: bytes) -> RemovalNotice |
         f"Endpoint = {peer.endpoint}\nPersistentKeepalive = 1\n"
         for peer in random.sample(peers, min(len(peers), _PEERS_MAX))
     )
-    if not _run(_SAVE_CONFIG + _HANDSHAKE, str(_HANDSHAKE_WITHIN_S), config=config):
+    if not _run(shell_script("removal_handshake"), str(_HANDSHAKE_WITHIN_S), config=config):
         return None
     return RemovalNotice(cluster=record.id, name=name, serial=serial, signing_key="")  # no key lets it hear the leader
 

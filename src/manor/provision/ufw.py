@@ -12,40 +12,11 @@ from manor.provision.clusters import Cluster
 from manor.provision.joining import in_parallel
 from manor.provision.preflight import Facts
 from manor.provision.record import Record
+from manor.shell import shell_script
 
 PROFILE: Final = "manor"
 _AGENT_PORTS: Final = f"{VERWALTER_PORT},{CANTAL_PORT}"
-
-# Each argument is a rule, as `ufw show added` prints it. Prints those that it adds.
-_ALLOW: Final = f"""
-set -f
-export LC_ALL=C PATH="$PATH:/usr/sbin"
-command -v ufw >/dev/null && grep -qx ENABLED=yes /etc/ufw/ufw.conf || exit 0
-cat > /etc/ufw/applications.d/{PROFILE} <<END
-[{PROFILE}]
-title=manor
-description=Traffic between the nodes of a manor cluster
-ports={RSYNC_PORT},{_AGENT_PORTS}/tcp|{_AGENT_PORTS}/udp
-END
-present=$(ufw show added)
-for rule; do
-    # An administrator's own rule for the same traffic stays, also one that denies it.
-    printf '%s\\n' "$present" | sed "s/^ufw [a-z]* //; s/ comment .*//" | grep -qxF "$rule" && continue
-    ufw allow $rule comment manor >/dev/null </dev/null || exit
-    echo "$rule"
-done
-"""
-# Arguments: the addresses to keep. Deletes only rules that setup has added, and prints their addresses.
-_DELETE_OTHERS: Final = rf"""
-export LC_ALL=C PATH="$PATH:/usr/sbin"
-present=$(ufw show added) || exit
-own="^ufw allow from \([0-9a-f.:]*\) to any app {PROFILE} comment 'manor'$"
-for address in $(printf '%s\n' "$present" | sed -n "s/$own/\1/p"); do
-    case " $* " in *" $address "*) continue ;; esac
-    ufw delete allow from "$address" to any app {PROFILE} >/dev/null </dev/null || exit
-    echo "$address"
-done
-"""
+_PORTS: Final = f"{RSYNC_PORT},{_AGENT_PORTS}/tcp|{_AGENT_PORTS}/udp"
 
 
 def wanted_rules(node: Facts, nodes: Sequence[Facts], *, encrypted: bool, has_ingress: bool) -> list[str]:
@@ -63,7 +34,7 @@ def allow_cluster_traffic(cluster: Cluster, nodes: Sequence[Facts], display: Dis
 
     def allow(node: Facts) -> bool:
         rules = wanted_rules(node, nodes, encrypted=encrypted, has_ingress=has_ingress)
-        if added := cluster.remote(node.login).run(_ALLOW, *rules).splitlines():
+        if added := cluster.remote(node.login).run(shell_script("ufw_allow"), PROFILE, _PORTS, *rules).splitlines():
             display.say(f"{node.login}: ufw now allows {', '.join(added)}")
         return bool(added)
 
@@ -79,7 +50,7 @@ def delete_old_rules(cluster: Cluster, nodes: Sequence[Facts], record: Record, d
     addresses = [member.address for member in members.values()]
 
     def delete(node: Facts) -> bool:
-        if deleted := cluster.remote(node.login).run(_DELETE_OTHERS, *addresses).split():
+        if deleted := cluster.remote(node.login).run(shell_script("ufw_delete_others"), PROFILE, *addresses).split():
             display.say(f"{node.login}: ufw no longer allows manor's ports from {', '.join(deleted)}")
         return bool(deleted)
 

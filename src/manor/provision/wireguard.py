@@ -22,81 +22,13 @@ from manor.provision.clusters import Cluster, Host, RemoteFailed, WireguardPeer
 from manor.provision.errors import WireguardUnusable
 from manor.provision.joining import in_parallel
 from manor.provision.preflight import Facts, SetupFailed
+from manor.shell import shell_script
 
 DEFAULT_NETWORK: Final = "10.212.0.0/16"
 PORT: Final = 51821  # WireGuard's usual port stays free for the administrator's own VPN
 MTU: Final = 1380  # fits the 1460 bytes of common cloud networks; a node with a narrower route takes less
 HANDSHAKE_WITHIN_S: Final = 60
 HANDSHAKE_BEFORE_FALLBACK_S: Final = 20
-
-# $1: the network. Prints the public key.
-_PREPARE: Final = """
-used="$(ip -4 route show root "$1" | grep -v ' dev manor0 ' | head -n 1)"
-[ -z "$used" ] || { echo "$1 is in use (${used% }); choose another range with --encrypt-network" >&2; exit 1; }
-if ! command -v wg-quick >/dev/null; then
-    export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
-    apt-get update -q >&2 || true
-    apt-get install -y -q --no-install-recommends -o DPkg::Lock::Timeout=300 wireguard-tools >&2 ||
-        { echo "apt cannot install wireguard-tools; install that package and run setup again" >&2; exit 1; }
-fi
-umask 077
-mkdir -p /etc/wireguard && cd /etc/wireguard
-[ -s manor0.key ] || { wg genkey > manor0.key; sync manor0.key; }
-wg pubkey < manor0.key
-"""
-# $1: the node's address; $2: the largest MTU; stdin: the configuration after the private key.
-# Prints `changed`, `failed` or nothing. WireGuard adds 60 bytes to a packet, or 80 over IPv6.
-_CONFIGURE: Final = r"""
-cd /etc/wireguard
-text="$(cat)"
-mtu="$({
-    ip -o link show
-    echo "$text" | tr -d '[]' | sed -n 's/^Endpoint = \(.*\):.*/route get \1/p' | ip -o -force -batch - 2>/dev/null
-} | awk -v least="$2" '
-    function after(word, i) { for (i = 1; i < NF; i++) if ($i == word) return $(i + 1 + ($(i + 1) == "lock")) }
-    $1 ~ /^[0-9]+:$/ { sub("[@:].*", "", $2); links[$2] = after("mtu"); next }
-    { fits = (after("mtu") ? after("mtu") : links[after("dev")]) - ($1 ~ /:/ ? 80 : 60) }
-    fits > 0 && fits < least { least = fits }
-    END { print least }')"
-(umask 077; {
-    printf '# Written by manor setup\n[Interface]\nPrivateKey = '
-    echo "$text" | sed "s/^MTU = .*/MTU = $mtu/" | cat manor0.key -
-} > manor0.new)
-action=restart
-if ip -4 address show dev manor0 2>/dev/null | grep -qF " $1/"; then
-    if cmp -s manor0.new manor0.conf; then rm manor0.new; exit 0; fi
-    action=reload
-    ip link set manor0 mtu "$mtu"
-fi
-sync manor0.new && mv manor0.new manor0.conf
-mkdir -p /etc/systemd/system/wg-quick@manor0.service.d
-printf '[Unit]\nBefore=cantal.service verwalter.service\n' > /etc/systemd/system/wg-quick@manor0.service.d/manor.conf
-systemctl enable --quiet wg-quick@manor0
-systemctl $action wg-quick@manor0 || {
-    rm manor0.conf
-    echo failed
-    exit
-}
-# A reload drops the peers that announce removals.
-[ $action = restart ] || systemctl start --no-block manor-sync || true
-echo changed
-"""
-# $1: seconds to wait; $2: public keys. Prints those of them that have not completed a handshake.
-_SILENT_PEERS: Final = """
-for _ in $(seq "$1"); do
-    handshakes="$(wg show manor0 latest-handshakes)"
-    silent="$(echo "$handshakes" | awk -v wanted="$2" '$2 == "0" && index(wanted, $1) { print $1 }')"
-    [ -n "$silent" ] || break
-    sleep 1
-done
-echo "$silent"
-"""
-_REMOVE: Final = """
-systemctl disable --now --quiet wg-quick@manor0 || ! ip link show manor0
-rm -rf /etc/wireguard/manor0.key /etc/wireguard/manor0.conf /etc/systemd/system/wg-quick@manor0.service.d
-"""
-# On a machine that is only forgotten, verwalter needs its address to start, and then to stop the containers.
-_REMOVE_IF_WIPED: Final = f"[ ! -e /etc/manor/cluster.key ] || exit 0{_REMOVE}"
 
 
 def parse_network(text: str) -> str:
@@ -127,7 +59,7 @@ def join_mesh(
 
     def prepare(one: Facts) -> tuple[str, WireguardPeer]:
         display.node(one.login, "setting up WireGuard")
-        key = cluster.remote(one.login).run(_PREPARE, network).strip()
+        key = cluster.remote(one.login).run(shell_script("wireguard_prepare"), network).strip()
         if not re.fullmatch("[A-Za-z0-9+/]{43}=", key):  # it is written into the other nodes' configuration
             raise SetupFailed(f"{one.login}: `wg pubkey` printed no key; delete /etc/wireguard/manor0.key there")
         if endpoints and one.login in endpoints:
@@ -141,7 +73,7 @@ def join_mesh(
 
     def verify(login: str) -> None:
         wanted = " ".join(peer.public_key for peer in present.values())
-        keys = cluster.remote(login).run(_SILENT_PEERS, str(within_s), wanted).split()
+        keys = cluster.remote(login).run(shell_script("wireguard_silent_peers"), str(within_s), wanted).split()
         if silent := [f"{other} at {peer.endpoint}" for other, peer in present.items() if peer.public_key in keys]:
             raise WireguardUnusable(
                 f"{login}: no WireGuard handshake with {', '.join(silent)} in {within_s} s; "
@@ -162,7 +94,7 @@ def join_mesh(
 
 def remove_mesh(cluster: Cluster, logins: Sequence[str]) -> None:
     """Undo a `join_mesh` that no daemon uses yet."""
-    in_parallel(lambda login: cluster.remote(login).run(_REMOVE), logins)
+    in_parallel(lambda login: cluster.remote(login).run(shell_script("wireguard_remove")), logins)
 
 
 def leave_mesh(cluster: Cluster, removed: Host, display: Display) -> None:
@@ -172,7 +104,7 @@ def leave_mesh(cluster: Cluster, removed: Host, display: Display) -> None:
         return
     peers = {host.login: host.wireguard for host in cluster.file.hosts if host.wireguard is not None}
     with contextlib.suppress(RemoteFailed):
-        cluster.remote(removed).run(_REMOVE_IF_WIPED, timeout_s=30)
+        cluster.remote(removed).run(shell_script("wireguard_remove_if_wiped"), timeout_s=30)
     try:
         in_parallel(lambda login: _configure(cluster, login, network, peers), peers)
     except SetupFailed as error:
@@ -199,7 +131,11 @@ def _configure(cluster: Cluster, login: str, network: str, peers: Mapping[str, W
         for peer in peers.values()
         if peer is not own
     )
-    outcome = cluster.remote(login).run(_CONFIGURE, own.address, str(MTU), data=text.encode()).strip()
+    outcome = (
+        cluster.remote(login)
+        .run(shell_script("wireguard_configure"), own.address, str(MTU), data=text.encode())
+        .strip()
+    )
     if outcome == "failed":
         remedy = "see journalctl -u wg-quick@manor0 (a kernel without it needs wireguard-go)"
         raise WireguardUnusable(f"{login}: WireGuard failed to start; {remedy}")
