@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
     from types import ModuleType
 
-VERSION = "1.0.0.dev0"
+VERSION = "1.0.0rc1"
 
 
 class _Loader(SourceFileLoader):
