@@ -33,6 +33,8 @@ def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Findi
             continue
         statuses = response.status.volumes if response.id else {}  # they outlive `manor backup disable`
         saved = {key for key, status in statuses.items() if status.last_good is not None}
+        if response.id:  # a node's status lacks the backups from before a volume moved there
+            saved |= {volume.name for volume in volumes if volume.off_site is not None}
         if lacking := sorted({volume.name for volume in volumes if volume.node == node} - saved):
             enable = "" if response.id else "`manor backup enable REPOSITORY` once, then "
             remedy = f"run {enable}`manor backup now`"

@@ -51,8 +51,9 @@ def _check_volume(volume: VolumeInfo, response: Response) -> Iterator[Finding]:
     """`check_backups` reports a volume without any backup, and `check_problems` a failed drill."""
     is_enabled = bool(response.id)
     status = response.status.volumes.get(volume.name)
-    if is_enabled and status is not None and status.last_good is not None:
-        if status.drill is None:
+    is_saved_here = status is not None and status.last_good is not None
+    if is_enabled and (is_saved_here or volume.off_site is not None):
+        if status is None or status.drill is None:
             text = f"no restore of {volume.name} has been tested; run `manor backup drill {volume.name}`"
             yield Finding(f"{volume.node}: drills", Verdict.WARNING, text)
     elif volume.backups:
