@@ -2,10 +2,13 @@
 
 import os
 import re
+import runpy
+import shutil
 import subprocess
 
 import pytest
 
+from manor import shell
 from manor.cli.volume_transfer import Transfer
 from manor.features import OLDER_RELEASES, Feature, has_feature
 from manor.packaging.sources import SHARE
@@ -52,6 +55,13 @@ def test_inferred_features_are_those_of_the_release(tmp_path, commit):
 def test_a_reported_list_is_not_second_guessed():
     report = NodeReport(id="a", hostname="a", at=0, state_format=2, ingress_format=3, features=["calls", "later"])
     assert [feature for feature in Feature if has_feature(report, feature)] == [Feature.CALLS]
+
+
+def test_scripts_outlive_the_package_that_setup_replaces(tmp_path):
+    package = shutil.copytree(shell.__path__[0], tmp_path / "shell")
+    loaded = runpy.run_path(str(package / "__init__.py"))
+    shutil.rmtree(package)
+    assert loaded["shell_script"]("call") == shell_script("call")
 
 
 def volume_state(node, key):

@@ -12,12 +12,14 @@ from typing import Final
 
 from manor.features import OLDER_RELEASES
 
+# Read at once: `manor setup` on a node replaces the package that it runs from.
+_SOURCES: Final = {file.stem: file.read_text() for file in Path(__file__).parent.glob("[!.]*.sh")}
+
 
 @functools.cache
 def shell_script(name: str) -> str:
     """Return NAME.sh without comment lines, and with the files in place that it sources as `. ./OTHER.sh`."""
-    text = Path(__file__).with_name(f"{name}.sh").read_text()
-    text = re.sub(r"(?m)^ *#.*\n", "", text)
+    text = re.sub(r"(?m)^ *#.*\n", "", _SOURCES[name])
     text = re.sub(r"(?m)^\. \./(\w+)\.sh\n", lambda found: shell_script(found[1]), text)
     releases = " ".join(f"{release.module}:{':'.join(release.added)}:" for release in OLDER_RELEASES)
     return "\n" + text.replace("@OLDER_RELEASES@", releases)
