@@ -163,7 +163,7 @@ def _check_nodes(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> 
     homes = {key: pin.host for key, pin in facts.pins.items()} | {step.volume: step.node for step in plan.steps}
     for step in plan.steps:
         if step.volume in facts.pins and facts.pins[step.volume].host != step.node:
-            together = nodes.transfer.act("check_volume_move", step.volume, node=step.node).split()
+            together = nodes.transfer.check_move(step.volume, step.node)
             if left := [key for key in together if homes.get(key, step.node) != step.node]:
                 is_lost = facts.condition(left[0]) == "lost"
                 remedy = "name the project, with --lost" if is_lost else f"use --node {homes[left[0]]}"

@@ -66,10 +66,18 @@ class Transfer:
         return read_pins(self.schedule())
 
     def act(self, action: str, key: str, **fields: str) -> str:
+        return str(self._send_action(action, key, **fields)["message"])
+
+    def check_move(self, key: str, target: str) -> list[str]:
+        """Return the volumes that must move together, if their users can run on the target."""
+        answer = self._send_action("check_volume_move", key, node=target)
+        return list(answer.get("volumes") or answer["message"].split())  # an older leader sends only the message
+
+    def _send_action(self, action: str, key: str, **fields: str) -> Any:
         answer = retrying(lambda: act(self.agent, role="_cluster", action=action, volume=key, id=self.id, **fields))
         if not answer.get("ok"):
             raise ManorError(answer.get("error") or "the cluster's scheduler does not manage volumes")
-        return str(answer["message"])
+        return answer
 
     # Commands on nodes.
 
@@ -198,7 +206,7 @@ class Transfer:
         request = f"move {key} {target}"
         if self.operations.resume(request) is not None:
             return
-        together, pins = self.act("check_volume_move", key, node=target).split(), self.pins()
+        together, pins = self.check_move(key, target), self.pins()
         sources = {one: pins[one].host for one in together if one in pins and self._must_copy(one, pins[one], target)}
         if not sources:
             return

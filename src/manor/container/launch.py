@@ -40,6 +40,11 @@ REPORT_BYTES_MAX = 4096
 class LaunchFailed(Exception):
     """The program did not start. The message comes from bubblewrap, manor-init or the kernel."""
 
+    def __init__(self, *args: object, subject: str | None = None, reason: str = "") -> None:
+        super().__init__(*args)
+        self.subject = subject  # the program, path or step that failed, if the report names one
+        self.reason = reason
+
 
 class Container:
     """A running container.
@@ -447,8 +452,14 @@ def _wait(first: int, report: int, info: int, around: LaunchOptions) -> tuple[in
         end(pid)
     if around.line is not None:
         end_holders(around.line)
-    reason = text.strip(b"\0\n").decode(errors="replace").removeprefix("bwrap: ").replace("\n", "; ")
-    raise LaunchFailed(reason or "it was killed while it started")
+    raise _parse_failure(text)
+
+
+def _parse_failure(report: bytes) -> LaunchFailed:
+    """manor-init and bubblewrap report lines of `SUBJECT: REASON`. The first is the cause."""
+    lines = report.strip(b"\0\n").decode(errors="replace").removeprefix("bwrap: ").split("\n")
+    subject, _, reason = lines[0].rpartition(": ")
+    return LaunchFailed("; ".join(lines) or "it was killed while it started", subject=subject or None, reason=reason)
 
 
 def _take_over(init: int, bubblewrap: int) -> tuple[int, int]:

@@ -74,7 +74,7 @@ def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
         try:
             updates = agent.get(f"/v1/logs/shipped/{name}?{query}", list[ShippedUpdate])
         except ClientError as error:
-            if isinstance(error, Refused) and _is_too_old(agent, node):
+            if isinstance(error, Refused) and error.status == 404 and _is_too_old(agent, node):
                 return [f"warning: manor on {node} may replace a database in a shipped directory; run `manor setup`"]
             return [f"warning: cannot tell whether {node} has skipped shipped files ({error}); see `manor logs`"]
         return [line for update in updates for line in _describe(update, node)]

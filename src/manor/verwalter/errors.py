@@ -53,5 +53,8 @@ class Errors:
     def __getitem__(self, domain: str) -> str:
         return "; ".join(self._texts[domain].values())
 
+    def sources(self, domain: str) -> list[str]:
+        return sorted(self._texts.get(domain, ()))
+
     def document(self) -> dict[str, str]:
         return {domain: self[domain] for domain in self}

@@ -41,7 +41,7 @@ def test_a_failure_is_retried_and_reported_until_the_fetch_ends(monkeypatch, tro
         return b"manifest"
 
     async def transfer(*_: Any) -> None:
-        told.append("delivery" in errors)
+        told.append(errors.sources("delivery") == ["site/app.1"])
         if next(tries, None) is not None:
             raise trouble
 

@@ -450,6 +450,7 @@ export type NodeReport = {
   volume_operations?: Record<string, Progress> | null
   commands?: Record<string, CommandContainer> | null
   features?: Array<string> | null
+  failed_deliveries?: Array<string> | null
   boot_id?: string
   reboot_pending?: boolean
 }

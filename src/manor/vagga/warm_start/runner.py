@@ -122,7 +122,7 @@ def run(plan: CommandPlan, words: Sequence[str], inner: str, holds: Callable[[],
     except LaunchFailed as error:
         if ended_by := _pending_termination(ignored):
             return 128 + ended_by
-        if str(error).startswith(f"{container['argv'][0]}: ") and (cause := _diagnose(container)):
+        if error.subject == container["argv"][0] and (cause := _diagnose(container)):
             raise LaunchFailed(cause) from None
         raise
     finally:
@@ -276,8 +276,7 @@ def explain_launch_error(error: Exception, plans: Sequence[CommandPlan]) -> str:
     """Say in one line why a command did not start, and how to fix it."""
     if isinstance(error, OSError):
         return f"{error.filename or 'the container'}: {error.strerror}; it is needed to start the command"
-    text = str(error)
-    subject, _, reason = text.rpartition(": ")
+    subject, reason = (error.subject or "", error.reason) if isinstance(error, LaunchFailed) else ("", "")
     for plan in plans:
         if subject in plan["container"]["argv"][:1]:
             if cause := _diagnose(prepared(plan, (), "", ())):
@@ -287,7 +286,7 @@ def explain_launch_error(error: Exception, plans: Sequence[CommandPlan]) -> str:
             return f"the program `{subject}` cannot be started: {reason}{searched}; install it in the image"
     if subject.startswith("/"):
         return f"`{subject}` cannot be used in the container: {reason}; create it, or change `work-dir` or `volumes`"
-    return f"the container cannot be started: {text}"
+    return f"the container cannot be started: {error}"
 
 
 def _diagnose(container: Plan) -> str | None:

@@ -274,9 +274,15 @@ def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[
             continue
         share, error = (here.get("incoming") or {}).get(name), report["errors"].get("delivery", "")
         state = "ready" if name in here["images"] else "waiting" if share is None else "receiving"
-        state = "failed" if state != "ready" and f"{sandbox}/{name}:" in error.split() else state
+        state = "failed" if state != "ready" and _has_failed(report, f"{sandbox}/{name}") else state
         found[host] = {"state": state, "id": here["images"].get(name), "done": share, "error": error or None}
     return found
+
+
+def _has_failed(report: Mapping[str, Any], image: str) -> bool:
+    if (failed := report.get("failed_deliveries")) is not None:
+        return image in failed
+    return f"{image}:" in report["errors"].get("delivery", "").split()  # older releases report nothing else
 
 
 def _string_fields(request: Request, *names: str) -> list[str]:

@@ -301,6 +301,7 @@ class Reporter:
             },
             orphaned_roles=list(deployer.orphaned),
             errors=node.errors.document(),
+            failed_deliveries=node.errors.sources("delivery"),
             machine=deployer.machine,
             sandboxes=self._sandboxes,
             volume_operations=None if self.volume_workers is None else self.volume_workers.progress(),

@@ -110,6 +110,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
     volume_operations: dict[str, Progress] | None = None  # likewise, or it cannot run them
     commands: dict[str, CommandContainer] | None = None  # by instance name; None: the node is too old
     features: list[str] | None = None  # read it with `has_feature`; None: the node or its leader is too old
+    failed_deliveries: list[str] | None = None  # images as SANDBOX/NAME, and background tasks; None: likewise
     boot_id: str = ""
     reboot_pending: bool = False  # an update, such as of the kernel, is not in effect yet
 
