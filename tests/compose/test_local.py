@@ -142,6 +142,41 @@ def test_a_project_runs_in_the_background_until_down(project, prepare):
 
 
 @pytest.mark.system
+def test_another_up_keeps_the_services_that_run(project, prepare):
+    text = """\
+        services:
+          web:
+            image: oci:image
+            command: sh -c 'cat /run/secrets/token >> /site/index.html; exec busybox httpd -f -h /site'
+            ports: ["8000:80"]
+            volumes: [/site]
+            secrets: [token]
+          idle: { image: "oci:image", command: busybox sleep 600 }
+          broken: { image: "oci:missing", profiles: [broken] }
+        secrets: { token: { file: token } }
+    """
+    prepare(project, text)
+
+    def starts_after(*words, status=0):
+        result = manor(project, "up", "-d", *words)
+        assert result.returncode == status, result.stderr
+        wait_for(lambda: page(project))
+        return page(project)
+
+    try:
+        project.write("token", "a")
+        assert starts_after("web") == "a"
+        assert starts_after("idle") == "aa"
+        assert starts_after() == "aa"
+        assert starts_after("--profile", "broken", status=1) == "aa"
+        project.write("token", "b")
+        assert starts_after() == "aab"
+        assert starts_after("--force-recreate") == "aabb"
+    finally:
+        manor(project, "down", "--local")
+
+
+@pytest.mark.system
 @pytest.mark.slow
 def test_restart_policies_and_failed_dependencies(project, prepare):
     prepare(

@@ -51,7 +51,7 @@ _OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         "--scale": "set `deploy.replicas`; on a cluster, use `manor scale SERVICE=COUNT`",
         "-w --watch": COMMANDS["watch"],
         "--no-deps": "dependencies always start; leave it out",
-        "--no-build --no-recreate": "each `manor up` builds what changed, and starts new containers; leave it out",
+        "--no-build --no-recreate": "each `manor up` builds and restarts after a change; leave it out",
         "--no-start": "`manor deploy --dry-run` builds without starting anything",
         "-V --renew-anon-volumes": "`manor up --remove-volumes` deletes all of the project's local volumes",
         "--wait-timeout": "use `timeout SECONDS manor up --wait`",
@@ -111,10 +111,7 @@ _OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
 
 # Options that ask for what manor does anyway. They are accepted.
 _NO_EFFECT: Final[Mapping[str, str]] = {
-    "up": (
-        "--build --force-recreate --always-recreate-deps --remove-orphans --no-color --quiet-build "
-        "--quiet-pull -y --yes"
-    ),
+    "up": "--build --always-recreate-deps --remove-orphans --no-color --quiet-build --quiet-pull -y --yes",
     "deploy": "--build --wait --no-deps --no-color --quiet-build --quiet-pull",
     "down": "--remove-orphans",
     "start": "--wait",

@@ -25,6 +25,7 @@ def _arguments(parser: Parser) -> None:
     add("services", nargs="*", metavar="SERVICE", help="run only these services and their dependencies")
     add("-d", "--detach", action="store_true", help="run in the background, until `manor down --local`")
     add("--wait", action="store_true", help="as -d, and return once the services are healthy")
+    add("--force-recreate", action="store_true", help="with -d, restart the services even if nothing has changed")
     add("--pull", action="store_true", help="fetch images and base images again")
     add_builder_option(parser, LOCAL_BUILDERS)
     add("--remove-volumes", action="store_true", help="delete all of the project's local volumes, and run nothing")
@@ -55,12 +56,11 @@ def _up(context: Context) -> int:
         pull=pull,
         keep_tags=options.pull and not pull,
         builder=requested_builder(options.builder),
+        recreate=options.force_recreate,
     )
     if not (options.detach or options.wait):
         return run()
     background = BackgroundRun(project.name)
-    if background.is_running():
-        context.warn(f"replacing the {project.name} that runs in the background")
     status = background.start(
         lambda: _reporting_errors(partial(run, background=background)), until_healthy=options.wait
     )

@@ -34,6 +34,10 @@ class LocalService(msgspec.Struct, kw_only=True):
     state: State = "waiting"
     published: list[str] = []
 
+    @property
+    def has_exited(self) -> bool:
+        return self.state in ("completed", "failed", "stopped")
+
 
 class RunState(msgspec.Struct, kw_only=True):
     pid: int
@@ -41,6 +45,7 @@ class RunState(msgspec.Struct, kw_only=True):
     boot_id: str
     services: dict[str, LocalService]
     is_stopping: bool = False
+    fingerprints: dict[str, str] = {}  # of each service's image and configuration
 
 
 class BackgroundRun:
@@ -70,6 +75,19 @@ class BackgroundRun:
         except ProcessLookupError:
             return False
 
+    def live_services(self) -> list[str]:
+        """The services that run, or are about to."""
+        if (state := self.state()) is None or not self.is_running():
+            return []
+        return [name for name, service in state.services.items() if not service.has_exited]
+
+    def is_current(self, fingerprints: dict[str, str]) -> bool:
+        """Whether exactly these services run, unchanged, and none of them or their jobs needs another start."""
+        if (state := self.state()) is None or state.is_stopping or not self.is_running():
+            return False
+        is_up = all(service.state in ("waiting", "starting", "running") for service in state.services.values())
+        return is_up and state.fingerprints == fingerprints
+
     def stop(self) -> None:
         """Stop the services in order, wait for that, and forget the run."""
         if (state := self.state()) is not None:
@@ -84,30 +102,39 @@ class BackgroundRun:
         """Call `run` in a child process, which calls `detach` once it has built the images. Returns an exit status.
 
         Returns when all services have started, or are healthy, or when the run has ended.
+        If an earlier run is alive, `run` either stops it before `detach`, or returns 0 to keep it.
         """
-        self.stop()
+        if not self.is_running():
+            self.stop()
+        earlier = self.state()
         sys.stdout.flush()
         if (child := os.fork()) == 0:
             _exit_with(run)
-        pending = ("waiting", "starting") if until_healthy else ("waiting",)
         with contextlib.closing(follow_file(self.messages)) as messages:
             while True:
                 ended, status = os.waitpid(child, os.WNOHANG)
                 state = self.state()
-                sys.stderr.write(next(messages).decode(errors="replace"))
+                if earlier is not None and (state is None or state.pid == earlier.pid):
+                    if ended and status == 0:
+                        return self._await_kept_run(until_healthy=until_healthy)
+                    state = None
+                else:
+                    sys.stderr.write(next(messages).decode(errors="replace"))
                 if ended:
                     return code if (code := os.waitstatus_to_exitcode(status)) >= 0 else 128 - code
-                if state is None or state.is_stopping:  # a run that gives up says why, and exits
-                    time.sleep(POLL_S)
-                    continue
-                states = {service.state for service in state.services.values()}
-                if until_healthy and not states.isdisjoint(("unhealthy", "restarting", "failed")):
-                    return 1
-                if states.isdisjoint(pending):
-                    return 0
+                if (result := _start_status(state, until_healthy=until_healthy)) is not None:
+                    return result
                 time.sleep(POLL_S)
 
-    def detach(self, services: list[LocalService]) -> None:
+    def _await_kept_run(self, *, until_healthy: bool) -> int:
+        while self.is_running():
+            if (result := _start_status(self.state(), until_healthy=until_healthy)) is not None:
+                return result
+            time.sleep(POLL_S)
+        state = self.state()
+        return int(state is None or any(service.state != "completed" for service in state.services.values()))
+
+    def detach(self, services: list[LocalService], fingerprints: dict[str, str] | None = None) -> None:
         """In the run's own process: leave the terminal, and write to the files from now on."""
         self._directory.mkdir(0o700, parents=True, exist_ok=True)
         sys.stdout.flush()
@@ -121,6 +148,7 @@ class BackgroundRun:
             start_time=process.start_time(os.getpid()),
             boot_id=process.boot_id(),
             services={service.service: service for service in services},
+            fingerprints=fingerprints or {},
         )
         self._save()
 
@@ -142,6 +170,17 @@ class BackgroundRun:
 
     def _save(self) -> None:
         write_whole(self._directory / "state.json", msgspec.json.encode(self._own), mode=0o600)
+
+
+def _start_status(state: RunState | None, *, until_healthy: bool) -> int | None:
+    """The exit status of `manor up -d`, or None while it has to wait."""
+    if state is None or state.is_stopping:  # a run that gives up says why, and exits
+        return None
+    states = {service.state for service in state.services.values()}
+    if until_healthy and not states.isdisjoint(("unhealthy", "restarting", "failed")):
+        return 1
+    pending = ("waiting", "starting") if until_healthy else ("waiting",)
+    return 0 if states.isdisjoint(pending) else None
 
 
 def follow_file(path: Path) -> Generator[bytes, None, None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import graphlib
+import hashlib
 import os
 import signal
 import sys
@@ -74,24 +75,48 @@ def run_project(
     keep_tags: bool = False,
     builder: BuilderKind | None = None,
     background: BackgroundRun | None = None,
+    recreate: bool = False,
 ) -> int:
-    """Run the named services with their dependencies, or all, and return the exit status. Changes directory."""
+    """Run the named services with their dependencies, or all, and return the exit status. Changes directory.
+
+    An earlier `background` run is replaced after the build, if it is out of date or `recreate` is set.
+    """
+    earlier = background if background is not None and background.is_running() else None
+    if earlier is not None and names:
+        names = [*names, *(name for name in earlier.live_services() if name in project.spec.services)]
     tags = CurrentTags(project_root(project))
     known = KnownImages(built=_last_built(project), refresh=pull, pull_problem=tags.pull_problem)
     project = choose_images(project, known, diagnostics)
     services = _select(project, names, diagnostics)
     hooks = {service.name: _hooks(service) for service in services}
-    with _exclusive(project.name), tempfile.TemporaryDirectory(prefix="manor-up-") as temporary:
+    with contextlib.ExitStack() as held, tempfile.TemporaryDirectory(prefix="manor-up-") as temporary:
+        if earlier is None:
+            held.enter_context(_exclusive(project.name))
         scratch = Path(temporary)
         images, containers = _load_images(project, services, None if pull or keep_tags else tags)
         mounts = [LocalMounts(one, images.project, scratch, _generated_files(one, services)) for one in services]
-        ports = [port for service in services for port in publish_ports(service)]
+        ports = [] if earlier else [port for service in services for port in publish_ports(service)]
         diagnostics.raise_errors()
-        for warning in diagnostics.warnings:
-            print(warning, file=sys.stderr)
+        _flush_warnings(diagnostics)
         build_credentials(project).export()
         how = BuildOptions(refresh_before=time.time() * pull, builder=builder)
         built = build(images, sorted(set(containers.values())), how)
+        fingerprints = {
+            service.name: _fingerprint(service, built[containers[service.name]], its_mounts)
+            for service, its_mounts in zip(services, mounts, strict=True)
+        }
+        if earlier is not None:
+            if not recreate and earlier.is_current(fingerprints):
+                print("manor up: nothing has changed; --force-recreate restarts the services", file=sys.stderr)
+                return 0
+            print(f"manor up: replacing the {project.name} that runs in the background", file=sys.stderr)
+            for name in earlier.live_services():
+                if name in project.inactive:
+                    print(f"manor up: stopping {name}; pass its `--profile` to run it too", file=sys.stderr)
+            earlier.stop()
+            held.enter_context(_exclusive(project.name))
+            ports = [port for service in services for port in publish_ports(service)]
+            _flush_warnings(diagnostics)
         addresses, processes = assign_addresses(services), list[Process]()
         for service, its_mounts in zip(services, mounts, strict=True):
             processes += _plan(
@@ -109,7 +134,7 @@ def run_project(
             print(f"manor up: {name}:{target} is published on {host}:{port}", file=sys.stderr)
             listing[name].published.append(f"{host}:{port}->{target}")
         if background is not None:
-            background.detach(list(listing.values()))
+            background.detach(list(listing.values()), fingerprints)
         try:
             return with_network(
                 widest_maps(images),
@@ -120,6 +145,20 @@ def run_project(
             )
         finally:
             remove_paths(images, images.store.leftovers(recent=True))  # what other users wrote to the roots
+
+
+def _flush_warnings(diagnostics: Diagnostics) -> None:
+    for warning in diagnostics.warnings:
+        print(warning, file=sys.stderr)
+    diagnostics.warnings.clear()
+
+
+def _fingerprint(service: Service, image: Image, mounts: LocalMounts) -> str:
+    """Hash what a service's container is made from. A pull may rebuild an image at the same path."""
+    data = service.project.data
+    settings = (data["services"][service.name], service.spec.variables, data.get("networks"), mounts.contents)
+    root = image.root.resolve()
+    return hashlib.sha256(repr((settings, root, root.stat().st_ino)).encode()).hexdigest()
 
 
 def remove_volumes(project: Project) -> None:

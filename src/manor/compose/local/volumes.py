@@ -73,8 +73,10 @@ class LocalMounts:
         for index, text in enumerate(service.spec.tmpfs):
             size, mode = tmpfs_options(service, index)
             self._volumes[_absolute(text.partition(":")[0])] = Tmpfs(size=size, mode=mode)
+        self.contents: dict[str, bytes] = {}  # of secrets and configs
         for key, target, use, declared in file_uses(service):
-            self._add_file(target, self._content(key, declared), use.mode)
+            self.contents[target] = self._content(key, declared)
+            self._add_file(target, self.contents[target], use.mode)
 
     def prepare(
         self, image: Path, declared: Iterable[str], maps: Maps, owner: tuple[int, int] = (0, 0)
