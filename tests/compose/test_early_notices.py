@@ -80,6 +80,15 @@ def test_only_a_volume_that_was_dropped_is_called_unused(cluster, tmp_path):
     assert cluster.said == ["shop: warning: no service mounts the volume `old` any more; its data is kept"]
 
 
+def test_a_renamed_service_with_the_same_domain_needs_remove_orphans(cluster, tmp_path):
+    routes = "[{domain: a.test, port: 80, timeout: 30s, max-body-size: 1Mi}]"
+    (tmp_path / "compose.yaml").write_text(f"services: {{api: {{image: 'oci:x', x-manor: {{routes: {routes}}}}}}}")
+    cluster.responses.setdefault("/v1/schedule", {})
+    running = {"daemons": {"web": {}}, "role": {"daemons": {"web": {"domains": ["a.test:80"]}}}}
+    with pytest.raises(DeployFailed, match="removed service `web` still has; deploy with --remove-orphans"):
+        prepare(cluster, running)
+
+
 def test_a_renamed_service_on_the_same_volume_is_refused(cluster):
     with pytest.raises(DeployFailed, match="`mounted` and the removed service `db` would share the volume `named`"):
         prepare(cluster, {"daemons": {"db": {"named_volumes": ["named"]}}})

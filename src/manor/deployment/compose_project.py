@@ -40,7 +40,7 @@ from manor.deployment.image_pins import ImagePins
 from manor.deployment.image_sources import image_source, known_images
 from manor.deployment.image_volumes import find_image_volumes
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.published_routes import is_in_roles_file, route_problems
+from manor.deployment.published_routes import is_in_roles_file, refuse_routes_of_orphans, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
 from manor.deployment.shipped_notices import review_shipped_files
 from manor.deployment.start_times import extend_up_timeout, limit_patience, record_base_images
@@ -199,6 +199,8 @@ class ComposeDeployment:
             self._follow_tags(self._pins, self._tags, display)
         self._write_containers()
         self._announce_volumes(native, display)
+        if self._orphans and not self._remove_orphans:
+            refuse_routes_of_orphans(self.name, native.release["role"], self._orphans)
         build_credentials(self.project).export()
         return ProjectRole(**native.role | {"release": str((self._generated / "release.yaml").relative_to(self.root))})
 

@@ -83,13 +83,26 @@ def is_in_roles_file(role: Mapping[str, Any]) -> bool:
 
 
 def routes_of(release: Release) -> list[Route]:
-    role = release.metadata.get("role")
+    return _role_routes(release.name, release.metadata.get("role"))
+
+
+def refuse_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Collection[str]) -> None:
+    """A kept orphan still has its domains and ports, which a renamed service also asks for."""
+    routes = [(str(route), route.service.partition("/")[2]) for route in _role_routes(project, role)]
+    held = {route: service for route, service in routes if service in orphans}
+    for route, service in routes:
+        if route in held and service not in orphans:
+            problem = f"`{service}` needs {route}, which the removed service `{held[route]}` still has"
+            raise DeployFailed(f"{problem}; deploy with --remove-orphans to move it")
+
+
+def _role_routes(project: str, role: Any) -> list[Route]:
     daemons = (role.get("daemons") or {}) if isinstance(role, dict) else {}
     if any(isinstance(daemon, dict) and daemon.get("routes") for daemon in daemons.values()):
         parsed = declared_role(role, (), ()).daemons  # sizes and durations are still text
         routes = {name: {"routes": msgspec.to_builtins(daemon.routes)} for name, daemon in parsed.items()}
         daemons = {name: (daemons[name] or {}) | routes[name] for name in routes}
     try:
-        return [route for name, one in daemons.items() for route in declared_routes(f"{release.name}/{name}", one)]
+        return [route for name, one in daemons.items() for route in declared_routes(f"{project}/{name}", one)]
     except ValueError as error:
-        raise DeployFailed(f"{release.name}: {error}") from error
+        raise DeployFailed(f"{project}: {error}") from error

@@ -1,8 +1,11 @@
 """Routes and maintenance mode in the `roles.yaml` scheduler."""
 
+import pytest
+
 from manor.verwalter.ingress.routes import scheduled_routes
 from manor.verwalter.scheduler.services import service_map
-from tests.verwalter.scheduler.simulated_cluster import after, answer_to, release, role, simulate, site
+from manor.verwalter.scheduler.simulation import NewVersion
+from tests.verwalter.scheduler.simulated_cluster import after, answer_to, release, role, running, settle, simulate, site
 
 
 def test_a_native_role_declares_routes_that_old_leaders_do_not_see():
@@ -14,6 +17,32 @@ def test_a_native_role_declares_routes_that_old_leaders_do_not_see():
         ("a.test", 8000),
         ("a.test/admin (allow list)", 8000),
     ]
+
+
+@pytest.mark.parametrize("strategy", ["rolling", "blue-green"])
+@pytest.mark.parametrize("instances", [2, {"per-node": 1}])
+@pytest.mark.parametrize(("name", "image"), [("api", "good"), ("www", "good"), ("api", "broken")])
+def test_the_routes_of_a_renamed_daemon_always_have_a_ready_instance(name, image, instances, strategy):
+    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 2}}")
+    play._versions["broken"] = NewVersion(role="site", name="", like="", broken=True)
+    options = {"instances": instances, "domains": ["a.test:80"], "publish": ["81:81"], "routes": [{"domain": "b.test"}]}
+
+    def deliver(version, daemon, image):
+        declaration = {"daemons": {daemon: options}, "update": {"strategy": strategy, "up-timeout": "20s"}}
+        play.runtime.setdefault("site", {})[version] = {"daemons": {daemon: {"image": image}}, "role": declaration}
+
+    deliver("v1", "web", "old")
+    settle(play)
+    deliver("v2", name, image)
+    play.act(role="site", action="start_update", version="v2")
+    for round in play.rounds(12):
+        network = service_map(round.outcome.data, play._input())
+        routes = scheduled_routes({"network": network})
+        assert len(routes) == 3 and "errors" not in network
+        (service,) = {route.service for route in routes}
+        assert any(backend.get("ready") for backend in network["services"][service]["backends"].values())
+    assert service == ("site/web" if image == "broken" else f"site/{name}")
+    assert {instance.partition("-")[0] for _, instance in running(play)} == {service}
 
 
 def test_maintenance_outlasts_an_update():

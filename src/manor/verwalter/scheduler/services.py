@@ -50,6 +50,7 @@ class _Declared(msgspec.Struct, frozen=True):
     aliases: tuple[str, ...]
     routes: list[Route]
     networks: tuple[str, ...]
+    standby_routes: frozenset[str]  # another service has them for now; their target ports stay reachable
 
 
 class _Host(msgspec.Struct, frozen=True):
@@ -142,7 +143,8 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         upcoming_images=upcoming,
     )
     held = (route for parent in document.get("parents") or () for route in scheduled_routes(parent))
-    routes, refused = grant((route for name in services for route in declared[name].routes), held)
+    wanted = (route for name in services for route in declared[name].routes)
+    routes, refused = grant((one for one in wanted if str(one) not in declared[one.service].standby_routes), held)
     errors |= {route.service: reason for route, reason in refused.items()}
     plain, extended = (msgspec.json.decode(msgspec.json.encode(part)) for part in split_routes(routes))
     # An older node would drop all of them for an option that it does not know.
@@ -181,7 +183,9 @@ def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _
         if listen or networks:
             ports = sorted({"{}/{}".format(*lithos.parse_service_port(str(port))) for port in listen})
             name = "/".join(_host_names([role, daemon]))
-            found[name] = _Declared(sandbox, ports, _host_names(service.get("aliases") or ()), routes, networks)
+            aliases = _host_names(service.get("aliases") or ())
+            standby = msgspec.convert(service.get("standby_routes") or (), frozenset[str])
+            found[name] = _Declared(sandbox, ports, aliases, routes, networks, standby)
     if (count := sum(len(one.ports) for one in found.values())) > PORTS_PER_ROLE_MAX:
         raise ValueError(f"{count} `listen` ports; a role may have at most {PORTS_PER_ROLE_MAX}")
     return found

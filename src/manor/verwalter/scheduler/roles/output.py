@@ -14,6 +14,7 @@ from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.roles import backups, pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
+from manor.verwalter.scheduler.roles.handover import standby_routes
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
@@ -191,6 +192,8 @@ def _services(this: RoleRound) -> dict[str, dict[str, list[Any]]]:
                 routes = [*known.get("routes", ()), *msgspec.json.decode(msgspec.json.encode(daemon.routes))]
                 if routes:
                     found[key]["routes"] = routes
+    for key, standby in standby_routes(this).items():
+        found[key]["standby_routes"] = standby
     if any("routes" in service for service in found.values()):
         for service in found.values():
             hide_from_old_leaders(service)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from enum import Enum
 
 from manor.verwalter.scheduler.roles.declaration import Update
+from manor.verwalter.scheduler.roles.handover import awaits_successor
 from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 
@@ -114,6 +115,8 @@ def _split(
         grows, shrinks = (wanted, 0) if update.backward else (goal, wanted)
     elif any(daemon not in slot.daemons for slot in state.slots.values()):
         grows, shrinks = max(goal, min(grown, wanted)), wanted - goal
+        if left > shrinks and awaits_successor(this, daemon):
+            shrinks = min(left, wanted)
     else:
         ready = this.ready(daemon, growing, placed[growing], since=update.goal_ts)
         surge = settings.max_surge.of(wanted) if settings.max_surge else batch_size(this, daemon, wanted)
