@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from manor.cantal.agent_config import read_directory
+from manor.cantal.alerting.alerts import Alert, advance
 from manor.cantal.alerting.recorded import rewrite, stored_labels
 from manor.cantal.alerting.rules import builtin_groups
 from manor.cantal.alerting.templates import Template
@@ -176,6 +177,16 @@ def test_builtin_rules(metric, values, expected):
     assert [
         rule.name for one in builtin_groups() for rule in one.rules if evaluate(series, parse(rule.expr))
     ] == expected
+
+
+def test_a_problem_does_not_resolve_while_the_leader_changes():
+    (rule,) = (rule for one in builtin_groups() for rule in one.rules if rule.name == "ManorProblem")
+    alerts, firing = {}, []
+    for now in range(0, 400, 5):
+        is_published = now < 100 or 130 <= now < 200
+        alerts = advance(rule, alerts, [Alert(labels_of("a"), now)] * is_published, now, lambda _: False)
+        firing += [now for alert in alerts.values() if alert.state == "firing"]
+    assert firing == list(range(60, 260, 5))
 
 
 @pytest.mark.parametrize(

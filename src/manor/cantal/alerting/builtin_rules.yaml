@@ -23,6 +23,7 @@ groups:
           max by (kind, role, node, severity)
           (manor_problem{kind!~"node_dead|disk_full|memory_low"}) == 1
         for: 1m
+        keep_firing_for: 1m # the series has a gap while the leader changes
         annotations:
           summary: >-
             {{ $labels.kind }}{{ with $labels.role }} in role {{ . }}{{ end }}{{ with $labels.node }} on {{ . }}{{ end }};
