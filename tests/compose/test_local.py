@@ -124,13 +124,14 @@ def test_a_project_runs_in_the_background_until_down(project, prepare):
     try:
         started = manor(project, "up", "--wait", "--build")
         assert started.returncode == 0, started.stderr
+        assert started.stderr.count("waiting for web to start") == 1
         wait_for(lambda: page(project) == "one")
         states = {service["service"]: service["state"] for service in json.loads(manor(project, "ps", "--json").stdout)}
         assert states == {"db": "running", "web": "running", "web:before": "completed"}
         assert manor(project, "logs", "--local", "--tail", "1", "web:before").stdout == "web:before | seed run\n"
         assert "`manor down --local`" in manor(project, "up").stderr
-        assert manor(project, "up", "-d").returncode == 0
-        wait_for(lambda: manor(project, "logs", "--no-log-prefix", "web:before").stdout == "seed run run\n")
+        assert manor(project, "up", "-d", "--force-recreate").returncode == 0
+        wait_for(lambda: manor(project, "logs", "--no-log-prefix", "web:before").stdout == "seed run\nseed run run\n")
         assert "confirm it with --yes" in manor(project, "down", "-v").stderr
     finally:
         stopped = manor(project, "down", "--local", "-v", "--yes")
@@ -144,34 +145,53 @@ def test_a_project_runs_in_the_background_until_down(project, prepare):
 @pytest.mark.system
 def test_another_up_keeps_the_services_that_run(project, prepare):
     text = """\
+        x-service: &service
+          image: oci:image
+          command: sh -c 'echo $$HOSTNAME >> /out/starts; exec busybox httpd -f'
+          volumes: ["./out:/out", { type: volume, source: data, target: /data, volume: { subpath: part } }]
+          healthcheck: &check { test: busybox nc 127.0.0.1 80, interval: 200ms, retries: 300 }
         services:
+          db: { <<: *service, hostname: db, profiles: [db] }
           web:
-            image: oci:image
-            command: sh -c 'cat /run/secrets/token >> /site/index.html; exec busybox httpd -f -h /site'
+            <<: *service
+            hostname: web
             ports: ["8000:80"]
-            volumes: [/site]
-            secrets: [token]
-          idle: { image: "oci:image", command: busybox sleep 600 }
+            secrets: [{ source: token, target: /index.html }]
+            healthcheck: { <<: *check, test: busybox nc db 80 && busybox nc 127.0.0.1 80 }
+          worker: { <<: *service, hostname: worker, depends_on: { web: { condition: service_healthy, restart: true } } }
+          proxy: { <<: *service, hostname: proxy, depends_on: { job: { condition: service_completed_successfully } } }
+          job: { <<: *service, command: sh -c 'echo job >> /out/starts' }
           broken: { image: "oci:missing", profiles: [broken] }
+          typo: { image: "oci:image", command: missing, profiles: [typo] }
         secrets: { token: { file: token } }
+        volumes: { data: }
     """
     prepare(project, text)
 
-    def starts_after(*words, status=0):
-        result = manor(project, "up", "-d", *words)
-        assert result.returncode == status, result.stderr
-        wait_for(lambda: page(project))
-        return page(project)
+    def started_by(*words):
+        starts = project.write("out/starts", "")
+        result = manor(project, "up", "--wait", *words)
+        assert result.returncode == 0, result.stderr
+        return sorted(starts.read_text().split())
 
     try:
         project.write("token", "a")
-        assert starts_after("web") == "a"
-        assert starts_after("idle") == "aa"
-        assert starts_after() == "aa"
-        assert starts_after("--profile", "broken", status=1) == "aa"
+        assert manor(project, "up", "-d", "web").returncode == 0
+        wait_for(lambda: page(project) == "a")
+        assert started_by("--profile", "db") == ["db", "job", "proxy", "worker"]  # web is healthy once it reaches db
+        for name, cause in (("broken", "service `broken`"), ("typo", "`missing` cannot be started")):
+            failed = manor(project, "up", "-d", "--profile", name, name)
+            assert failed.returncode == 1 and cause in failed.stderr, failed.stderr
         project.write("token", "b")
-        assert starts_after() == "aab"
-        assert starts_after("--force-recreate") == "aabb"
+        assert started_by() == ["job", "web", "worker"]
+        assert page(project) == "b"
+        project.write("compose.yaml", text.replace("  proxy: {", "  # proxy: {"))
+        assert started_by("--force-recreate", "worker") == ["worker"]
+        listed = json.loads(manor(project, "ps", "--json").stdout)
+        assert [one["service"] for one in listed if one["state"] == "running"] == ["db", "web", "worker"]
+        state = project.home / ".local/state/manor/up/project/state.json"
+        state.write_text(state.read_text().replace('"protocol"', '"unknown"'))  # as an older manor wrote it
+        assert started_by("--profile", "db", "db") == ["db", "web", "worker"]
     finally:
         manor(project, "down", "--local")
 

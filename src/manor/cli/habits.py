@@ -111,7 +111,7 @@ _OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
 
 # Options that ask for what manor does anyway. They are accepted.
 _NO_EFFECT: Final[Mapping[str, str]] = {
-    "up": "--build --always-recreate-deps --remove-orphans --no-color --quiet-build --quiet-pull -y --yes",
+    "up": "--build --remove-orphans --no-color --quiet-build --quiet-pull -y --yes",
     "deploy": "--build --wait --no-deps --no-color --quiet-build --quiet-pull",
     "down": "--remove-orphans",
     "start": "--wait",

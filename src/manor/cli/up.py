@@ -26,6 +26,7 @@ def _arguments(parser: Parser) -> None:
     add("-d", "--detach", action="store_true", help="run in the background, until `manor down --local`")
     add("--wait", action="store_true", help="as -d, and return once the services are healthy")
     add("--force-recreate", action="store_true", help="with -d, restart the services even if nothing has changed")
+    add("--always-recreate-deps", action="store_true", help="with -d, restart the named services' dependencies")
     add("--pull", action="store_true", help="fetch images and base images again")
     add_builder_option(parser, LOCAL_BUILDERS)
     add("--remove-volumes", action="store_true", help="delete all of the project's local volumes, and run nothing")
@@ -48,6 +49,10 @@ def _up(context: Context) -> int:
     names, pull = list(options.services), options.pull
     if pull and names and names[0] in PULL_POLICIES and names[0] not in project.spec.services:
         pull = names.pop(0) == "always"
+    named = set(names or project.spec.services)
+    recreate = named if options.force_recreate else set()
+    if options.always_recreate_deps:
+        recreate = recreate | (project.spec.services.keys() - named)
     run = partial(
         run_project,
         project,
@@ -56,7 +61,7 @@ def _up(context: Context) -> int:
         pull=pull,
         keep_tags=options.pull and not pull,
         builder=requested_builder(options.builder),
-        recreate=options.force_recreate,
+        recreate=recreate,
     )
     if not (options.detach or options.wait):
         return run()

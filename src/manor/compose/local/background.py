@@ -12,17 +12,19 @@ import select
 import signal
 import sys
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator, Iterator
 from pathlib import Path
 from typing import Final, Literal
 
 import msgspec
 
+from manor.compose.local.channel import protocol_version
 from manor.config.errors import ManorError
 from manor.kernel import process
 from manor.kernel.files import write_whole
 
 POLL_S: Final = 0.1
+_AWAITED: Final = {"waiting": "start", "starting": "become healthy"}
 
 State = Literal["waiting", "starting", "running", "unhealthy", "restarting", "completed", "failed", "stopped"]
 
@@ -45,7 +47,9 @@ class RunState(msgspec.Struct, kw_only=True):
     boot_id: str
     services: dict[str, LocalService]
     is_stopping: bool = False
-    fingerprints: dict[str, str] = {}  # of each service's image and configuration
+    not_started: set[str] = set()  # services that a later `manor up -d` could not start
+    scratch: str = ""  # the private directory with the supervisor's socket
+    protocol: str = ""
 
 
 class BackgroundRun:
@@ -59,6 +63,8 @@ class BackgroundRun:
         self._directory = home.absolute() / "manor/up" / project_name
         self.output, self.messages = self._directory / "output", self._directory / "messages"
         self._own: RunState | None = None
+        self._until_healthy = False
+        self._announced: set[tuple[str, State]] = set()
 
     def state(self) -> RunState | None:
         """What the run last wrote, also after it has ended. None after `stop`."""
@@ -81,13 +87,6 @@ class BackgroundRun:
             return []
         return [name for name, service in state.services.items() if not service.has_exited]
 
-    def is_current(self, fingerprints: dict[str, str]) -> bool:
-        """Whether exactly these services run, unchanged, and none of them or their jobs needs another start."""
-        if (state := self.state()) is None or state.is_stopping or not self.is_running():
-            return False
-        is_up = all(service.state in ("waiting", "starting", "running") for service in state.services.values())
-        return is_up and state.fingerprints == fingerprints
-
     def stop(self) -> None:
         """Stop the services in order, wait for that, and forget the run."""
         if (state := self.state()) is not None:
@@ -102,10 +101,11 @@ class BackgroundRun:
         """Call `run` in a child process, which calls `detach` once it has built the images. Returns an exit status.
 
         Returns when all services have started, or are healthy, or when the run has ended.
-        If an earlier run is alive, `run` either stops it before `detach`, or returns 0 to keep it.
+        If an earlier run is alive, `run` either stops it before `detach`, or updates it and calls `await_update`.
         """
         if not self.is_running():
             self.stop()
+        self._until_healthy = until_healthy
         earlier = self.state()
         sys.stdout.flush()
         if (child := os.fork()) == 0:
@@ -115,26 +115,45 @@ class BackgroundRun:
                 ended, status = os.waitpid(child, os.WNOHANG)
                 state = self.state()
                 if earlier is not None and (state is None or state.pid == earlier.pid):
-                    if ended and status == 0:
-                        return self._await_kept_run(until_healthy=until_healthy)
                     state = None
                 else:
                     sys.stderr.write(next(messages).decode(errors="replace"))
                 if ended:
                     return code if (code := os.waitstatus_to_exitcode(status)) >= 0 else 128 - code
-                if (result := _start_status(state, until_healthy=until_healthy)) is not None:
+                if (result := self._start_status(state)) is not None:
                     return result
                 time.sleep(POLL_S)
 
-    def _await_kept_run(self, *, until_healthy: bool) -> int:
-        while self.is_running():
-            if (result := _start_status(self.state(), until_healthy=until_healthy)) is not None:
+    def await_update(self, names: Collection[str], messages: Iterator[bytes]) -> int:
+        """As `start`, for the named services of a run that was alive already."""
+        while True:
+            is_running, state = self.is_running(), self.state()
+            sys.stderr.write(next(messages).decode(errors="replace"))
+            if state is None:
+                return 1
+            state.services = {name: one for name, one in state.services.items() if name in names}
+            if not is_running:
+                return int(any(service.state != "completed" for service in state.services.values()))
+            if (result := self._start_status(state)) is not None:
                 return result
             time.sleep(POLL_S)
-        state = self.state()
-        return int(state is None or any(service.state != "completed" for service in state.services.values()))
 
-    def detach(self, services: list[LocalService], fingerprints: dict[str, str] | None = None) -> None:
+    def _start_status(self, state: RunState | None) -> int | None:
+        """The exit status of `manor up -d`, or None while it has to wait. With `--wait`, says once for what."""
+        if state is None or state.is_stopping:  # a run that gives up says why, and exits
+            return None
+        states = {service.state for service in state.services.values()}
+        if not self._until_healthy:
+            return None if "waiting" in states else int(not state.not_started.isdisjoint(state.services))
+        if not states.isdisjoint(("unhealthy", "restarting", "failed")):
+            return 1
+        pending = {(name, one.state) for name, one in state.services.items() if one.state in _AWAITED}
+        for name, its_state in sorted(pending - self._announced):
+            print(f"manor up: waiting for {name} to {_AWAITED[its_state]}", file=sys.stderr)
+        self._announced |= pending
+        return None if pending else 0
+
+    def detach(self, services: list[LocalService], scratch: Path | None = None) -> None:
         """In the run's own process: leave the terminal, and write to the files from now on."""
         self._directory.mkdir(0o700, parents=True, exist_ok=True)
         sys.stdout.flush()
@@ -148,7 +167,8 @@ class BackgroundRun:
             start_time=process.start_time(os.getpid()),
             boot_id=process.boot_id(),
             services={service.service: service for service in services},
-            fingerprints=fingerprints or {},
+            scratch=str(scratch or ""),
+            protocol=protocol_version(),
         )
         self._save()
 
@@ -161,6 +181,19 @@ class BackgroundRun:
         with contextlib.suppress(OSError):  # a full disk must not stop the services
             self._save()
 
+    def record_services(self, *, added: Collection[LocalService] = (), removed: Collection[str] = ()) -> None:
+        """In the run's own process: publish an update."""
+        assert self._own is not None
+        kept = {name: service for name, service in self._own.services.items() if name not in removed}
+        self._own.services = kept | {service.service: service for service in added}
+        self._own.not_started.difference_update(removed)
+        self._save()
+
+    def record_not_started(self, name: str) -> None:
+        """In the run's own process: note a failed start, which the next `record` publishes."""
+        assert self._own is not None
+        self._own.not_started.add(name)
+
     def record_stopping(self) -> None:
         """In the run's own process: publish that all services are about to stop."""
         assert self._own is not None
@@ -170,17 +203,6 @@ class BackgroundRun:
 
     def _save(self) -> None:
         write_whole(self._directory / "state.json", msgspec.json.encode(self._own), mode=0o600)
-
-
-def _start_status(state: RunState | None, *, until_healthy: bool) -> int | None:
-    """The exit status of `manor up -d`, or None while it has to wait."""
-    if state is None or state.is_stopping:  # a run that gives up says why, and exits
-        return None
-    states = {service.state for service in state.services.values()}
-    if until_healthy and not states.isdisjoint(("unhealthy", "restarting", "failed")):
-        return 1
-    pending = ("waiting", "starting") if until_healthy else ("waiting",)
-    return 0 if states.isdisjoint(pending) else None
 
 
 def follow_file(path: Path) -> Generator[bytes, None, None]:

@@ -14,25 +14,31 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
+from threading import Thread
 from typing import Final, NamedTuple
 
+from manor.compose.local import channel
 from manor.compose.local.resolvers import Reach, plan_reach, start_resolvers
 from manor.compose.network_mode import is_on_host_network, network_owner
 from manor.compose.networks import extra_hosts
 from manor.compose.parser.short_syntax import parse_port_range
 from manor.compose.process import default_hostname, hostname
 from manor.compose.service import Service
+from manor.config.errors import ManorError
 from manor.kernel import namespaces, netlink
+from manor.kernel.rtnetlink import Change, change_route
 from manor.lithos.formats.field_types import HOST_GATEWAY
 from manor.lithos.network import dns
 from manor.lithos.network.links import allow_unprivileged_sockets
 from manor.vagga.id_ranges import Maps
-from manor.vagga.project.config import NETWORK
-from manor.vagga.run.bridge import Bridge, Forward, Gateway, with_bridge
+from manor.vagga.project.config import BRIDGE, NETWORK
+from manor.vagga.run.bridge import Bridge, Gateway, create_node, forward_port, with_bridge
 
 GATEWAY, NAME_SERVER = NETWORK[2], NETWORK[3]  # fixed by slirp4netns; the gateway's address reaches the host
 LOOPBACK: Final = "127.0.0.1"
 GATEWAY_DEVICE: Final = "tap0"
+_DEFAULT_ROUTE: Final = "0.0.0.0/0"
 FIRST_ADDRESS: Final = 20
 LOW_PORT_OFFSET: Final = 8000  # for ports that only root may open: 80 becomes 8080
 
@@ -42,6 +48,7 @@ class Namespaces(NamedTuple):
 
     user: int
     networks: dict[str, int]
+    helper: socket.socket | None = None  # for `update_network`
 
 
 class PublishedPort(NamedTuple):
@@ -49,10 +56,18 @@ class PublishedPort(NamedTuple):
     service: str
     target: int
 
+    @property
+    def address(self) -> str:
+        host, port, *_ = self.listener.getsockname()
+        return f"{host}:{port}"
 
-def assign_addresses(services: Sequence[Service]) -> dict[str, str]:
-    """The address of each service that has a network namespace of its own."""
+
+def assign_addresses(services: Sequence[Service], taken: Mapping[str, str] = {}) -> dict[str, str]:
+    """The address of each service that has a network namespace of its own, after those that are `taken`."""
     owners = [one.name for one in services if network_owner(one).name == one.name and not is_on_host_network(one)]
+    owners = list(dict.fromkeys([*taken, *owners]))
+    if NETWORK[FIRST_ADDRESS] + len(owners) > BRIDGE:
+        raise ManorError("the local network has no free address; run `manor down --local` first")
     return {name: str(NETWORK[FIRST_ADDRESS + number]) for number, name in enumerate(owners)}
 
 
@@ -60,14 +75,14 @@ def plan_network(service: Service, services: Sequence[Service]) -> Reach:
     return plan_reach(service, services, assign_addresses(services), str(NAME_SERVER))
 
 
-def resolver_files(service: Service, services: Sequence[Service]) -> dict[str, str]:
-    """Return a service's /etc/hosts and /etc/resolv.conf."""
+def resolver_files(service: Service, services: Sequence[Service], reach: Reach | None = None) -> dict[str, str]:
+    """Return a service's /etc/hosts and /etc/resolv.conf. By default, it reaches only `services`."""
     owner = network_owner(service)
     if is_on_host_network(service):
         names = {hostname(service) or default_hostname(service): LOOPBACK}
         gateway, servers = LOOPBACK, owner.spec.dns or _machine_name_servers()
     else:
-        reach = plan_network(owner, services)
+        reach = reach or plan_network(owner, services)
         names, gateway = reach.zone.hosts, str(GATEWAY)
         servers = [dns.ADDRESS] if reach.has_resolver else reach.upstreams
     hosts = [("localhost", LOOPBACK), *extra_hosts(service), *names.items()]
@@ -82,6 +97,17 @@ def resolver_files(service: Service, services: Sequence[Service]) -> dict[str, s
         service.error((), f"{word!r} is not a host name or address; use letters, digits, `.` and `-`")
     files = {"/etc/hosts": entries, "/etc/resolv.conf": resolver}
     return {path: "".join(f"{' '.join(row)}\n" for row in rows) for path, rows in files.items()}
+
+
+def update_hosts(file: Path, before: Reach, after: Reach) -> None:
+    """Edit a running container's /etc/hosts in place, and keep the lines that it has added."""
+    old, new = ([f"{address} {name}".encode() for name, address in one.zone.hosts.items()] for one in (before, after))
+    if set(old) != set(new):
+        with contextlib.suppress(FileNotFoundError, PermissionError), open(file, "r+b") as hosts:  # DNS has them too
+            kept = [line for line in hosts.read().splitlines() if line not in old]
+            hosts.seek(0)
+            hosts.write(b"\n".join([*kept, *new, b""]))
+            hosts.truncate()
 
 
 def _machine_name_servers() -> list[str]:
@@ -122,27 +148,86 @@ def with_network(
     plans: Mapping[str, Reach] = {},
 ) -> int:
     """Create the network, call `run` in this process, and tear the network down."""
-    internal = {name for name, plan in plans.items() if plan.is_internal}
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
-    def prepare(networks: Mapping[str, int]) -> None:
-        for name, namespace in networks.items():
-            blocked = plans[name].blocked if name in plans else []
-            _configure(namespace, [*blocked, str(GATEWAY), str(NAME_SERVER)] if name in internal else blocked)
-        start_resolvers({networks[name]: plan for name, plan in plans.items()})
+    def prepare(_nodes: object) -> None:
+        Thread(target=_Helper().serve, args=(theirs,), daemon=True).start()
 
     def run_on(bridge: Bridge) -> int:
-        return run(Namespaces(bridge.user, bridge.nodes))
+        theirs.close()
+        network = Namespaces(bridge.user, {}, ours)
+        try:
+            update_network(network, addresses, ports, plans)
+            return run(network)
+        finally:
+            for fd in network.networks.values():
+                os.close(fd)
 
-    forwards = [Forward(port.listener.fileno(), port.service, port.target) for port in ports]
-    with contextlib.ExitStack() as held:
-        gateway = Gateway(partial(_start_gateway, held=held), GATEWAY_DEVICE, str(GATEWAY), addresses.keys() - internal)
-        return with_bridge(maps, addresses, forwards, run_on, gateway=gateway, prepare=prepare)
+    with ours, theirs, contextlib.ExitStack() as held:
+        gateway = Gateway(partial(_start_gateway, held=held), GATEWAY_DEVICE, str(GATEWAY), ())
+        return with_bridge(maps, {}, [], run_on, gateway=gateway, prepare=prepare)
 
 
-def _configure(namespace: int, blocked: Sequence[str]) -> None:
-    namespaces.in_network_namespace(namespace, allow_unprivileged_sockets)
-    if blocked:
-        namespaces.in_network_namespace(namespace, lambda: netlink.make_unreachable(blocked))
+def update_network(
+    network: Namespaces, addresses: Mapping[str, str], ports: Sequence[PublishedPort], plans: Mapping[str, Reach]
+) -> None:
+    """Create the missing namespaces, forward these ports too, and apply the plans."""
+    assert network.helper is not None
+    for name, path in channel.call(network.helper, (addresses, ports, plans)).items():
+        if name not in network.networks:
+            network.networks[name] = os.open(path, os.O_RDONLY)
+
+
+class _Helper:
+    """Carries out `update_network` in the bridge's helper process, which has the privileges."""
+
+    def __init__(self) -> None:
+        self._nodes: dict[str, int] = {}
+        self._routes: dict[str, set[str]] = {}
+        self._has_gateway = GATEWAY_DEVICE in netlink.link_names()
+        self._update_resolvers = start_resolvers({})
+
+    def serve(self, peer: socket.socket) -> None:
+        with peer, contextlib.suppress(ConnectionError):
+            while True:
+                try:
+                    self._update(*channel.receive(peer))
+                except OSError as error:
+                    channel.send(peer, error)
+                else:
+                    channel.send(peer, {name: f"/proc/{os.getpid()}/fd/{fd}" for name, fd in self._nodes.items()})
+
+    def _update(self, addresses: Mapping[str, str], ports: Sequence[PublishedPort], plans: Mapping[str, Reach]) -> None:
+        for name, address in addresses.items():
+            if name not in self._nodes:
+                self._nodes[name] = create_node(len(self._nodes), address)
+                namespaces.in_network_namespace(self._nodes[name], allow_unprivileged_sockets)
+            if name in plans or name not in self._routes:
+                namespaces.in_network_namespace(self._nodes[name], partial(self._route, name, plans.get(name)))
+        self._update_resolvers({self._nodes[name]: plan for name, plan in plans.items()})
+        for port in ports:
+            Thread(target=_forward, args=(port, addresses[port.service]), daemon=True).start()
+
+    def _route(self, name: str, plan: Reach | None) -> None:
+        """Every route but the default one makes an address unreachable."""
+        wanted = set(plan.blocked if plan else ())
+        if plan and plan.is_internal:
+            wanted |= {str(GATEWAY), str(NAME_SERVER)}
+        elif self._has_gateway:
+            wanted.add(_DEFAULT_ROUTE)
+        present = self._routes.get(name, set())
+        for change, destinations in ((Change.DELETE, present - wanted), (Change.REPLACE, wanted - present)):
+            for destination in destinations:
+                if destination == _DEFAULT_ROUTE:
+                    change_route(change, destination, "eth0", gateway=str(GATEWAY))
+                else:
+                    change_route(change, destination, None)
+        self._routes[name] = wanted
+
+
+def _forward(port: PublishedPort, address: str) -> None:
+    with port.listener:
+        forward_port(port.listener.fileno(), address, port.target)
 
 
 def _start_gateway(pid: int, held: contextlib.ExitStack) -> bool:

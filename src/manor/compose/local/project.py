@@ -26,9 +26,27 @@ from manor.compose.hooks import pre_stop_timeout_s, read_hooks
 from manor.compose.image_choice import KnownImages, choose_images
 from manor.compose.images import base_containers, project_root
 from manor.compose.keys import Treatment, keys_treated
-from manor.compose.local.background import BackgroundRun, LocalService
-from manor.compose.local.network import assign_addresses, plan_network, publish_ports, resolver_files, with_network
+from manor.compose.local import channel
+from manor.compose.local.background import BackgroundRun, follow_file
+from manor.compose.local.network import (
+    NAME_SERVER,
+    Namespaces,
+    assign_addresses,
+    publish_ports,
+    resolver_files,
+    with_network,
+)
+from manor.compose.local.resolvers import Member, member_reach, network_member
 from manor.compose.local.supervisor import COMPLETED, HEALTHY, HealthCheck, Hooks, Process, Supervisor
+from manor.compose.local.updates import (
+    Connection,
+    Inventory,
+    PlannedService,
+    Removal,
+    UpdatableSupervisor,
+    connect,
+    listen,
+)
 from manor.compose.local.volumes import LocalMounts, volume_directory
 from manor.compose.network_mode import network_owner
 from manor.compose.parser.model import Diagnostics, Project
@@ -49,6 +67,7 @@ from manor.vagga.build.garbage_collection import ALL_IDS, remove_paths, widest_m
 from manor.vagga.build.image_lookup import Images
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.builder_choice import BuilderKind
+from manor.vagga.errors import WorkerFailed
 from manor.vagga.id_ranges import maps_for
 from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.image_store.store import Image, locked
@@ -75,74 +94,145 @@ def run_project(
     keep_tags: bool = False,
     builder: BuilderKind | None = None,
     background: BackgroundRun | None = None,
-    recreate: bool = False,
+    recreate: Collection[str] = (),
 ) -> int:
     """Run the named services with their dependencies, or all, and return the exit status. Changes directory.
 
-    An earlier `background` run is replaced after the build, if it is out of date or `recreate` is set.
+    If the `background` run is alive, only its outdated services and those in `recreate` are replaced, after the build.
     """
-    earlier = background if background is not None and background.is_running() else None
-    if earlier is not None and names:
-        names = [*names, *(name for name in earlier.live_services() if name in project.spec.services)]
-    tags = CurrentTags(project_root(project))
-    known = KnownImages(built=_last_built(project), refresh=pull, pull_problem=tags.pull_problem)
-    project = choose_images(project, known, diagnostics)
-    services = _select(project, names, diagnostics)
-    hooks = {service.name: _hooks(service) for service in services}
-    with contextlib.ExitStack() as held, tempfile.TemporaryDirectory(prefix="manor-up-") as temporary:
+    with contextlib.ExitStack() as held:
+        earlier = background if background is not None and background.is_running() else None
+        connection = connect(earlier, held) if earlier else None
+        if earlier and not connection and names:
+            names = [*names, *(name for name in earlier.live_services() if name in project.spec.services)]
+        tags = CurrentTags(project_root(project))
+        known = KnownImages(built=_last_built(project), refresh=pull, pull_problem=tags.pull_problem)
+        project = choose_images(project, known, diagnostics)
+        services = _select(project, names, diagnostics)
+        selected = {service.name for service in services}
+        hooks = {service.name: _hooks(service) for service in services}
         if earlier is None:
             held.enter_context(_exclusive(project.name))
-        scratch = Path(temporary)
+        if connection:
+            present, scratch = connection.inventory, connection.scratch
+        else:
+            present, scratch = Inventory(), Path(held.enter_context(tempfile.TemporaryDirectory(prefix="manor-up-")))
+        members = {name: one.member for name, one in present.services.items() if _may_stay(name, project, names)}
+        members |= {service.name: network_member(service) for service in services}
+        added = Inventory(addresses=assign_addresses(services, present.addresses))
         images, containers = _load_images(project, services, None if pull or keep_tags else tags)
-        mounts = [LocalMounts(one, images.project, scratch, _generated_files(one, services)) for one in services]
+        mounts = {
+            one.name: LocalMounts(one, images.project, scratch, _generated_files(one, members, added.addresses))
+            for one in services
+        }
         ports = [] if earlier else [port for service in services for port in publish_ports(service)]
         diagnostics.raise_errors()
         _flush_warnings(diagnostics)
+
         build_credentials(project).export()
-        how = BuildOptions(refresh_before=time.time() * pull, builder=builder)
-        built = build(images, sorted(set(containers.values())), how)
-        fingerprints = {
-            service.name: _fingerprint(service, built[containers[service.name]], its_mounts)
-            for service, its_mounts in zip(services, mounts, strict=True)
-        }
-        if earlier is not None:
-            if not recreate and earlier.is_current(fingerprints):
-                print("manor up: nothing has changed; --force-recreate restarts the services", file=sys.stderr)
-                return 0
-            print(f"manor up: replacing the {project.name} that runs in the background", file=sys.stderr)
-            for name in earlier.live_services():
-                if name in project.inactive:
-                    print(f"manor up: stopping {name}; pass its `--profile` to run it too", file=sys.stderr)
-            earlier.stop()
-            held.enter_context(_exclusive(project.name))
-            ports = [port for service in services for port in publish_ports(service)]
-            _flush_warnings(diagnostics)
-        addresses, processes = assign_addresses(services), list[Process]()
-        for service, its_mounts in zip(services, mounts, strict=True):
-            processes += _plan(
-                service,
-                images,
-                built[containers[service.name]],
-                its_mounts,
-                {one.name for one in services},
-                hooks[service.name],
-            )
+        built = _build(images, containers, BuildOptions(refresh_before=time.time() * pull, builder=builder))
+        fingerprints = {one.name: _fingerprint(one, built[one.name], mounts[one.name]) for one in services}
+        if earlier and connection:
+            services = _outdated(services, fingerprints, present, earlier.live_services(), recreate)
+        for service in services:
+            name = service.name
+            processes = list(_plan(service, images, built[name], mounts[name], selected, hooks[name]))
+            hosts_file = mounts[name].files["/etc/hosts"]
+            added.services[name] = PlannedService(fingerprints[name], members[name], hosts_file, processes)
         diagnostics.raise_errors()
-        listing = {process.name: LocalService(service=process.name) for process in processes}
-        for listener, name, target in ports:
-            host, port, *_ = listener.getsockname()
-            print(f"manor up: {name}:{target} is published on {host}:{port}", file=sys.stderr)
-            listing[name].published.append(f"{host}:{port}->{target}")
+
+        if earlier:
+            if connection:
+                _stop_replaced(connection, added, members)
+            else:
+                _stop_whole(earlier, project)
+                held.enter_context(_exclusive(project.name))
+            ports = [port for service in services for port in publish_ports(service)]
+            diagnostics.raise_errors()
+            _flush_warnings(diagnostics)
+        for port in ports:
+            print(f"manor up: {port.service}:{port.target} is published on {port.address}", file=sys.stderr)
+            added.services[port.service].ports.append(port)
+        if earlier and connection:
+            return _update(earlier, connection, added, selected)
+        return _supervise(added, images, scratch, background)
+
+
+def _build(images: Images, containers: dict[str, str], how: BuildOptions) -> dict[str, Image]:
+    """Return each service's image. An error names the services, as users do not know their generated containers."""
+    try:
+        built = build(images, sorted(set(containers.values())), how)
+    except WorkerFailed as error:
+        text = str(error)
+        for container in set(containers.values()):
+            users = sorted(f"`{name}`" for name, used in containers.items() if used == container)
+            label = f"{'service' if len(users) == 1 else 'services'} {', '.join(users)}"
+            text = text.replace(f"container `{container}`", label).replace(f"of `{container}`", f"of {label}")
+        raise WorkerFailed(text, error.exit_status) from None
+    return {name: built[container] for name, container in containers.items()}
+
+
+def _may_stay(name: str, project: Project, named: Sequence[str]) -> bool:
+    """A service that is not selected keeps running, unless it has left the file or is scaled to 0."""
+    if name in project.spec.services:
+        return bool(named) or project.spec.services[name].replicas != 0
+    return name in project.inactive
+
+
+def _outdated(
+    services: Sequence[Service],
+    fingerprints: dict[str, str],
+    present: Inventory,
+    live: Collection[str],
+    recreate: Collection[str],
+) -> list[Service]:
+    """The services that are new, changed or exited, or that depend on a changed one with `restart: true`."""
+    changed: set[str] = set()
+    for service in (one for one in services if one.name in present.services):  # in dependency order
+        name = service.name
+        follows = any(how.restart and other in changed for other, how in service.spec.depends_on.items())
+        if follows or name in recreate or present.services[name].fingerprint != fingerprints[name]:
+            changed.add(name)
+    return [service for service in services if service.name in changed or service.name not in live]
+
+
+def _stop_replaced(connection: Connection, added: Inventory, staying: Collection[str]) -> None:
+    names = [name for name in connection.inventory.services if name in added.services or name not in staying]
+    for name in names:
+        print(f"manor up: {'replacing' if name in staying else 'removing'} {name}", file=sys.stderr)
+    if not names and not added.services:
+        print("manor up: nothing has changed; --force-recreate restarts the services", file=sys.stderr)
+    channel.call(connection.peer, Removal(names))
+
+
+def _stop_whole(run: BackgroundRun, project: Project) -> None:
+    print(f"manor up: replacing the {project.name} that runs in the background", file=sys.stderr)
+    for name in run.live_services():
+        if name in project.inactive:
+            print(f"manor up: stopping {name}; pass its `--profile` to run it too", file=sys.stderr)
+    run.stop()
+
+
+def _update(run: BackgroundRun, connection: Connection, added: Inventory, selected: Collection[str]) -> int:
+    with contextlib.closing(follow_file(run.messages)) as messages:
+        next(messages)  # those of earlier commands
+        with connection.peer:
+            channel.call(connection.peer, added)
+        return run.await_update(selected, messages)
+
+
+def _supervise(inventory: Inventory, images: Images, scratch: Path, background: BackgroundRun | None) -> int:
+    def run(network: Namespaces) -> int:
+        if background is None:
+            return asyncio.run(Supervisor(inventory.processes, network, scratch).run())
+        return asyncio.run(UpdatableSupervisor(inventory, network, scratch, background, listener).run())
+
+    with contextlib.ExitStack() as held:
         if background is not None:
-            background.detach(list(listing.values()), fingerprints)
+            listener = held.enter_context(listen(scratch))
+            background.detach(inventory.listing(), scratch)
         try:
-            return with_network(
-                widest_maps(images),
-                addresses,
-                ports,
-                lambda net: asyncio.run(Supervisor(processes, net, scratch, background).run()),
-                {service.name: plan_network(service, services) for service in services if service.name in addresses},
-            )
+            return with_network(widest_maps(images), inventory.addresses, inventory.ports, run, inventory.reaches())
         finally:
             remove_paths(images, images.store.leftovers(recent=True))  # what other users wrote to the roots
 
@@ -154,11 +244,12 @@ def _flush_warnings(diagnostics: Diagnostics) -> None:
 
 
 def _fingerprint(service: Service, image: Image, mounts: LocalMounts) -> str:
-    """Hash what a service's container is made from. A pull may rebuild an image at the same path."""
-    data = service.project.data
-    settings = (data["services"][service.name], service.spec.variables, data.get("networks"), mounts.contents)
-    root = image.root.resolve()
-    return hashlib.sha256(repr((settings, root, root.stat().st_ino)).encode()).hexdigest()
+    """Hash what a service's container is made from. Its image's name depends on other services, and does not count."""
+    data = service.project.data["services"][service.name]
+    settings = sorted(item for item in data.items() if item[0] not in ("build", "profiles", "pull_policy"))
+    meta = image.meta()
+    parts = (settings, service.spec.variables, network_member(service), mounts.contents, meta.identity, meta.state)
+    return hashlib.sha256(repr(parts).encode()).hexdigest()
 
 
 def remove_volumes(project: Project) -> None:
@@ -350,8 +441,9 @@ def _hostname(service: Service) -> str:
     return hostname(service) or default_hostname(service)
 
 
-def _generated_files(service: Service, services: Sequence[Service]) -> dict[str, str]:
-    return resolver_files(service, services) | {"/etc/hostname": f"{_hostname(service)}\n"}
+def _generated_files(service: Service, members: dict[str, Member], addresses: dict[str, str]) -> dict[str, str]:
+    reach = member_reach(members[network_owner(service).name], [*members.values()], addresses, str(NAME_SERVER))
+    return resolver_files(service, (), reach) | {"/etc/hostname": f"{_hostname(service)}\n"}
 
 
 def _restart(service: Service) -> str:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from threading import Thread
 from typing import NamedTuple
 
-from manor.compose.network_mode import network_owner
+from manor.compose.network_mode import is_on_host_network, network_owner
 from manor.compose.networks import is_internal, network_names
 from manor.compose.service import Service
 from manor.kernel import namespaces
@@ -33,38 +33,76 @@ class Reach(NamedTuple):
     has_resolver: bool
 
 
+class Member(NamedTuple):
+    """A service's network settings. It uses the namespace of `owner`, or the machine's if that is empty."""
+
+    name: str
+    owner: str
+    networks: list[str]
+    aliases: list[str]
+    links: list[str]
+    is_internal: bool
+    upstreams: list[str]
+    has_resolver: bool
+
+
+def network_member(service: Service) -> Member:
+    spec = service.spec
+    aliases = [alias for attachment in spec.networks.values() for alias in attachment.aliases]
+    ports = [*(str(port.target) for port in spec.ports), *(text.split("/")[0] for text in spec.expose)]
+    return Member(
+        name=service.name,
+        owner="" if is_on_host_network(service) else network_owner(service).name,
+        networks=network_names(service),
+        aliases=[name for name in (spec.hostname, spec.container_name, *aliases) if name],
+        links=list(spec.links),
+        is_internal=is_internal(service),
+        upstreams=list(spec.dns),
+        has_resolver=str(dns.PORT) not in ports,
+    )
+
+
 def plan_reach(service: Service, services: Sequence[Service], addresses: Mapping[str, str], name_server: str) -> Reach:
-    own_networks = set(network_names(service))
+    return member_reach(network_member(service), [*map(network_member, services)], addresses, name_server)
+
+
+def member_reach(member: Member, members: Sequence[Member], addresses: Mapping[str, str], name_server: str) -> Reach:
     hosts: dict[str, str] = {}
     blocked = []
-    for other in services:
-        if (address := addresses.get(network_owner(other).name)) is None:  # it is on the machine's network
+    for other in members:
+        if (address := addresses.get(other.owner)) is None:  # it is on the machine's network
             continue
-        if own_networks.isdisjoint(network_names(other)):
-            blocked += [address] if other.name in addresses else []
+        if set(member.networks).isdisjoint(other.networks):
+            blocked += [address] if other.name == other.owner else []
             continue
-        aliases = [alias for attachment in other.spec.networks.values() for alias in attachment.aliases]
-        links = [link.partition(":")[2] for link in service.spec.links if link.startswith(f"{other.name}:")]
-        for name in filter(None, [other.spec.hostname, other.spec.container_name, *aliases, *links]):
+        links = [link.partition(":")[2] for link in member.links if link.startswith(f"{other.name}:")]
+        for name in filter(None, [*other.aliases, *links]):
             hosts.setdefault(name, address)
         hosts[other.name] = address
     zone = dns.Zone(hosts, {f"tasks.{name}": [address] for name, address in hosts.items()})
-    ports = [*(str(port.target) for port in service.spec.ports), *(text.split("/")[0] for text in service.spec.expose)]
-    return Reach(zone, blocked, is_internal(service), service.spec.dns or [name_server], str(dns.PORT) not in ports)
+    return Reach(zone, blocked, member.is_internal, member.upstreams or [name_server], member.has_resolver)
 
 
-def start_resolvers(plans: Mapping[int, Reach]) -> None:
-    """Serve DNS in each network namespace, in a thread that runs as long as this process."""
-    bind = partial(listen, dns.PORT)
-    sockets = {fd: namespaces.in_network_namespace(fd, bind) for fd, plan in plans.items() if plan.has_resolver}
+def start_resolvers(plans: Mapping[int, Reach]) -> Callable[[Mapping[int, Reach]], None]:
+    """Serve DNS in each network namespace, as long as this process runs. Returns a function that applies new plans."""
+    resolvers: dict[int, Resolver] = {}
+    records: dict[int, dns.Records] = {}
+    upstreams: dict[int, list[str]] = {}
 
-    def start(fd: int) -> Resolver:
-        records = dns.Records(plans[fd].zone)
-        return Resolver(os.dup(fd), sockets[fd], lambda: records, plans[fd].upstreams)
+    async def apply(plans: Mapping[int, Reach]) -> None:
+        for fd, plan in plans.items():
+            records[fd] = dns.Records(plan.zone)
+            if fd in resolvers and (not plan.has_resolver or plan.upstreams != upstreams[fd]):
+                resolvers.pop(fd).close()
+            if plan.has_resolver and fd not in resolvers:
+                sockets = namespaces.in_network_namespace(fd, partial(listen, dns.PORT))
+                resolvers[fd] = Resolver(os.dup(fd), sockets, partial(records.__getitem__, fd), plan.upstreams)
+                upstreams[fd] = plan.upstreams
 
-    async def serve() -> None:
-        for fd in sockets:
-            start(fd)
-        await asyncio.Event().wait()
+    def update(plans: Mapping[int, Reach]) -> None:
+        asyncio.run_coroutine_threadsafe(apply(plans), loop).result()
 
-    Thread(target=lambda: asyncio.run(serve()), daemon=True).start()
+    loop = asyncio.new_event_loop()
+    Thread(target=loop.run_forever, daemon=True).start()
+    update(plans)
+    return update

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import graphlib
 import math
 import os
 import signal
@@ -117,6 +118,9 @@ class Supervisor(ForegroundSupervisor):
         self._width = max(map(len, self._processes))
         self._conditions: dict[tuple[str, str], asyncio.Future[bool]] = {}
         self._hook_tasks: list[asyncio.Task[object]] = []  # they may last until their container exits
+        self._states: dict[str, State] = {}
+        self._removed: set[str] = set()
+        self._was_updated = False
 
     async def run(self) -> int:
         """Return 0, 1 if a service failed, or 128 + N after signal N."""
@@ -140,9 +144,56 @@ class Supervisor(ForegroundSupervisor):
                 self._settle(name, condition, met=False)
 
     async def shut_down(self) -> None:
-        await asyncio.gather(*map(self._stop_in_order, self._processes.values()))
+        await self._stop_all(list(self._processes.values()))
+
+    async def remove(self, processes: Sequence[Process]) -> None:
+        """Stop these and leave the others running. What waits for one of them goes on to wait for its replacement."""
+        self._was_updated = True
+        self._removed = {process.name for process in processes}
+        for name in self._removed - self.running.keys():
+            self.tasks[name].cancel()
+        await self._stop_all(processes)
+        for name in self._removed:
+            del self._processes[name], self.tasks[name]
+            self._states.pop(name, None)
+        self._removed = set()
+
+    def add(self, processes: Sequence[Process]) -> None:
+        """Start more processes. They see the present health of their dependencies, not the first verdict."""
+        for name, state in self._states.items():
+            self._reopen(name, HEALTHY)
+            if state not in ("starting", "restarting"):
+                self._settle(name, HEALTHY, met=state == "running")
+        for process in processes:
+            self._processes[process.name] = process
+            self._width = max(self._width, len(process.name))
+            for condition in UNMET:
+                self._reopen(process.name, condition)
+            self.tasks[process.name] = task = asyncio.create_task(self.supervise(process.name))
+            _keep_image(process, task)
+
+    def fail_missing_dependencies(self) -> None:
+        """End the wait for processes that were removed and not replaced."""
+        for name, condition in self._conditions:
+            if name not in self._processes:
+                self._settle(name, condition, met=False)
+
+    def _reopen(self, name: str, condition: str) -> None:
+        if (name, condition) not in self._conditions or self._conditions[name, condition].done():
+            self._conditions[name, condition] = asyncio.get_running_loop().create_future()
+
+    def _fail_start(self, name: str, reason: str) -> None:
+        """The first `up` gives up as a whole. A later one must leave the other services running."""
+        if not self._was_updated:
+            self.stop(1, reason)
+        elif not self.stopping.is_set() and self._background is not None:
+            _report(reason)
+            self._background.record_not_started(name)
+            self._record(name, "failed")
+            self.send(signal.SIGKILL, name)
 
     def _record(self, name: str, state: State) -> None:
+        self._states[name] = state
         if self._background is not None:
             self._background.record(name, state)
 
@@ -153,17 +204,22 @@ class Supervisor(ForegroundSupervisor):
     async def supervise(self, name: str) -> None:
         process = self._processes[name]
         for other, condition in process.depends_on.items():
-            if not await self._conditions[other, condition] and other not in process.optional:
-                self.stop(1, f"cannot start {process.name}: {other} {UNMET[condition]}")
+            if not await asyncio.shield(self._conditions[other, condition]) and other not in process.optional:
+                self._fail_start(process.name, f"cannot start {process.name}: {other} {UNMET[condition]}")
+                break
         status, count = NOT_STARTED, 0
-        while not self.stopping.is_set():
+        while not self.stopping.is_set() and self._states.get(name) != "failed":
             try:
                 status = await self._run_container(process)
             except (LaunchFailed, OSError) as error:
-                self.stop(1, f"{process.name}: {runner.explain_launch_error(error, [process.plan])}")
+                self._fail_start(process.name, f"{process.name}: {runner.explain_launch_error(error, [process.plan])}")
                 self._record(name, "failed")
                 break
             _report(f"{process.name} exited with status {status}")
+            if name in self._removed:
+                return
+            if self._states.get(name) == "failed":
+                break
             if self.stopping.is_set():
                 self._record(name, "stopped")
                 break
@@ -208,7 +264,7 @@ class Supervisor(ForegroundSupervisor):
             await asyncio.wait([exited], timeout=EXITS_WITHIN_S)
             if exited.done():
                 return True
-        self.stop(1, f"{process.name}: post_start hook {failure}")
+        self._fail_start(process.name, f"{process.name}: post_start hook {failure}")
         return False
 
     async def _pre_stop(self, process: Process) -> None:
@@ -279,20 +335,34 @@ class Supervisor(ForegroundSupervisor):
             return (await asyncio.wait_for(response, check.timeout_s)).strip() == b"0"
         return False
 
-    async def _stop_in_order(self, process: Process) -> None:
-        dependents = {process.name}
-        for other in self._processes.values():  # in dependency order, so this also finds indirect ones
-            if dependents & other.depends_on.keys():
-                dependents.add(other.name)
-                await asyncio.wait([self.tasks[other.name]])
+    async def _stop_all(self, processes: Sequence[Process]) -> None:
+        """Stop each process after its dependents among these, including indirect ones."""
+        graph = {process.name: process.depends_on for process in processes}
+        stops: dict[str, asyncio.Task[None]] = {}
+        for name in reversed([*graphlib.TopologicalSorter(graph).static_order()]):
+            if name in graph:
+                dependents = [stop for other, stop in stops.items() if name in graph[other]]
+                stops[name] = asyncio.create_task(self._stop_after(self._processes[name], self.tasks[name], dependents))
+        await asyncio.gather(*stops.values())
+
+    async def _stop_after(self, process: Process, task: asyncio.Task[None], others: list[asyncio.Task[None]]) -> None:
+        await asyncio.gather(*others)
         if process.hooks.pre_stop and process.name in self.running:
             await self._pre_stop(process)
-        if (container := self.running.get(process.name)) is None:
-            return
-        if not (process.kill_if_unhandled and _is_deaf(container.pid, process.stop_signal)):
+        container = self.running.get(process.name)
+        if container is not None and not (process.kill_if_unhandled and _is_deaf(container.pid, process.stop_signal)):
             self.send(process.stop_signal, process.name)
-            await asyncio.sleep(process.grace_s)
+            await asyncio.wait([task], timeout=process.grace_s)
         self.send(signal.SIGKILL, process.name)
+        await asyncio.wait([task])
+
+
+def _keep_image(process: Process, task: asyncio.Task[None]) -> None:
+    """Protect the image from garbage collection, also while the process waits to start or restart."""
+    held = contextlib.ExitStack()
+    task.add_done_callback(lambda _: held.close())
+    for path in process.plan["in_use"]:
+        held.callback(os.close, runner.lock_in_use(path))
 
 
 def _is_deaf(bubblewrap: int, number: int) -> bool:

@@ -66,8 +66,7 @@ class LocalMounts:
         self._volumes: dict[str, Volume] = {"/dev/shm": Tmpfs(size=service.spec.shm_size or SHM_BYTES)}
         self._stored: dict[str, spec.Mount] = {}
         self._missing: list[Path] = []
-        for target, text in files.items():
-            self._add_file(target, text.encode(), 0o644, read_only=False)
+        self.files = {path: self._add_file(path, text.encode(), 0o644, read_only=False) for path, text in files.items()}
         for index, mount in enumerate(service.spec.volumes):
             self._add_mount(("volumes", index), _absolute(mount.target), mount)
         for index, text in enumerate(service.spec.tmpfs):
@@ -151,11 +150,12 @@ class LocalMounts:
             self._service.error(key, "this has no local value; give it a `file`, or set its variable in .env")
         return os.fsencode(text or "")
 
-    def _add_file(self, target: str, content: bytes, mode: int, *, read_only: bool = True) -> None:
+    def _add_file(self, target: str, content: bytes, mode: int, *, read_only: bool = True) -> Path:
         with tempfile.NamedTemporaryFile(dir=self._scratch, delete=False) as file:
             file.write(content)
             os.fchmod(file.fileno(), (0o555 if mode & 0o100 else 0o444) | (0 if read_only else 0o200))
         self._volumes[_absolute(target)] = _OwnPath(path=Path(file.name), read_only=read_only)
+        return Path(file.name)
 
 
 def _is_inside(subpath: str) -> bool:

@@ -7,6 +7,7 @@ Containers join these namespaces before they drop privileges.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import signal
 import socket
@@ -60,6 +61,14 @@ def port_name(number: int) -> str:
     return f"node{number}"
 
 
+def create_node(number: int, address: str, gateway: str | None = None) -> int:
+    """In the helper: create a network namespace on the bridge, and return its descriptor."""
+    fd = namespaces.new_network_namespace()
+    netlink.create_veth(port_name(number), "eth0", fd, "bridge")
+    netlink.configure(fd, "eth0", f"{address}/{NETWORK.prefixlen}", gateway=gateway)
+    return fd
+
+
 def with_bridge(
     maps: Maps,
     addresses: Mapping[str, str],
@@ -87,9 +96,7 @@ def with_bridge(
             routes = dict.fromkeys(gateway.nodes, gateway.address)
         nodes = {}
         for index, (name, address) in enumerate(addresses.items()):
-            nodes[str(name)] = fd = namespaces.new_network_namespace()
-            netlink.create_veth(port_name(index), "eth0", fd, "bridge")
-            netlink.configure(fd, "eth0", f"{address}/{NETWORK.prefixlen}", gateway=routes.get(name))
+            nodes[str(name)] = create_node(index, address, routes.get(name))
         if prepare is not None:
             prepare(nodes)
         for listener, node, port in forwards:
@@ -113,13 +120,15 @@ def with_bridge(
 
 
 def forward_port(listening: int, address: str, port: int) -> None:
-    """Forward connections from a listening socket on the host to a node's port."""
+    """Forward connections from a listening socket on the host to a node's port, until it is shut down."""
     with socket.socket(fileno=os.dup(listening)) as server:
         while True:
             try:
                 outer, _ = server.accept()
-            except OSError:  # such as too many connections; some will end
-                time.sleep(ACCEPT_AGAIN_S)
+            except OSError as error:
+                if error.errno == errno.EINVAL:
+                    return
+                time.sleep(ACCEPT_AGAIN_S)  # such as too many connections; some will end
                 continue
             threading.Thread(target=_connect, args=(outer, address, port), daemon=True).start()
 

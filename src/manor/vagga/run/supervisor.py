@@ -79,12 +79,16 @@ class ForegroundSupervisor(abc.ABC):
             self.tasks = {name: asyncio.create_task(self.supervise(name)) for name in self._names}
             shutdown = asyncio.create_task(shut_down_when_stopped())
             try:
-                await asyncio.gather(*self.tasks.values())
+                await self.wait()
             finally:
                 for task in (shutdown, *self.tasks.values()):
                     task.cancel()
                 await asyncio.wait([shutdown, *self.tasks.values()])
         return self.status
+
+    async def wait(self) -> None:
+        """Wait until all children are done."""
+        await asyncio.gather(*self.tasks.values())
 
     def stop(self, status: int, reason: str = "") -> None:
         """Begin the shutdown. The first call decides the exit status; a subclass may show the reason."""
@@ -136,7 +140,7 @@ class ForegroundSupervisor(abc.ABC):
     async def _relay(self, output: int, prefix: str) -> None:
         rest, block = b"", b"..."
         while block:
-            await _readable(output)
+            await readable(output)
             block = os.read(output, BLOCK_BYTES)
             *lines, rest = (rest + block).split(b"\n")
             is_too_long = self.line_bytes_max is not None and len(rest) >= self.line_bytes_max
@@ -168,7 +172,7 @@ class ForegroundSupervisor(abc.ABC):
 
 async def _exit_status(exited: int, lifeline: int, relay: asyncio.Task[None] | None) -> int:
     """Wait for a process and for the end of its output. The process is left unreaped, so its PID stays ours."""
-    await _readable(exited)
+    await readable(exited)
     result = os.waitid(os.P_PIDFD, exited, os.WEXITED | os.WNOWAIT)
     assert result is not None
     was_killed = result.si_code != os.CLD_EXITED
@@ -187,7 +191,7 @@ def _pipe(*, reader: contextlib.ExitStack, writer: contextlib.ExitStack) -> tupl
     return ends
 
 
-async def _readable(fd: int) -> None:
+async def readable(fd: int) -> None:
     loop, event = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(fd, event.set)
     try:
