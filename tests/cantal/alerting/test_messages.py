@@ -1,11 +1,18 @@
 """What a person reads in a notification."""
 
+import asyncio
+from collections import defaultdict
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
 import pytest
 from msgspec.structs import replace
 
 from manor.cantal.alerting.alerts import Alert
+from manor.cantal.alerting.evaluator import GroupEvaluator
 from manor.cantal.alerting.problem_details import Problem, add_details
 from manor.cantal.alerting.receivers import Notification
+from manor.cantal.alerting.rules import builtin_groups
 from manor.kernel.files import write_whole
 from manor.trust.keys import generate_key
 from manor.trust.tokens import make_token
@@ -70,3 +77,21 @@ def test_an_agent_gets_the_words_from_a_verwalter_that_needs_credentials(tmp_pat
 
         with running(agent):
             until(lambda: "site: 2 of web cannot be placed" in summaries(), deadline_s=120)
+
+
+def test_a_problem_does_not_resolve_while_no_leader_looks_for_it():
+    group = next(group for group in builtin_groups() if group.name == "services")
+    replica = SimpleNamespace(rules=defaultdict(lambda: SimpleNamespace(alerts={}, error="")), track=lambda: None)
+    cluster = SimpleNamespace(identity=SimpleNamespace(interval_ms=1000))
+    evaluator = GroupEvaluator("", group, cluster, replica, {"ExternalLabels": {}, "ExternalURL": ""})
+    (rule,) = (compiled for compiled in evaluator.rules if compiled.rule.name == "ManorProblem")
+
+    def alerts_after(kinds, times):
+        evaluator._query = AsyncMock(return_value=([({"kind": kind}, 1.0) for kind in kinds], []))
+        for now in times:
+            asyncio.run(evaluator._evaluate(rule, now))
+        return {dict(labels)["kind"] for labels in replica.rules[rule.key].alerts}
+
+    assert alerts_after(["crash_loop"], (0, 100)) == {"crash_loop"}
+    assert alerts_after(["no_leader"], (200, 900)) == {"crash_loop", "no_leader"}
+    assert alerts_after([], (1000, 1100)) == set()

@@ -9,14 +9,14 @@ import math
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from functools import cache, partial
+from functools import cache
 from typing import Any, Final
 
 import numpy as np
 
 from manor.cantal.alerting.alerts import Alert, RuleState, advance
 from manor.cantal.alerting.failover import Replica
-from manor.cantal.alerting.problem_details import RULE, ProblemSource, add_details
+from manor.cantal.alerting.problem_details import RULE, ProblemSource, add_details, lacks_leader
 from manor.cantal.alerting.recorded import metric_name, stored_labels
 from manor.cantal.alerting.rules import Rule, RuleGroup
 from manor.cantal.alerting.templates import Template
@@ -127,9 +127,9 @@ class GroupEvaluator:
             problems = await asyncio.to_thread(self._problems.fetch)
             found = add_details(found, problems, self._replica.rules[compiled.key].alerts)
         previous = self._replica.rules[compiled.key]
-        alerts = advance(
-            rule, previous.alerts, found, now, partial(_lacks_data, {one.name: one.state for one in missing})
-        )
+        states = {one.name: one.state for one in missing}
+        is_unknown = rule.alert == RULE and lacks_leader(found)
+        alerts = advance(rule, previous.alerts, found, now, lambda alert: is_unknown or _lacks_data(states, alert))
         self._replica.rules[compiled.key] = RuleState(alerts, error=previous.error)
         if alerts or previous.alerts:
             self._replica.track()  # now, in case the alert resolves during a slow delivery

@@ -74,6 +74,11 @@ class ProblemSource:
         return Client(self.url, signer=signer, answer_within_s=TIMEOUT_S)
 
 
+def lacks_leader(alerts: Sequence[Alert]) -> bool:
+    """Only a leader looks for most problems, so without one, their absence does not mean that they have ended."""
+    return any(("kind", "no_leader") in alert.labels for alert in alerts)
+
+
 def add_details(alerts: Sequence[Alert], problems: Sequence[Problem], previous: Alerts) -> list[Alert]:
     """An alert whose problem is not listed keeps its last text: the series ends a moment after the problem."""
     grouped: dict[tuple[str | None, ...], list[Problem]] = {}
