@@ -137,3 +137,14 @@ def test_commands_that_change_the_record_name_a_downgraded_node(tmp_path, monkey
     monkeypatch.setattr(members, "SshNodes", lambda *_: machines)
     with pytest.raises(SetupFailed, match="a: downgraded, and cannot record this; run `manor setup`"):
         members.record_removal(Cluster("test", tmp_path, computer.file), "b")
+
+
+def test_a_second_token_of_a_name_warns_that_the_first_stays_valid(monkeypatch):
+    machines = Machines("a")
+    Computer(machines).setup("a")
+    monkeypatch.setattr(administration, "SshNodes", lambda *_: machines)
+    monkeypatch.setattr(administration, "_save", lambda *_: None)
+    warnings = []
+    for name in ("ci", "bob", "ci"):
+        administration.add_token(Cluster.of_host("a"), make_token(name, "viewer")[1], warnings.append)
+    assert warnings == ["an earlier token named ci stays valid; `manor token revoke ci` revokes it and the new one"]

@@ -57,7 +57,14 @@ def log_in_with_token(cluster: Cluster, login: str, token: str) -> None:
 
 def add_token(cluster: Cluster, entry: str, warn: Say) -> None:
     """Add an entry as `make_token` returns it."""
-    _change(cluster, lambda record: with_tokens(record, parse_tokens(entry.encode(), "the new token")), warn)
+    added = parse_tokens(entry.encode(), "the new token")
+
+    def add(record: Record) -> Record:
+        for name in {token.name for token in added} & {token.name for token in live_tokens(record)}:
+            warn(f"an earlier token named {name} stays valid; `manor token revoke {name}` revokes it and the new one")
+        return with_tokens(record, added)
+
+    _change(cluster, add, warn)
 
 
 def revoke_token(cluster: Cluster, name: str, warn: Say) -> None:
