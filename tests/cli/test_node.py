@@ -8,6 +8,7 @@ import pytest
 
 from manor.cli.doctor.cluster import check_size
 from manor.cli.node_removal import NodeRemoval
+from manor.cli.volume_operations import Operations
 from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
@@ -17,6 +18,7 @@ from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import forget_nodes, view_of
 from manor.verwalter.models import NodeInfo, NodeMode
+from manor.volumes.operation import Operation, Step
 
 
 def view(pins=None, copies="", **states):
@@ -132,3 +134,36 @@ def test_a_node_that_was_just_forgotten_is_not_asked_for_its_volume():
     volumes = Volumes(Transfer(None, SimpleNamespace(get=responses.get), print))
     with pytest.raises(ManorError, match="is on a, which is dead"):
         volumes.move(Namespace(name="shop/data", node="b"))
+
+
+@pytest.fixture
+def remove_during_move(removal, monkeypatch):
+    """Remove a node while `shop/data` moves from `a` to `b`. Returns the volume's node at the time of the drain."""
+    pins, drained = pinned("a"), []
+    move = Operation(reason="a move to b", steps=[Step(volume="shop/data", source="a", target="b")])
+    survivors = SimpleNamespace(any_agent=lambda: SimpleNamespace(get=lambda _: {"leader": "c"}))
+
+    def refuse(*_, **__):
+        raise ManorError(move.busy_message)
+
+    def remove(name):
+        removal._leave_cluster(Host(login=name, name=name, address="192.0.2.1"), survivors, is_reachable=True)
+        return drained[0]
+
+    monkeypatch.setattr("manor.cli.node_removal.read_view", lambda _: view(pins, a="alive", b="alive", c="alive"))
+    monkeypatch.setattr(Transfer, "act", refuse)
+    monkeypatch.setattr(Operations, "read", lambda _: {"1": move})
+    monkeypatch.setattr(Operations, "follow", lambda *_: pins.update(pinned("b")))
+    monkeypatch.setattr(NodeRemoval, "_evacuate", lambda *_: drained.append(pins["shop/data"]["host"]))
+    monkeypatch.setattr(NodeRemoval, "_leave_while_running", lambda *_: True)
+    return remove
+
+
+@pytest.mark.parametrize(("removed", "holder"), [("a", "b"), ("c", "a")])
+def test_a_removal_waits_only_for_moves_off_its_node(remove_during_move, removed, holder):
+    assert remove_during_move(removed) == holder
+
+
+def test_a_node_that_is_receiving_a_volume_is_not_removed(remove_during_move):
+    with pytest.raises(ManorError, match="shop/data is busy with a move to b"):
+        remove_during_move("b")

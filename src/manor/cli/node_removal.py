@@ -108,11 +108,12 @@ class NodeRemoval:
             self._plan_moves(view, name, None)
             return
         view.require_majority_without([name])
+        transfer = Transfer(self.cluster, agent, self.display.say)
         if name in view.running and view.has_majority:
             wait_for(FORGOTTEN_WITHIN_S, "no leader", lambda: agent.get("/v1/status")["leader"] is not None)
+            transfer.operations.finish_moves_from(name)
             view = read_view(agent)
         is_alive = view.nodes[name].state == "alive"
-        transfer = Transfer(self.cluster, agent, self.display.say)
         moves = self._plan_moves(view, name, transfer if is_reachable and is_alive else None)
         if is_alive:
             view.require_active_successor(name)

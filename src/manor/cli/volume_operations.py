@@ -87,6 +87,16 @@ class Operations:
                 return self.follow(id)
         return None
 
+    def finish_moves_from(self, node: str) -> None:
+        """Follow the moves off a node that is to be removed. Refuse while it receives data, which would leave too."""
+        running = {id: one for id, one in self.read().items() if node in one.nodes and not one.has_ended}
+        for operation in running.values():
+            if any(step.target == node for step in operation.steps):
+                raise ManorError(operation.busy_message)
+        for id, operation in running.items():
+            self.say(f"{operation.reason} is already under way")
+            self.follow(id)
+
     def require_idle(self, volumes: Iterable[str]) -> None:
         operations = self.read()
         if (id := running_on(volumes, operations)) is not None:
