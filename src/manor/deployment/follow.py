@@ -30,6 +30,7 @@ from manor.verwalter.health.client import fetch_problems
 from manor.verwalter.models import InstanceInfo, Problem, RoleInfo
 
 STARTED_WITHIN_S: Final = 5.0  # before it is followed, a rollout may have run its first processes
+_PAUSE_MAX_S: Final = 3.0
 INSTANCES_EVERY_S: Final = 2.0  # the list covers the whole cluster, so it is fetched sooner only after a change
 
 
@@ -41,6 +42,7 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
     listed = Observation(float("-inf"), {})  # the last one with instances
     watch, since_ms = ScheduleWatch(), int(1000 * (time.time() - STARTED_WITHIN_S))
     while rollout.left:
+        began = time.monotonic()
         try:
             seen = _observe(agent, targets, None if is_json else listed)
         except NoConnection:
@@ -54,7 +56,8 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
                 display.node(event.name, visible(event.text), event.percent)
             elif not is_json or event.name in targets:  # the rows of --json are roles
                 show_row(display, event.name, visible(event.text))
-        if (rollout.left and not watch.wait(agent, POLL_S)) or leader_problem(seen.problems):
+        pause_s = min(max(POLL_S, seen.now - began), _PAUSE_MAX_S)  # a slow node needs its CPU for the rollout
+        if (rollout.left and not watch.wait(agent, pause_s)) or leader_problem(seen.problems):
             agent = cluster.another_agent()
     show_results(display, {name: rollout.results[name] for name in targets})
     display.done({"roles": dict(targets)})

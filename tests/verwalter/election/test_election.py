@@ -254,6 +254,25 @@ def test_a_leader_whose_cantal_is_silent_steps_down_until_it_is_back() -> None:
     assert len(live_until(made, 60)) == 1
 
 
+@pytest.mark.parametrize("fault", ["stale", "stall"])
+def test_an_overloaded_single_node_keeps_leading(fault: str) -> None:
+    made = world(1)
+    (leader,) = live_until(made, 20)
+    made._happen(Event(at=20, **{fault: {leader: 15.0}}))
+    assert live_until(made, 60) == [leader]
+    assert made.leaders()[0].node.election.counts["became_leader"] == 1
+
+
+def test_a_single_node_without_cantal_steps_down_once_it_hears_another() -> None:
+    view = View(ME, frozenset(), frozenset(), fresh_since=None)
+    election = Election(ME, ElectionTimes(), random.Random(1), 0.0, epoch=5)
+    election.state = Leader(since=0.0)
+    assert election.tick(1.0, view) == [PingAll(5)]
+    election.receive(Ping(4), BOB, 1.2, view)
+    election.tick(2.0, view)
+    assert election.leader is None
+
+
 def test_a_node_follows_before_its_cantal_has_started_and_reports_it_only_after_3_s() -> None:
     made = world(3)
     (leader,) = live_until(made, 20)

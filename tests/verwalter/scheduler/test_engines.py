@@ -108,6 +108,28 @@ def test_no_code_can_catch_the_end_of_its_time(files: dict[str, str]) -> None:
         run(files, timeout=0.5)
 
 
+def test_a_run_that_sleeps_exceeds_its_time() -> None:
+    with pytest.raises(SchedulerFailed, match=r"limit of 0\.1 s"):
+        run({"main.py": "import time\ndef scheduler(input): time.sleep(600)"}, timeout=0.1)
+
+
+CROWDED = """
+import os, time
+def scheduler(input):
+    os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+    until = time.monotonic() + 1.5
+    rivals = [os.fork() for _ in range(2)]
+    while time.monotonic() < until:
+        pass
+    return {"done": True} if all(rivals) else os._exit(0)
+"""
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/self/schedstat"), reason="needs CONFIG_SCHED_INFO")
+def test_waiting_for_a_cpu_does_not_count_towards_the_time_limit() -> None:
+    assert run({"main.py": CROWDED}, timeout=1.2).schedule == {"done": True}
+
+
 @pytest.mark.parametrize("name", ["io.open", "os.time", "load", "package.loaded", "debug.getinfo", "collectgarbage"])
 def test_lua_has_no_way_out(name: str) -> None:
     with pytest.raises(SchedulerFailed, match=r"main\.lua:1: attempt to .*nil") as caught:

@@ -17,7 +17,7 @@ from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.engines import Result, Sources
 from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.metrics import Metrics
-from manor.verwalter.scheduler.rounds import Rounds, RoundTimes
+from manor.verwalter.scheduler.rounds import Rounds, RoundTimes, _metrics_pause_s
 from manor.verwalter.settings import History as HistorySettings
 from tests.verwalter.cluster import until
 
@@ -129,6 +129,23 @@ def test_rounds_may_burst_but_take_a_third_of_the_time_in_the_long_run():
         times.ended(starts[-1], now := starts[-1] + 0.25, ok=True)
     assert starts[:3] == [0, 0.25, 0.5]
     assert starts[-1] - starts[-2] == 0.75
+
+
+def test_an_action_cuts_the_pause_after_a_slow_round_short():
+    times = RoundTimes({})
+    times.ended(0.0, 10.0, ok=True)
+    times.wake("metrics", 11.0)
+    assert times.next_at() == 28.0
+    times.wake("action", 12.0)
+    assert times.next_at() == 14.0
+    times.starts(14.0)
+    times.ended(14.0, 15.0, ok=True)
+    times.wake("report", 15.0)
+    assert times.next_at() == 17.0  # or a series of actions would postpone all other rounds
+
+
+def test_slow_queries_are_repeated_less_often():
+    assert [_metrics_pause_s(1.0, took_s) for took_s in (0.0, 0.25, 1.0, 10.0)] == [1.0, 0.75, 2.0, 5.0]
 
 
 def test_a_load_that_timed_out_is_retried(tmp_path, monkeypatch):

@@ -146,6 +146,7 @@ class Election:
         self._starting_since = now
         self._silence_s = rng.uniform(*times.start_timeout)
         self._pongs_count_from = float("-inf")
+        self._received_at = float("-inf")
 
     @property
     def wake_at(self) -> float:
@@ -184,6 +185,7 @@ class Election:
         """The row of the message table that fits, carried out."""
         if source == self.own_id:
             return []
+        self._received_at = now
         self._note_stall(now)
         if message.epoch < self.epoch:
             self.counts["outdated"] += 1
@@ -350,6 +352,12 @@ def _always(_machine: Election, _now: float, _view: View) -> bool:
     return True
 
 
+def _leads_alone(machine: Election, _now: float, view: View) -> bool:
+    """No other node is known or has been heard, so none can have taken over, and none could."""
+    assert isinstance(machine.state, Leader)
+    return not view.peers and not view.resign_requested and machine._received_at < machine.state.since
+
+
 def _view_is_stale(_machine: Election, _now: float, view: View) -> bool:
     return not view.fresh
 
@@ -442,6 +450,7 @@ _TimeOutcome = Callable[[Election, float, View, str], list[Action]]
 
 TIME_TABLE: Final[tuple[tuple[tuple[type[State], ...], _TimeCondition, _TimeOutcome, str], ...]] = (
     # After the deadline the first row that applies; the last column is the counter.
+    ((Leader,), _leads_alone, Election._beat, "ping_all"),
     ((Starting, Electing, Voted, Leader, Follower), _view_is_stale, Election._look_again, "bad_hosts"),
     ((Starting,), _too_early, Election._look_again, "waits"),
     ((Starting, Electing, Voted, Follower), _may_not_stand, Election._wait_again, "may_not_stand"),

@@ -50,6 +50,8 @@ log = logging.getLogger(__name__)
 TOGETHER_S: Final = 0.05  # triggers within this time share a round
 TOGETHER_PER_NODE_S: Final = 0.005  # a small cluster has fewer of them to wait for
 PAUSE: Final = 2.0  # times as long as the round took: so rounds take at most a third of the time
+_ACTION_PAUSE_MAX_S: Final = 2.0  # a client waits for the response
+_METRICS_PAUSE_MAX_S: Final = 5.0  # so that slow results are replaced before they are stale
 BURST_S: Final = 2.0  # of pauses may be owed, so that a change in a quiet cluster never waits
 ACKNOWLEDGEMENT_S: Final = 0.003  # per node: about the time that the leader needs to serve it a schedule
 IDLE_S: Final = 30.0
@@ -78,7 +80,8 @@ class RoundTimes:
         self.reasons[reason] = min(at, self.reasons.get(reason, at))
 
     def next_at(self) -> float:
-        return max(min(self.reasons.values(), default=float("inf")), self.not_before)
+        paced_at = max(min(self.reasons.values(), default=float("inf")), self.not_before)
+        return min(paced_at, self.reasons.get("action", float("inf")) + _ACTION_PAUSE_MAX_S)
 
     def starts(self, now: float) -> str:
         """Begin a round and return its triggers; later ones belong to the next round."""
@@ -87,7 +90,7 @@ class RoundTimes:
         return ", ".join(due)
 
     def ended(self, began: float, now: float, *, ok: bool) -> None:
-        self.not_before = max(self.not_before, began - BURST_S) + (1 + PAUSE) * (now - began)
+        self.not_before = max(min(self.not_before, began), began - BURST_S) + (1 + PAUSE) * (now - began)
         self.wake(*(("time", now + IDLE_S) if ok else ("failure", now + AFTER_FAILURE_S)))
         self.failures_in_row = 0 if ok else self.failures_in_row + 1
         self.failing_since = None if ok else (self.failing_since or began)
@@ -287,7 +290,7 @@ class Rounds:
             else:  # the next update may have the same health query, and must not get this one's result
                 self.metrics.clear()
                 self.node.errors.set("metrics", None)
-            await asyncio.sleep(max(0.05, began + self.node.settings.scheduler.round_interval - time.monotonic()))
+            await asyncio.sleep(_metrics_pause_s(self.node.settings.scheduler.round_interval, time.monotonic() - began))
 
     def _due_at(self, leadership: Leadership) -> float:
         """The first round also waits briefly for the reports of responsive nodes."""
@@ -481,6 +484,11 @@ class Rounds:
         except (SchedulerFailed, SchedulerLoadFailed) as error:
             shadow.error = str(error)
         shadow.last_ms = round_ms(time.monotonic() - began)
+
+
+def _metrics_pause_s(interval_s: float, took_s: float) -> float:
+    """A slow cantal is queried less often, because it also has to report the membership in time."""
+    return max(interval_s - took_s, min(PAUSE * took_s, _METRICS_PAUSE_MAX_S))
 
 
 def _input_text(document: dict[str, Any]) -> msgspec.Raw:

@@ -16,6 +16,7 @@ import msgspec
 
 from manor.verwalter.scheduler.engines import LOG_BYTES_MAX, Result, SchedulerFailed, SchedulerLoadFailed, Sources
 from manor.verwalter.scheduler.worker import (
+    CPU_WAIT_MAX_S,
     LENGTH_BYTES,
     Load,
     Loaded,
@@ -138,7 +139,8 @@ class Runner:
         if self._child is None or self._child.process.returncode is not None:
             await self.close()
             await self.load()
-        answer = await self._ask(RunRequest(document=raw, explain=explain), self._settings.timeout + PATIENCE_S)
+        within_s = self._settings.timeout + CPU_WAIT_MAX_S + PATIENCE_S
+        answer = await self._ask(RunRequest(document=raw, explain=explain), within_s)
         if isinstance(answer, RunSucceeded):
             return answer.result
         assert isinstance(answer, RunFailed)

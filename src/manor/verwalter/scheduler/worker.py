@@ -26,12 +26,14 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.kernel import namespaces, process, syscalls
+from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.scheduler.engines import Result, Run, SchedulerFailed, Sources, engine_of, load
 
 LENGTH_BYTES: Final = 4
 USER: Final = "nobody"
 OPEN_FILES_MAX: Final = 64
 LOOK_EVERY_MS: Final = 20  # at the memory of a run
+CPU_WAIT_MAX_S: Final = 30.0  # so much waiting for a CPU does not count towards the time limit of a run
 _PR_SET_NO_NEW_PRIVS: Final = 38  # linux/prctl.h
 _PAGE: Final = resource.getpagesize()
 
@@ -95,6 +97,7 @@ def main() -> int:
     except (ManorError, OSError, KeyError) as error:
         channel.sendall(pack(RunFailed(error=str(error))))
         return 1
+    preload_msgspec_types()  # or every forked run would do it again
     channel.sendall(pack(Loaded(engine=engine.name, warnings=warnings)))
     message = _receive(channel)
     while message is not None:
@@ -123,7 +126,7 @@ def _run_forked(channel: socket.socket, run: Run, ask: RunRequest, limits: Load)
             following, problem = _receive(channel), "stopped"
             if following is None:
                 problem = "the daemon is gone"
-        elif time.monotonic() > ends_at:
+        elif _is_overdue(child, ends_at):
             problem = f"scheduler exceeded its limit of {limits.timeout_s:g} s"
         elif _resident_bytes(child) - before > limits.memory_bytes:
             problem = _too_much_memory(limits)
@@ -146,6 +149,20 @@ def _run_forked(channel: socket.socket, run: Run, ask: RunRequest, limits: Load)
     finally:
         os.close(result)
     return following
+
+
+def _is_overdue(pid: int, ends_at: float) -> bool:
+    """An overloaded node must still schedule: the round may be the rollback that ends the overload."""
+    late_s = time.monotonic() - ends_at
+    return late_s > 0 and late_s > min(_cpu_wait_s(pid), CPU_WAIT_MAX_S)
+
+
+def _cpu_wait_s(pid: int) -> float:
+    try:
+        with open(f"/proc/{pid}/schedstat", "rb") as file:
+            return int(file.read().split()[1]) / 1e9
+    except (OSError, IndexError):  # it has just exited, or the kernel lacks CONFIG_SCHED_INFO
+        return 0.0
 
 
 def _child(run: Run, ask: RunRequest, limits: Load, result: int) -> None:

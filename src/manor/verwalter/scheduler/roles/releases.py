@@ -33,6 +33,11 @@ def declared_role(declaration: Any, daemons: Iterable[str], commands: Iterable[s
     )
 
 
+def preload_role_readers() -> None:
+    """Build the readers of a usual `role:` section before the worker forks, or every round would build them."""
+    declared_role({"daemons": {"any": {"placement": {}}}, "update": {}}, (), ())
+
+
 @functools.lru_cache(maxsize=1024)  # most releases of a role declare the same
 def _parse(text: str) -> Role:
     return load(text.encode(), "role", Role, VERWALTER).value

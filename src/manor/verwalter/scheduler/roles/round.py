@@ -47,7 +47,7 @@ from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
-from manor.verwalter.scheduler.roles.releases import declaring_versions, takeover_problem
+from manor.verwalter.scheduler.roles.releases import declaring_versions, preload_role_readers, takeover_problem
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import (
     InvalidState,
@@ -77,6 +77,7 @@ MASS_DEATH_EVERY_MS: Final = 10_000  # ... in this time
 def load(sources: Sources) -> Run:
     """Raises ConfigError with the position of every problem."""
     declaration = read_declaration(sources.files["roles.yaml"], f"{sources.directory}/roles.yaml")
+    preload_role_readers()
     return lambda document, explain: run_round(declaration, document, explain=explain)
 
 
