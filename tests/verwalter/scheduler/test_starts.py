@@ -102,6 +102,28 @@ def test_a_failed_hook_rolls_back_without_waiting(play):
     assert role(after(play, 0.5))["failed_versions"]["v2"]["reason"].endswith(": the hook failed")
 
 
+def test_a_release_is_not_blamed_for_the_crashes_of_one_that_a_slow_node_still_runs(play, states):
+    stale = {"image": "crashing", "error": "exited with code 1"}
+
+    def crash(document):
+        document["metrics"]["site.health"] = [{"labels": {}, "value": 9.0}]
+        for node in document["nodes"].values():
+            for instance in node["report"]["instances"].values():
+                if instance["image"] == "next":
+                    instance.update(stale)
+
+    states.update(crashing="failed", next="starting")
+    update(play, "v2", web={"image": "crashing"})
+    assert "v2" in role(after(play, 0.5))["failed_versions"]
+    update(play, "v3", web={"image": "next"})
+    after(play, 0.1)
+    edit_input(play, crash)
+    assert "v3" not in role(after(play, 0.3))["failed_versions"]
+    stale.clear()
+    assert "v3" not in role(after(play, 0.05))["failed_versions"]  # the samples are still the predecessor's
+    assert role(after(play, 0.3))["failed_versions"]["v3"]["reason"] == "its new instances keep failing"
+
+
 def test_a_first_start_on_a_new_volume_is_never_rolled_back(play, states):
     database = {"image": "slow", "named_volumes": ["data"], "patient": True}
     update(play, "v2", db=database)

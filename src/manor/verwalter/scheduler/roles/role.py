@@ -221,6 +221,17 @@ class RoleRound:
             if node is not None and node.state != "dead" and node.mode != "maintenance"
         )
 
+    def has_failing_predecessor(self, daemon: str, slot: str) -> bool:
+        """Whether a live node reports an error for this entry, but with another image than the slot's."""
+        pattern = self._instance_pattern([daemon], slot)
+        image = self.state.slots[slot].daemons[daemon].image
+        return any(
+            one.get("error") and one["image"] not in ("", image) and pattern.fullmatch(name)
+            for node in map(self.nodes.get, self.state.hosts)
+            if node is not None and node.state == "alive"
+            for name, one in (node.instances or {}).items()
+        )
+
     def _instance_pattern(self, daemons: list[str], slot: str) -> re.Pattern[str]:
         entries = "|".join(re.escape(f"{self.sandbox}/{self.entry(daemon, slot)}") for daemon in daemons)
         return re.compile(rf"({entries})(-[0-9]+)?\.[0-9]+")

@@ -23,7 +23,7 @@ from manor.verwalter.scheduler.roles.rollback import fail_update, revert_update
 from manor.verwalter.scheduler.roles.slots import activate, finish
 from manor.verwalter.scheduler.roles.starts import final_failure, initializing_daemon
 from manor.verwalter.scheduler.roles.state import Update
-from manor.verwalter.scheduler.roles.update_health import awaits_health, why_unhealthy
+from manor.verwalter.scheduler.roles.update_health import awaits_health, track_previous_owner, why_unhealthy
 from manor.verwalter.scheduler.roles.watch_judge import why_undecided
 
 IMAGES_WITHIN_MS: Final = 120_000  # then an update does without the nodes that lack the image
@@ -35,6 +35,7 @@ def advance(this: RoleRound) -> None:
     """Let the update go on as far as it may in this round."""
     update, settings = this.state.update, this.role.update
     assert update is not None
+    track_previous_owner(this, update)
     if update.paused_ts is not None:
         this.waits_for = f"paused{f': {update.reason}' if update.reason else ''}"
         if settings.pause_limit is None:

@@ -83,6 +83,7 @@ class Update(_State, kw_only=True):
     reason: str | None = None  # of the rollback or pause
     auto: bool = False
     rollback: bool = False  # it leads to the previous version, at the request of an operator or a watch
+    names_in_use: bool = False  # a node still has failing instances of an earlier release under the new entry names
 
     @property
     def growing(self) -> str:

@@ -15,6 +15,7 @@ from typing import Final
 
 from manor.config.units import parse_duration
 from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
+from manor.verwalter.scheduler.roles.state import Update
 
 FAILURES_MAX: Final = 3.0
 FAILURES: Final = 'sum(increase(lithos_failures_total{{sandbox="{sandbox}",process=~"$new"}}[1m]))'
@@ -47,9 +48,21 @@ def health_query(this: RoleRound) -> dict[str, str]:
     return {f"{this.name}.health": text}
 
 
+def track_previous_owner(this: RoleRound, update: Update) -> None:
+    """A slow node still runs a release that was rolled back. That is retired once it is gone, or after `up-timeout`."""
+    was_in_use = update.names_in_use
+    is_recent = this.now < update.started_ts + this.role.update.up_timeout * 1000
+    daemons = this.changed_daemons(update.target)
+    update.names_in_use = is_recent and any(this.has_failing_predecessor(name, update.target) for name in daemons)
+    if was_in_use and not update.names_in_use:
+        this.state.retired_ts = this.now
+
+
 def _own_samples_only(this: RoleRound, query: str) -> str | None:
     if this.state.retired_ts is None or _NEW_RANGE.search(query) is None:
         return query
+    if this.state.update is not None and this.state.update.names_in_use:
+        return None
     own_ms = this.now - this.state.retired_ts - RETIRED_WITHIN_MS
     if own_ms < WINDOW_MS_MIN:
         this.wake(this.now - own_ms + WINDOW_MS_MIN)
