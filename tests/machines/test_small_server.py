@@ -46,6 +46,11 @@ def check_other_containers(laptop):
         laptop.run(f"manor backup {command}")
 
 
+def check_doctor(laptop):
+    """On a node, `manor` has an AppArmor profile of its own, which the self-test inherits."""
+    assert "a container passed" in laptop.run("ssh ubuntu@node1.example.com sudo manor doctor")
+
+
 def check_large_build_of_a_set_id_image(server, laptop):
     """A step needs more than half of the memory. Its result starts without bubblewrap."""
     (laptop.project / "tool.yaml").write_text(TOOL)
@@ -72,4 +77,5 @@ def test_the_tutorial_with_1_gb_restricted_bubblewrap_sudo_rs_and_rust_coreutils
         follow_tutorial(laptop, package)
         check_other_containers(laptop)
         check_large_build_of_a_set_id_image(server, laptop)
+        check_doctor(laptop)
         assert server.run("dmesg | grep DENIED || true") == ""
