@@ -124,7 +124,11 @@ async def _verify_token(token: str, tokens: Tokens, remote: str, failures: Failu
                 failures.failed(by_name, now)
             failures.failed(by_token, now)
             challenge = {"WWW-Authenticate": "Bearer"}
-            raise HttpProblem(401, "unknown or expired token", headers=challenge)
+            raise HttpProblem(
+                401,
+                "unknown or expired token; get a new one with `manor login` or `manor token create`",
+                headers=challenge,
+            )
     return identity
 
 
