@@ -488,6 +488,7 @@ class ActionResult(Ok, kw_only=True):
 
     message: str | UnsetType = UNSET
     error: str | UnsetType = UNSET
+    volumes: list[str] | UnsetType = UNSET  # for `check_volume_move`: those that move together
 
 
 class ActionQueued(Struct, kw_only=True):

@@ -404,7 +404,8 @@ def test_a_per_node_daemon_does_not_unpin_the_volume_of_another(play, disks):
 
 def test_a_move_is_refused_while_a_third_node_has_a_stale_copy(play, disks):
     settle(play)
-    assert volume_action(play, "check_volume_move", node="n1")["ok"]
+    response = volume_action(play, "check_volume_move", node="n1")
+    assert response["volumes"] == response["message"].split() == ["site/data"]
     disks["n3"].add("data")
     assert "n3 has a stale copy" in volume_action(play, "check_volume_move", node="n1")["error"]
 

@@ -63,6 +63,7 @@ export type ActionResult = {
   ok: boolean
   message?: string
   error?: string
+  volumes?: Array<string>
 }
 
 export type Allowances = {

@@ -273,9 +273,15 @@ class _Round:
             name = found_at(given[key], "role")
             with self.isolated(name) if isinstance(name, str) and name in self.rounds else contextlib.nullcontext():
                 try:
-                    self.answers[key] = {"ok": True, "message": self._apply(given[key])}
+                    self.answers[key] = self._respond(given[key])
                 except ActionRefused as refused:
                     self.answers[key]["error"] = str(refused)
+
+    def _respond(self, action: Any) -> dict[str, Any]:
+        response: dict[str, Any] = {"ok": True, "message": self._apply(action)}
+        if action.get("action") == "check_volume_move":
+            response["volumes"] = self._volume_actions().check_move(str(action["volume"]), str(action["node"]))
+        return response
 
     def _apply(self, action: Any) -> str:
         if not isinstance(action, Mapping) or not isinstance(action.get("role"), str):

@@ -56,7 +56,7 @@ class VolumeActions:
         self._require_access(key, id, host)
         match name:
             case "check_volume_move":
-                return " ".join(self._check_move(key, host))
+                return " ".join(self.check_move(key, host))  # older clients split this
             case "note_volume_save":
                 return self._note_save(key, str(action.get("place"))[:200], str(action.get("size")))
             case "forget_volume":
@@ -142,7 +142,7 @@ class VolumeActions:
         self.pins[key] = begin_generation(pin or self._create(key, host), Event.ADOPTED, host, self.now)
         return f"the copy of {key} on {host} is live"
 
-    def _check_move(self, key: str, host: str) -> list[str]:
+    def check_move(self, key: str, host: str) -> list[str]:
         """The volumes that must move together with this one. Refuses a node on which their users could not run."""
         node, (sandbox, _, name) = self.nodes.get(host), key.partition("/")
         if node is None or (node.state, node.mode) != ("alive", "active"):
