@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -41,6 +42,15 @@ def pytest_sessionstart() -> None:
 def pytest_collection():
     with importing():
         return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    machines = sys.modules.get("tests.demo.machines")
+    if report.failed and machines and (text := machines.journals()):
+        report.sections.append(("the nodes' journals", text))
+    return report
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -18,11 +18,24 @@ from manor.demo.main import CACHE
 from manor.demo.state_file import NoCluster
 
 _LETTERS = itertools.cycle(string.ascii_lowercase)
+_booted: list[Cluster] = []
 
 
 def label() -> str:
     """A name for a new cluster."""
     return f"t{os.getpid() % 1_000_000}{next(_LETTERS)}"
+
+
+def journals() -> str:
+    """The last lines of manor's daemons on the nodes of this process, read from their disks."""
+    command = ["journalctl", "--quiet", "--lines=30", "--unit=lithos", "--unit=verwalter", "--unit=cantal", "--merge"]
+    return "".join(
+        subprocess.run(["chroot", cluster.spec(name).disk, *command], capture_output=True).stdout.decode(
+            errors="replace"
+        )
+        for cluster in _booted
+        for name in cluster.names
+    )
 
 
 @contextlib.contextmanager
@@ -44,7 +57,14 @@ def machines(
             cluster = prepare(cluster)
         with ThreadPoolExecutor() as pool:
             list(pool.map(cluster.start_node, cluster.names))
-        yield cluster
+        _booted.append(cluster)
+        try:
+            yield cluster
+        except Exception:
+            print(journals())
+            raise
+        finally:
+            _booted.remove(cluster)
     finally:
         with contextlib.suppress(NoCluster):
             stopped = Cluster.open(place)
