@@ -4,7 +4,11 @@ import subprocess
 
 import pytest
 
+from manor.compose.local.volumes import LocalMounts
 from manor.compose.orphans import volume_conflicts
+from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.model import Diagnostics
+from manor.compose.service import Service, Target
 from manor.config.errors import ConfigError
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, RootDir, SecretFile
 from manor.vagga.inputs.file_digests import ProjectFiles
@@ -61,6 +65,49 @@ def test_a_file_added_to_a_directory_that_became_an_empty_volume_is_reported(pro
     volumes = project(services).config("app").named_volumes
     warnings = project(services, [f"plugins/{file}"], volumes=volumes).warnings
     assert f"plugins/{file} are not shipped" in warnings if is_reported else warnings == ""
+
+
+@pytest.mark.parametrize("mode", ["rw", "ro"])
+def test_a_file_that_was_once_missing_is_shipped(project, mode):
+    volumes = project({"web": ["./index.html:/index.html"]}).config("web").named_volumes
+    compiled = project({"web": [f"./index.html:/index.html:{mode}"]}, ["index.html"], volumes=volumes)
+    assert (compiled.config("web").named_volumes, shipped(compiled, "web")) == ((), {"index.html"})
+
+
+@pytest.mark.parametrize("was_missing", [False, True])
+def test_a_written_file_that_a_checkout_lacks_does_not_become_a_directory(project, tmp_path, was_missing):
+    services = {"app": ["./app.db:/app.db"]}
+    volumes = project(services).config("app").named_volumes if was_missing else ()
+    volumes += project(services, ["app.db"]).config("app").shipped_volumes
+    (tmp_path / "app.db").unlink()
+    with pytest.raises(ConfigError, match=r"app\.db does not exist"):
+        project(services, volumes=volumes)
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [
+        ("{type: none, o: bind, device: /mnt/media}", "manor sandbox allow shop --write-path /mnt/media`"),
+        ("{type: nfs, device: ':/export'}", "manor volumes load shop/data .* --write-path PATH`"),
+        ("{type: tmpfs, device: tmpfs}", "the service's `tmpfs`"),
+    ],
+)
+def test_a_volume_driver_is_refused_with_its_replacement(tmp_path, options, remedy):
+    services = "services: {app: {image: x, volumes: ['data:/data']}}"
+    with pytest.raises(ConfigError, match=remedy):
+        Compiled(tmp_path, f"{services}\nvolumes: {{data: {{driver_opts: {options}}}}}")
+
+
+def test_a_local_run_reports_a_volume_driver(tmp_path):
+    (tmp_path / "compose.yaml").write_text("""
+services: {app: {image: x, volumes: ["plain:/plain", {type: volume, source: data, target: /w, volume: {subpath: www}}]}}
+volumes: {plain: {driver: local}, data: {driver_opts: {type: none, o: bind, device: /mnt/media}}}
+""")
+    diagnostics = Diagnostics()
+    loaded = load_project(tmp_path, {}, Selection(name="shop"), diagnostics)
+    LocalMounts(Service(name="app", project=loaded, target=Target(), diagnostics=diagnostics), None, tmp_path, {})
+    (warning,) = diagnostics.warnings
+    assert "mount `/mnt/media/www:/w` instead" in str(warning)
 
 
 def test_the_journal_of_a_local_sqlite_database_is_not_shipped(project):

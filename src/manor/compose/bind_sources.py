@@ -36,6 +36,7 @@ _SYSTEM_TREES: Final = (
 _COMMON_PLACES: Final = ("..", "/var/cache", "/var/lib", "/var/log", "/var/www")  # besides /srv, /opt and the like
 _SYSTEM_PATH: Final = re.compile(r"(~|/root|/home(/[^/]+)?)|.*/\.(ssh|gnupg|aws|kube|docker)(/.*)?")
 _FILE_NAME: Final = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|json|xml|env|key|pem|crt|sock|sh|sql|txt|log|db)")
+_PROJECT_FILE_NAME: Final = re.compile(rf"{_FILE_NAME.pattern}|.+\.(html|php|py|rb|properties|sqlite3?)|Caddyfile")
 # Of PostgreSQL, MySQL, MongoDB, Redis and RabbitMQ. Merged into a live database, such files would corrupt it.
 _DATABASE_FILE: Final = re.compile(r"PG_VERSION|ibdata1|WiredTiger|dump\.rdb|appendonly(dir|\.aof)|mnesia")
 
@@ -72,6 +73,10 @@ def volume_for(key: str, *, shipped: bool = False) -> str:
     return f"{words}-{digest.hexdigest()[:6]}"
 
 
+def _is_missing_file(path: Path) -> bool:
+    return not os.path.exists(path) and _PROJECT_FILE_NAME.fullmatch(path.name) is not None
+
+
 def _is_database(directory: Path, names: set[str]) -> bool:
     """PostgreSQL's files may also be in a lone subdirectory: `pgdata`, or `18/docker` from version 18 on."""
     has_one_entry = len(names - PLACEHOLDERS) == 1
@@ -104,7 +109,7 @@ class BindSources:
 
     def is_no_longer_shipped(self, source: Source) -> bool:
         """Whether a volume that was written to has lost its local files. An update would delete the unchanged ones."""
-        return source.kind is Kind.SHIPPED and self._holds_data(source.path)
+        return source.kind is Kind.SHIPPED and self._holds_data(source.path) and not _is_missing_file(source.path)
 
     def unshipped_file(self, source: Source) -> Path | None:
         """A local file in a project directory whose volume gets no files. Other mounts and databases do not count."""
@@ -184,7 +189,10 @@ class BindSources:
         return os.path.relpath(mount.source, self._project.directory)
 
     def _kind(self, path: Path, key: str, *, is_written: bool) -> Kind:
-        if volume_for(key) in self._existing:
+        # A file that was once missing has left a volume, which is a directory and cannot stand for it.
+        is_project_file = path.is_relative_to(self._root) and os.path.isfile(path)
+        is_shipped_file = _is_missing_file(path) and volume_for(key, shipped=True) in self._existing
+        if volume_for(key) in self._existing and not (is_project_file or is_shipped_file):
             return Kind.DATA
         if not path.is_relative_to(self._root):
             return Kind.DATA if is_written and not self._must_be_on_host(path, key) else Kind.HOST

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import shlex
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -102,13 +103,26 @@ def is_paced_by_readiness(service: Service) -> bool:
     return bool(check.test) or any(port.endswith("/tcp") for port in ports.listening_ports(service))
 
 
+def _instead_of_driver(project: Project, key: str) -> str:
+    volume = project.spec.volumes[key]
+    if volume.driver_opts.get("type") == "tmpfs":
+        return "remove this volume, and list its mount point in the service's `tmpfs`"
+    path = shlex.quote(volume.bind_path) if volume.bind_path.startswith("/") else "PATH"
+    load = f"manor volumes load {project.name}/{volume_name(project, key)} DIRECTORY"
+    allow = f"manor sandbox allow {project.name} --write-path {path}"
+    return (
+        f"remove `driver` and `driver_opts`, deploy, and fill the volume with `{load}`;"
+        f" or, for storage on the nodes, run `{allow}` and replace the volume with that path"
+    )
+
+
 def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) -> Data:
     """Check the top-level volumes, and return their backups."""
     backups = {}
     for key, volume in project.spec.volumes.items():
         name, at = volume_name(project, key), project.at("volumes", key)
-        if volume.driver != "local" or volume.driver_opts:
-            diagnostics.error(at, "volume drivers are not supported; mount the storage on the nodes as a host path")
+        if volume.has_driver:
+            diagnostics.error(at, f"volume drivers are not supported; {_instead_of_driver(project, key)}")
         if volume.external and target.volumes is not None and name not in target.volumes:
             diagnostics.error(at, f"the project has no volume `{name}` yet; remove `external` to create it")
         try:

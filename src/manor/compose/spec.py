@@ -266,6 +266,16 @@ class VolumeSpec(_Section, frozen=True, kw_only=True):
     driver_opts: dict[str, str] = {}
     extension: Any = msgspec.field(default=None, name="x-manor")
 
+    @property
+    def has_driver(self) -> bool:
+        return self.driver != "local" or bool(self.driver_opts)
+
+    @property
+    def bind_path(self) -> str:
+        """The host directory that `driver_opts` binds, or an empty string."""
+        options = self.driver_opts.get("o", "").split(",")
+        return self.driver_opts.get("device", "") if "bind" in options or "rbind" in options else ""
+
 
 class FileSpec(_Section, frozen=True, kw_only=True):
     """A top-level secret or config."""

@@ -124,6 +124,15 @@ class LocalMounts:
             self._service.error(key, "this mount is not supported; use a path, or a named volume or a part of one")
         else:
             self._stored[target] = mount
+            self._warn_of_driver(key, mount)
+
+    def _warn_of_driver(self, key: KeyPath, mount: spec.Mount) -> None:
+        volume = self._service.project.spec.volumes.get(mount.source)
+        if volume is None or not volume.has_driver:
+            return
+        path = Path(volume.bind_path or "PATH", mount.volume.subpath or "")
+        problem = f"`driver` and `driver_opts` are ignored, so `{mount.source}` is a local volume that starts empty"
+        self._service.warn(key, f"{problem}; to use existing files, mount `{path}:{mount.target}` instead")
 
     def _allowed(self, key: KeyPath, source: str) -> str | None:
         """Return vagga's name for a host path. As in vagga, a project reaches only what the user's settings allow."""
