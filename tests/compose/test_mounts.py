@@ -1,6 +1,7 @@
 """What a project's paths and volumes become on a cluster."""
 
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
@@ -98,14 +99,19 @@ def test_a_volume_driver_is_refused_with_its_replacement(tmp_path, options, reme
         Compiled(tmp_path, f"{services}\nvolumes: {{data: {{driver_opts: {options}}}}}")
 
 
-def test_a_local_run_reports_a_volume_driver(tmp_path):
+def test_a_local_run_binds_the_device_of_a_volume_unless_it_has_stored_that_volume(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     (tmp_path / "compose.yaml").write_text("""
 services: {app: {image: x, volumes: ["plain:/plain", {type: volume, source: data, target: /w, volume: {subpath: www}}]}}
 volumes: {plain: {driver: local}, data: {driver_opts: {type: none, o: bind, device: /mnt/media}}}
 """)
     diagnostics = Diagnostics()
     loaded = load_project(tmp_path, {}, Selection(name="shop"), diagnostics)
-    LocalMounts(Service(name="app", project=loaded, target=Target(), diagnostics=diagnostics), None, tmp_path, {})
+    service = Service(name="app", project=loaded, target=Target(), diagnostics=diagnostics)
+    vagga = SimpleNamespace(root=tmp_path, settings=SimpleNamespace(external_volumes={"media": "/mnt/media"}))
+    assert LocalMounts(service, vagga, tmp_path, {})._volumes["/w"].path == "/volumes/media/www"
+    (tmp_path / "manor/volumes/shop/data").mkdir(parents=True)
+    LocalMounts(service, vagga, tmp_path, {})
     (warning,) = diagnostics.warnings
     assert "mount `/mnt/media/www:/w` instead" in str(warning)
 

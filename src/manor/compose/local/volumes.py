@@ -14,6 +14,8 @@ import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from manor.compose import spec
 from manor.compose.binds import TIME_ZONE_FILES
 from manor.compose.mounts import (
@@ -122,16 +124,29 @@ class LocalMounts:
                     self._missing.append(Path(path).relative_to("/work"))
         elif mount.type != "volume" or mount.source.startswith(".") or not _is_inside(mount.volume.subpath or "."):
             self._service.error(key, "this mount is not supported; use a path, or a named volume or a part of one")
+        elif path := self._bound_directory(mount):
+            self._add_mount(key, target, replace(mount, type="bind", source=path))
         else:
             self._stored[target] = mount
             self._warn_of_driver(key, mount)
+
+    def _bound_directory(self, mount: spec.Mount) -> str | None:
+        """The host path that a volume's `driver_opts` bind. A local volume that exists already stays in use."""
+        project = self._service.project
+        volume = project.spec.volumes.get(mount.source)
+        stored = volume_directory(project.name) / mount.source
+        if volume is None or not volume.bind_path or stored.exists():
+            return None
+        return os.path.normpath(
+            Path(project.directory, os.path.expanduser(volume.bind_path), mount.volume.subpath or "")
+        )
 
     def _warn_of_driver(self, key: KeyPath, mount: spec.Mount) -> None:
         volume = self._service.project.spec.volumes.get(mount.source)
         if volume is None or not volume.has_driver:
             return
         path = Path(volume.bind_path or "PATH", mount.volume.subpath or "")
-        problem = f"`driver` and `driver_opts` are ignored, so `{mount.source}` is a local volume that starts empty"
+        problem = f"`driver` and `driver_opts` are ignored, so `{mount.source}` is an ordinary local volume"
         self._service.warn(key, f"{problem}; to use existing files, mount `{path}:{mount.target}` instead")
 
     def _allowed(self, key: KeyPath, source: str) -> str | None:
