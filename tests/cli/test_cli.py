@@ -192,7 +192,7 @@ def test_a_repeated_message_of_ssh_is_shown_once(capfd):
     for _ in range(3):
         with pytest.raises(NoConnection):
             agent.get("/v1/health")
-    assert capfd.readouterr().err == "refused while it restarts\n"
+    assert capfd.readouterr().err == "tunnel to node, port 1: refused while it restarts\n"
 
 
 @pytest.mark.parametrize(("words", "token"), [([], "admin.saved"), (["--token-file=ci"], "ci.limited")])

@@ -5,6 +5,7 @@ import select
 import pytest
 
 from manor.http import tunnels
+from manor.http.client import Client, NoConnection
 
 COMMAND = ("sh", "-c", 'while read line; do echo $$; eval "$line"; done')
 
@@ -41,3 +42,15 @@ def test_one_that_has_failed_was_closed_or_was_idle_is_replaced(monkeypatch):
     idle = next_pid()
     monkeypatch.setattr(tunnels, "IDLE_S_MAX", 0)
     assert len({failed, closed, idle, next_pid()}) == 4
+
+
+def test_errors_of_ssh_name_each_node_once(capfd):
+    error = "Stdio forwarding request failed: Session open refused by peer"
+    for node in ("first", "second", "first"):
+        agent = Client("127.0.0.1:1", through=node, ssh=("sh", "-c", f"echo {error} >&2; exit 255"))
+        with pytest.raises(NoConnection):
+            agent.get("/v1/health")
+    assert capfd.readouterr().err.splitlines() == [
+        f"tunnel to first, port 1: {error}",
+        f"tunnel to second, port 1: {error}",
+    ]

@@ -189,7 +189,7 @@ class Client:
         with contextlib.ExitStack() as opened:
             if self.through is not None:
                 command = (*session_command(self.ssh, self.through), "-T", "-W", f"{host}:{port}", "--", self.through)
-                connection.sock = opened.enter_context(tunnel(command))
+                connection.sock = opened.enter_context(tunnel(command, f"tunnel to {self.through}, port {port}: "))
             else:
                 opened.callback(connection.close)
                 try:

@@ -23,13 +23,13 @@ _idle_lock = threading.Lock()
 
 
 class _Tunnel:
-    def __init__(self, command: tuple[str, ...]) -> None:
+    def __init__(self, command: tuple[str, ...], prefix: str) -> None:
         require_programs(command[0])
         self.command, self.used_at = command, time.monotonic()
         self.socket, theirs = socket.socketpair()
         with theirs:
             self._ssh = subprocess.Popen(command, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=subprocess.PIPE)
-        self._relay = threading.Thread(target=_print_errors, args=(self._ssh.stderr,), daemon=True)
+        self._relay = threading.Thread(target=_print_errors, args=(self._ssh.stderr, prefix), daemon=True)
         self._relay.start()
 
     def is_usable(self) -> bool:
@@ -57,9 +57,12 @@ class _Tunnel:
 
 
 @contextlib.contextmanager
-def tunnel(command: tuple[str, ...]) -> Iterator[socket.socket]:
-    """Yield a socket connected to the command. It is used again, unless the block raises or closes it."""
-    taken = _take_idle(command) or _Tunnel(command)
+def tunnel(command: tuple[str, ...], prefix: str = "") -> Iterator[socket.socket]:
+    """Yield a socket connected to the command. It is used again, unless the block raises or closes it.
+
+    `prefix` starts each line of its standard error, because many of ssh's messages name neither host nor port.
+    """
+    taken = _take_idle(command) or _Tunnel(command, prefix)
     try:
         yield taken.socket
     except BaseException:
@@ -86,11 +89,11 @@ def _discard_idle() -> None:
         _idle.pop().discard()
 
 
-def _print_errors(pipe: IO[bytes]) -> None:
+def _print_errors(pipe: IO[bytes], prefix: str) -> None:
     """Pass ssh's messages on, each once: a request is retried many times while a node restarts."""
     with pipe:
         for line in pipe:
-            _print_once(line)
+            _print_once(os.fsencode(prefix) + line)
 
 
 @lru_cache(maxsize=256)
