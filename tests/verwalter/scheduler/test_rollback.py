@@ -187,3 +187,12 @@ def test_a_rollback_to_a_named_version_skips_those_between_and_runs_no_migration
     assert answer_to(play, role="site", action="rollback", version="v4", exact=True)["ok"]
     settle(play)
     assert images(play) == {"site.v4"}
+
+
+def test_a_rollback_to_an_older_version_that_was_rolled_back_runs_no_migration():
+    play = deployed(site(2, update="{steps: [{run: migrate}]}"), "v2", "v3", "v4")
+    for version, migrations in (("v2", 4), ("v4", 5), ("v3", 5)):
+        assert answer_to(play, role="site", action="rollback", version=version, exact=True)["ok"]
+        settle(play)
+        assert images(play) == {f"site.{version}"}
+        assert sum(len(machine.jobs) for machine in play.machines.values()) == migrations

@@ -15,6 +15,7 @@ from manor.verwalter.scheduler.roles import backups, jobs, rollback, slots
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import ClusterState, Failure, Mode, Override, RoleState, Update
+from manor.verwalter.scheduler.versions import version_key
 
 Action = Mapping[str, Any]
 
@@ -131,10 +132,19 @@ def _rollback_to(this: RoleRound, version: str) -> str:
     if this.state.update is not None:
         raise ActionRefused("an update is running; wait until it ends")
     _require_images(this, version)
-    if version not in slots.history(this):  # its migrations may not have run yet
-        return _start_update(this, {"version": version})
+    if version not in slots.history(this):
+        is_older = version_key(version) < version_key(this.state.version)
+        text = _start_update(this, {"version": version})
+        if is_older:  # its migrations may not know the schema; those of a newer one may not have run yet
+            _skip_steps(this)
+        return text
     rollback.roll_back_to(this, version)
     return f"rollback to {version}"
+
+
+def _skip_steps(this: RoleRound) -> None:
+    if this.state.update is not None:
+        this.state.update.step = len(this.role.steps)
 
 
 def _require_images(this: RoleRound, version: str) -> None:
