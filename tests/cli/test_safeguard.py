@@ -204,3 +204,17 @@ def test_old_nodes_get_no_backup_option_that_they_reject(acme, option):
     check({"schedule": "every 1h"})
     with pytest.raises(DeployFailed, match=r"manor on node1 is too old for a backup.*; run `manor setup`"):
         check(option)
+
+
+def test_another_env_file_than_the_running_release_had_is_questioned(acme, monkeypatch):
+    cluster = Cluster(acme)
+    cluster.safeguard = Safeguard(cluster, acme, OnHazard.WARN, cluster, [acme / "staging.env"])
+    cluster.safeguard.check_roles(["shop"])
+    assert not cluster.said  # the running release recorded none
+    cluster.responses["/v1/releases/shop"]["v1"] = origin_of(cluster.check_built("data")[1])
+    cluster.safeguard.check_roles(["shop"])
+    assert not cluster.said
+    assert "of staging.env, and would get those of .env" in cluster.check(acme, reaction=OnHazard.REFUSE)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("n"))
+    with pytest.raises(DeployFailed, match="nothing was deployed"):
+        cluster.check(acme, reaction=OnHazard.ASK)

@@ -131,7 +131,8 @@ def _refuse_unplaceable(options: argparse.Namespace, lines: list[str], display: 
 def _safeguard(options: argparse.Namespace, reads: CachedReads, directory: Path, display: Display) -> Safeguard:
     given = vars(options)  # callers of `deploy` from before these options do not set them
     may_ask = not (given.get("yes") or options.json or options.dry_run)
-    return Safeguard(reads, directory, choose_reaction(strict=given.get("strict", False), may_ask=may_ask), display)
+    reaction = choose_reaction(strict=given.get("strict", False), may_ask=may_ask)
+    return Safeguard(reads, directory, reaction, display, given.get("env_file") or ())
 
 
 def deploy_compose(

@@ -19,6 +19,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         directory: the project's place in the repository; empty at its top.
         dirty: tracked files had uncommitted changes.
         root_commit: the first commit, which identifies a repository without a remote.
+        env_files: the paths given with `--env-file`, relative to the project. None if not recorded.
     """
 
     deployer: str
@@ -31,6 +32,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     committed_at: int | None = None
     dirty: bool = False
     root_commit: str | None = None
+    env_files: list[str] | None = None
 
 
 def origin_of(release: Mapping[str, Any]) -> Origin | None:

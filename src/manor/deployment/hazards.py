@@ -48,6 +48,16 @@ def stale_checkout(name: str, ours: Origin, theirs: Origin, distance: Distance) 
     )
 
 
+def env_files_changed(name: str, ours: Origin, theirs: Origin) -> str | None:
+    if ours.env_files is None or theirs.env_files is None or ours.env_files == theirs.env_files:
+        return None
+    before, now = (", ".join(origin.env_files or [".env"]) for origin in (theirs, ours))
+    return (
+        f"`{name}` was deployed with the variables of {before}, and would get those of {now}. "
+        "If these belong to another environment, check -p and --env-file"
+    )
+
+
 def volumes_replaced(name: str, left: Collection[str], empty: Collection[str]) -> str | None:
     if not left or not empty:
         return None

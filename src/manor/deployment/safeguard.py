@@ -56,14 +56,18 @@ def fetch_origins(agent: Client | CachedReads, role: str) -> dict[str, Origin | 
 class Safeguard:
     """The checks of one deployment of the project in `directory`. Methods raise DeployFailed to stop it."""
 
-    def __init__(self, reads: CachedReads, directory: Path, reaction: OnHazard, display: Display) -> None:
+    def __init__(
+        self, reads: CachedReads, directory: Path, reaction: OnHazard, display: Display, env_files: Iterable[Path] = ()
+    ) -> None:
+        self._env_files = [os.path.relpath(file, directory) for file in env_files]
         self._reads, self._directory, self._reaction, self._display = reads, directory, reaction, display
         self._records_origin: set[str] = set()  # roles; an older node would count the origin as a change
         self._given_up: set[tuple[str, str]] = set()  # role and volume, already reported
 
     @cached_property
     def _origin(self) -> Origin:
-        return read_origin(self._directory)
+        env_files = [] if self._env_files == [".env"] else self._env_files
+        return msgspec.structs.replace(read_origin(self._directory), env_files=env_files)
 
     def check_roles(self, names: Iterable[str]) -> None:
         """Check native roles before the build. Only their images tell which volumes they use."""
@@ -109,6 +113,11 @@ class Safeguard:
             hazard = hazards.stale_checkout(name, self._origin, theirs, distance)
         if hazard is not None:
             yield hazard
+        if running and (changed := hazards.env_files_changed(name, self._origin, theirs)):
+            if self._reaction is OnHazard.REFUSE:  # a pipeline may use a new temporary file each time
+                self._display.say(f"warning: {changed}")
+            else:
+                yield changed
 
     def _volume_hazards(self, name: str, volumes: Collection[str], kept: Collection[str]) -> Iterator[str]:
         role = self._role(name)

@@ -477,6 +477,7 @@ export type Origin = {
   committed_at?: number | null
   dirty?: boolean
   root_commit?: string | null
+  env_files?: Array<string> | null
 }
 
 export type OutputLine = {
