@@ -369,4 +369,5 @@ def test_a_rollback_goes_to_the_named_version_or_nowhere():
     with pytest.raises(DeployFailed, match="do not keep a release v0; they keep v3, v2, v1"):
         start_rollbacks(agent, ["site"], "v0", LinesDisplay())
     assert start_rollbacks(agent, ["site"], "v1", LinesDisplay()) == {"site": "v1"}
+    assert start_rollbacks(agent, ["site"], "v3", LinesDisplay()) == {"site": "v3"}  # runs already
     assert sent == [{"role": "site", "action": "rollback", "version": "v1", "exact": True}]

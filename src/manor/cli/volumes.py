@@ -57,7 +57,8 @@ class Volumes:
         found = [one for key, one in self._all.items() if name in (key, key.partition("/")[2])]
         if len(found) != 1:
             known = ", ".join(sorted([*self._all, *self._unwritten])) or "none"
-            raise ManorError(f"{'ambiguous' if found else 'unknown'} volume `{name}`; there are: {known}")
+            remedy = "" if found else "; a new volume exists only after `manor deploy`"
+            raise ManorError(f"{'ambiguous' if found else 'unknown'} volume `{name}`; there are: {known}{remedy}")
         return found[0]
 
     def _live_node(self, volume: VolumeInfo) -> str:

@@ -27,6 +27,9 @@ def start_rollbacks(
     targets = {name: _target(name, present.get(name) or {}, version) for name in names}
     for name, target in targets.items():
         role = present[name]
+        if target == role["version"] and not role.get("update"):
+            show_row(display, name, f"{target} is the current release already")
+            continue
         if dry_run:
             display.say(f"{name}: would roll back to {target}")
             continue
