@@ -124,6 +124,21 @@ def test_a_release_is_not_blamed_for_the_crashes_of_one_that_a_slow_node_still_r
     assert role(after(play, 0.3))["failed_versions"]["v3"]["reason"] == "its new instances keep failing"
 
 
+def test_a_crash_loop_fails_an_update_although_cantal_does_not_respond(play, states, restarts):
+    def crash(document):
+        document["metrics"].pop("site.health", None)
+        document["metrics_errors"]["site.health"] = "no response"
+        for node in document["nodes"].values():
+            for instance in node["report"]["instances"].values():
+                instance["crash_loop"] = instance["image"] == "crashing"
+
+    states.update(crashing="starting")
+    restarts.update(crashing=4)
+    edit_input(play, crash)
+    update(play, "v2", web={"image": "crashing"})
+    assert role(after(play, 0.5))["failed_versions"]["v2"]["reason"] == "its new instances keep failing"
+
+
 def test_a_first_start_on_a_new_volume_is_never_rolled_back(play, states):
     database = {"image": "slow", "named_volumes": ["data"], "patient": True}
     update(play, "v2", db=database)

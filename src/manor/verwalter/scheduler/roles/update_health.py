@@ -15,6 +15,7 @@ from typing import Final
 
 from manor.config.units import parse_duration
 from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
+from manor.verwalter.scheduler.roles.starts import reported_instances
 from manor.verwalter.scheduler.roles.state import Update
 
 FAILURES_MAX: Final = 3.0
@@ -88,7 +89,21 @@ def why_unhealthy(this: RoleRound) -> str | None:
         if health is None:  # `increase` extrapolates, so the value is no whole number
             return "its new instances keep failing"
         return f"{value:g} failures, at most {most:g} are allowed"
+    if health is None and _has_crash_loop(this):
+        return "its new instances keep failing"
     return None
+
+
+def _has_crash_loop(this: RoleRound) -> bool:
+    """By the nodes' own reports. A crash loop can overload a small node until its metrics no longer arrive."""
+    update = this.state.update
+    if update is None or f"{this.name}.health" not in this.troubles:
+        return False
+    return any(
+        instance.get("crash_loop") and instance["restarts"] > FAILURES_MAX and instance["since"] >= update.started_ts
+        for daemon in this.changed_daemons(update.target)
+        for _, instance in reported_instances(this, daemon, update.target)
+    )
 
 
 def awaits_health(this: RoleRound) -> bool:
