@@ -249,3 +249,13 @@ def test_a_crash_loop_that_has_stopped_fails_nothing():
         "v2, 0 of 1 ready; the crash loop of web began earlier; see `manor status`",
     )
     assert unsettled_version(READY) is None
+
+
+def test_the_last_lines_of_a_busy_node_come_on_a_later_page():
+    class BusyNode:
+        def get(self, path, kind):
+            if "after=cursor" in path:
+                return kind([OutputLine(1, "web-b.0", "no such file")], "end")
+            return kind([], "cursor", more=True)
+
+    assert process_log_lines(BusyNode(), "shop", "a", [""]) == "\n    a web-b.0: no such file"

@@ -36,7 +36,6 @@ def follow_tutorial(laptop, package):
     visits = [output.strip() for output in outputs if ", visitor" in output]
     assert visits == ["Hello, visitor 1", "Welcome, visitor 2", "Hello, visitor 3"]
     assert any("building on node1" in output for output in outputs)
-    assert laptop.outdated == []
 
 
 def check_other_containers(laptop):
@@ -79,3 +78,4 @@ def test_the_tutorial_with_1_gb_restricted_bubblewrap_sudo_rs_and_rust_coreutils
         check_large_build_of_a_set_id_image(server, laptop)
         check_doctor(laptop)
         assert server.run("dmesg | grep DENIED || true") == ""
+        assert laptop.outdated == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,6 +16,7 @@ from manor.verwalter.api.output_page import OutputLine, OutputPage
 
 NODES_AT_ONCE: Final = 16
 LAST_LINES: Final = 10
+_PAGES_MAX: Final = 20  # a busy node returns empty pages until its search is done
 _START_MARKER: Final = re.compile(r'(\S+ )?----- Starting ".* -----')  # as lithos writes them to a log
 _END_MARKER: Final = re.compile(r'(\S+ )?----- Process ".* -----')
 
@@ -63,11 +65,17 @@ def process_log_lines(
 
     def ask(place: tuple[str, str]) -> tuple[str, list[OutputLine]]:
         node, entry = place
-        try:
-            part = read_output(agent, name, node, last=3 * LAST_LINES, **({"process": entry} if entry else {}))
-        except ClientError:
-            return node, []
-        return node, part.lines
+        process = {"process": entry} if entry else {}
+        position: dict[str, object] = {"last": 3 * LAST_LINES}
+        lines: list[OutputLine] = []
+        with contextlib.suppress(ClientError):
+            for _ in range(_PAGES_MAX):
+                page = read_output(agent, name, node, **position, **process)
+                lines += page.lines
+                if not page.more:
+                    break
+                position = {"after": page.next}
+        return node, lines
 
     preload_msgspec_types()
     with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
