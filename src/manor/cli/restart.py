@@ -10,7 +10,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.served_routes import check_served
-from manor.deployment.services import ClusterView, pick_services
+from manor.deployment.services import ClusterView, ServiceStatus, long_running
 from manor.deployment.updates import send_action
 from manor.http.client import Client
 from manor.verwalter.models import RoleInfo
@@ -25,12 +25,26 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> None:
     project, names = context.project.services(context.options.names)
-    if len(names) != 1:  # the scheduler checks a single name
-        services = pick_services(ClusterView.fetch(context.agent).services(project), names, project)
-        names = [service.service for service in services if names or service.instances]
+    view = ClusterView.fetch(context.agent)
+    known = view.services(project) if project in view.projects else {}
+    if len(names) != 1 or names[0] in known:  # a custom scheduler may know other names
+        services = long_running(view, project, names)
+        skipped = [_describe_skipped(service) for service in services if not service.instances]
+        running = [service.service for service in services if service.instances]
+        if skipped and (names or not running):
+            raise ManorError(f"nothing was restarted: {'; '.join(skipped)}")
+        for reason in skipped:
+            context.warn(f"not restarted: {reason}")
+        names = running
     for name in names:
         _restart(context.agent, project, name)
     check_served(context.agent, project, context.warn, names)
+
+
+def _describe_skipped(service: ServiceStatus) -> str:
+    if service.manual_count == 0:
+        return f"`{service.service}` is stopped (use `manor start {service.service}`)"
+    return f"`{service.service}` has no instances ({service.error or 'see `manor ps`'})"
 
 
 def _restart(agent: Client, project: str, service: str) -> None:

@@ -1,0 +1,48 @@
+"""`manor restart` reports success only for services that have instances to replace."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from manor.cli import restart
+from manor.config.errors import ManorError
+from manor.deployment.services import ServiceStatus
+
+SERVICES = {
+    "db": {"state": "running", "instances": [object()]},
+    "web": {"state": "starting", "error": "waits for migrate"},
+    "worker": {"state": "stopped", "manual_count": 0},
+    "migrate": {"state": "job"},
+}
+
+
+def run(monkeypatch, names, deployed):
+    """Return the warnings, and then the restarted services."""
+    events = []
+    services = {name: ServiceStatus(project="shop", service=name, **SERVICES[name]) for name in deployed}
+    view = SimpleNamespace(projects=["shop"], services=lambda _: services)
+    monkeypatch.setattr(restart.ClusterView, "fetch", lambda _: view)
+    monkeypatch.setattr(restart, "_restart", lambda _agent, _project, name: events.append(name))
+    monkeypatch.setattr(restart, "check_served", lambda *_: None)
+    project = SimpleNamespace(services=lambda names: ("shop", names))
+    restart._run(SimpleNamespace(project=project, options=SimpleNamespace(names=names), agent=None, warn=events.append))
+    return events
+
+
+@pytest.mark.parametrize(
+    ("names", "deployed", "cause"),
+    [
+        (["web"], SERVICES, "waits for migrate"),
+        (["db", "worker"], SERVICES, "manor start worker"),
+        (["migrate"], SERVICES, "is a job"),
+        ([], ["web", "migrate"], "nothing was restarted"),
+    ],
+)
+def test_a_service_without_instances_is_refused(monkeypatch, names, deployed, cause):
+    with pytest.raises(ManorError, match=cause):
+        run(monkeypatch, names, deployed)
+
+
+def test_restarting_a_project_names_what_it_skips(monkeypatch):
+    warning = "not restarted: `web` has no instances (waits for migrate)"
+    assert run(monkeypatch, [], ["db", "web", "migrate"]) == [warning, "db"]
