@@ -275,3 +275,17 @@ def test_an_invalid_owner_of_a_tmpfs_is_refused(tmp_path, option):
 def test_a_renamed_service_does_not_share_a_written_directory_with_its_former_self(existing, is_refused):
     current, release = ({"daemons": {name: {"shipped_volumes": ["data"]}}} for name in ("db", "postgres"))
     assert any(volume_conflicts(release, current, {"db": "daemons"}, existing)) == is_refused
+
+
+def local_mounts(root, volumes, diagnostics):
+    (root / "compose.yaml").write_text(f"services: {{app: {{image: x, volumes: {volumes}}}}}\nvolumes: {{code: }}")
+    loaded = load_project(root, {}, Selection(name="shop"), diagnostics)
+    service = Service(name="app", project=loaded, target=Target(), diagnostics=diagnostics)
+    return LocalMounts(service, SimpleNamespace(root=root, settings=SimpleNamespace(external_volumes={})), root, {})
+
+
+def test_a_local_run_names_the_settings_file_that_it_reads(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", "/elsewhere")
+    local_mounts(tmp_path, ["/mnt/media:/media"], diagnostics := Diagnostics())
+    (error,) = diagnostics.errors
+    assert "in /elsewhere/vagga/settings.yaml" in str(error)

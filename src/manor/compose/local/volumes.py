@@ -40,7 +40,7 @@ from manor.vagga.image_store.store import Store
 from manor.vagga.inputs.path_rules import normal
 from manor.vagga.project.loader import Project
 from manor.vagga.project.volumes import BindRO, BindRW, Sources, Tmpfs, Volume
-from manor.vagga.settings import expanded
+from manor.vagga.settings import expanded, user_file
 
 
 class _OwnPath(Volume, frozen=True, kw_only=True):
@@ -158,7 +158,7 @@ class LocalMounts:
         for name, directory in {"/work": str(self._project.root), **external}.items():
             if real.is_relative_to(directory := os.path.realpath(directory)):
                 return str(name / real.relative_to(directory))
-        remedy = f"allow it with `external-volumes: {{ NAME: {real} }}` in ~/.config/vagga/settings.yaml"
+        remedy = f"allow it with `external-volumes: {{ NAME: {real} }}` in {user_file()}"
         self._service.error(key, f"{source} is outside of the project; {remedy}")
         return None
 

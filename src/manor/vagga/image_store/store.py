@@ -26,6 +26,7 @@ from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import UNFINISHED, remove_tree, write_whole
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.settings import user_file
 from manor.vagga.warm_start.plan_cache import cache_directory
 
 if TYPE_CHECKING:
@@ -252,7 +253,7 @@ class Store:
 
 def storage_problem(base: Path, cause: str) -> PreparationError:
     """Return the error for a file system that images cannot be stored on."""
-    remedy = "set `storage-dir` in ~/.config/vagga/settings.yaml to a directory on a local disk (in Docker, a volume)"
+    remedy = f"set `storage-dir` in {user_file()} to a directory on a local disk (in Docker, a volume)"
     return PreparationError(f"the file system of {base} {cause}; {remedy}")
 
 
