@@ -289,3 +289,16 @@ def test_a_local_run_names_the_settings_file_that_it_reads(tmp_path, monkeypatch
     local_mounts(tmp_path, ["/mnt/media:/media"], diagnostics := Diagnostics())
     (error,) = diagnostics.errors
     assert "in /elsewhere/vagga/settings.yaml" in str(error)
+
+
+@pytest.mark.parametrize("is_filled", [True, False])
+def test_a_local_run_adds_mount_points_to_a_read_only_volume_unless_it_awaits_a_seed(tmp_path, monkeypatch, is_filled):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.setattr("manor.compose.local.volumes.run_in_user_namespace", lambda _, work: work(None))
+    (code := tmp_path / "manor/volumes/shop/code").mkdir(parents=True)
+    if is_filled:
+        (code / "index.php").touch()
+    volumes = ["code:/www:ro", "/www/pub/static", "./media:/www/media", "./compose.yaml:/www/file"]
+    local_mounts(tmp_path, volumes, Diagnostics()).prepare(tmp_path, (), None)
+    found = {str(path.relative_to(code)) for path in code.rglob("*")}
+    assert found == ({"index.php", "pub", "pub/static", "media"} if is_filled else set())

@@ -140,6 +140,13 @@ def test_mount_points_resolve_inside_the_container(machine, image):
         run(machine, "true", "volumes: {/system: !Tmpfs {}}")
 
 
+def test_a_read_only_volume_gets_the_mount_points_that_it_lacks(machine, image):
+    run(machine, "touch /www/index", "volumes: {/www: !Volume {name: code}}")
+    volumes = "volumes: {/www: !Volume {name: code, read-only: true}, /www/pub/static: !Volume {name: static}}"
+    script = "touch /www/pub/static/x /www/pub/x 2>&1; ls /www/pub/static"
+    assert run(machine, script, volumes) == ["touch: /www/pub/x: Read-only file system", "x"]
+
+
 def test_image_paths_are_mounted_read_only_even_from_under_a_volume(machine, image):
     (image / "data/site").mkdir()
     (image / "data/site/conf").write_text("text\n")

@@ -32,7 +32,7 @@ from manor.config.errors import ManorError
 from manor.container.launch import open_source
 from manor.container.plan import Mount
 from manor.kernel import rooted_paths
-from manor.lithos.instance.data_volumes import give_unused_volume
+from manor.lithos.instance.data_volumes import add_mount_point, give_unused_volume
 from manor.lithos.instance.own_ids import closing_fd
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.id_ranges import Maps
@@ -97,19 +97,35 @@ class LocalMounts:
         stored |= {_resolve(image, target): mount for target, mount in self._stored.items()}
         seeds: list[tuple[Path, str | None]] = []
         parts: dict[str, tuple[Path, str]] = {}  # by mount point
+        read_only: dict[str, Path] = {}
         for target, mount in stored.items():
             if target not in volumes:
                 anonymous = f"{self._service.name}+{hashlib.sha256(os.fsencode(target)).hexdigest()[:12]}"
                 place = volume_directory(self._service.project.name) / (mount.source or anonymous)
                 if mount.volume.subpath:
                     parts[target] = (place, mount.volume.subpath)
+                if mount.read_only:
+                    read_only[target] = place
                 seeds.append((place, None if mount.volume.nocopy or mount.volume.subpath else target))
                 volumes[target] = _OwnPath(path=place, read_only=mount.read_only)
         if seeds:
             run_in_user_namespace(maps, lambda _: _create_volumes(image, seeds, [*parts.values()], owner))
         for target, (place, subpath) in parts.items():
             volumes[target] = _OwnPath(path=_open_part(maps, place, subpath), read_only=stored[target].read_only)
+        for target, volume in volumes.items():
+            above = next((str(parent) for parent in Path(target).parents if str(parent) in volumes), "")
+            if above in read_only and self._is_directory(volume):
+                inner = os.path.join(stored[above].volume.subpath or "", os.path.relpath(target, above))
+                _add_mount_point(maps, read_only[above], inner)
         return volumes
+
+    def _is_directory(self, volume: Volume) -> bool:
+        """Whether a mount is known to be a directory. Paths outside of the project are not looked up."""
+        if isinstance(volume, _OwnPath):
+            return volume.path.is_dir()
+        if isinstance(volume, BindRO | BindRW) and Path(volume.path).is_relative_to("/work"):
+            return (self._project.root / Path(volume.path).relative_to("/work")).is_dir()
+        return isinstance(volume, Tmpfs)
 
     def _add_mount(self, key: KeyPath, target: str, mount: spec.Mount) -> None:
         if mount.type == "tmpfs" and mount.read_only:
@@ -184,6 +200,10 @@ class LocalMounts:
 
 def _is_inside(subpath: str) -> bool:
     return not subpath.startswith("/") and ".." not in subpath.split("/")
+
+
+def _add_mount_point(maps: Maps, volume: Path, path: str) -> None:
+    run_in_user_namespace(maps, lambda _: add_mount_point(volume, path))
 
 
 def _open_part(maps: Maps, volume: Path, subpath: str) -> Path:

@@ -71,6 +71,21 @@ def _open_subpath(top: int, subpath: str | None) -> int:
     return open_beneath_no_symlinks(top, reached, os.O_PATH)
 
 
+def add_mount_point(volume: Path, path: str) -> None:
+    """Create a directory for a mount inside a volume that is mounted read-only. The mount reports a failure.
+
+    An empty volume stays empty: otherwise no other service's image would seed it.
+    """
+    with contextlib.suppress(OSError), closing_fd(os.open(volume, os.O_DIRECTORY)) as top:
+        if not _is_empty(top):
+            os.close(_open_subpath(top, os.path.normpath(path)))
+
+
+def seeding_directory(place: HostPath) -> Path:
+    """Return the directory in which a volume's seed is prepared. It is locked meanwhile."""
+    return Path(place.base, ".seeding", hashlib.blake2b(os.fsencode(place.beneath), digest_size=12).hexdigest())
+
+
 def make_volumes_dir(base: Path) -> None:
     base.mkdir(mode=VOLUMES_DIR_MODE, parents=True, exist_ok=True)
     if stat.S_IMODE(base.stat().st_mode) != VOLUMES_DIR_MODE:
@@ -80,7 +95,7 @@ def make_volumes_dir(base: Path) -> None:
 def ensure_volume(place: HostPath, seed: int | None, first_id: int) -> None:
     """Create a volume if it is missing, and fill an empty one from the directory `seed`. Raises OSError."""
     base, volume = Path(place.base), Path(place.path)
-    scratch = base / ".seeding" / hashlib.blake2b(os.fsencode(place.beneath), digest_size=12).hexdigest()
+    scratch = seeding_directory(place)
     make_volumes_dir(base)
     scratch.mkdir(parents=True, exist_ok=True)
     volume.parent.mkdir(parents=True, exist_ok=True)

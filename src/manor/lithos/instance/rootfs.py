@@ -8,6 +8,7 @@ lead to the host.
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import os
 import posixpath
@@ -25,6 +26,7 @@ from manor.delivery.layers import LAYER_FILE
 from manor.delivery.named_pipes import PIPES_FILE
 from manor.delivery.privileges import PRIVILEGES_FILE
 from manor.kernel import cgroups, mounts
+from manor.kernel.files import locked_directory
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
 from manor.kernel.rooted_paths import make_directories_inside, open_inside, open_parent_inside
 from manor.lithos.errors import StartRefused
@@ -37,7 +39,7 @@ from manor.lithos.formats.container import (
     Tmpfs,
     reserved_mount_point,
 )
-from manor.lithos.instance.data_volumes import prepare_volume
+from manor.lithos.instance.data_volumes import add_mount_point, prepare_volume, seeding_directory
 from manor.lithos.instance.disk_layer import mount_disk_layer
 from manor.lithos.instance.host import CONTROLLERS, fill_devices
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, Layer, mount_overlay
@@ -77,7 +79,7 @@ def assemble_rootfs(
     mount_overlay(prepared.image, first_id, attributes, _mount_changes(instance, stage), below)
     shm: Mount = ("tmpfs", None, SHM, 0o1777, SHM_BYTES)
     with closing_fd(os.open(ROOT, os.O_PATH)) as fd, contextlib.ExitStack() as opened:
-        root = _Root(fd, first_id)
+        root = _Root(fd, first_id, instance.volumes)
         root.make_system_directories()
         if instance.container.networks:
             root.link_mount_table()
@@ -185,8 +187,9 @@ def _mount_changes(instance: Instance, stage: Path) -> str:
 class _Root:
     """The mounted overlay. What it lacks is created as the container's root; the host's has no id in a volume."""
 
-    def __init__(self, fd: int, first_id: int) -> None:
+    def __init__(self, fd: int, first_id: int, volumes: tuple[PlannedVolume, ...]) -> None:
         self._fd = fd
+        self._volumes = volumes
         self._first_id = first_id
         self._path = os.readlink(f"/proc/self/fd/{fd}")
 
@@ -225,12 +228,26 @@ class _Root:
             with self._as_container_root():
                 return os.open(name, flags, 0o644, dir_fd=parent)
 
+    def _add_to_read_only_volume(self, path: str) -> None:
+        above = volume_above(self._volumes, path)
+        if above is None or above.host is None or not isinstance(above.volume, DataVolume):
+            return
+        if above.volume.read_only and not above.volume.ship:
+            inner = posixpath.join(above.volume.subpath or "", posixpath.relpath(path, above.mount_point))
+            with locked_directory(seeding_directory(above.host)):
+                add_mount_point(Path(above.host.path), inner)
+
     @contextlib.contextmanager
     def mount_point(self, path: str, *, is_file: bool = False) -> Iterator[int]:
         try:
+            if not is_file:
+                self._add_to_read_only_volume(path)
             fd = self._open_file(path) if is_file else self.open_directory(path)
         except OSError as error:
-            raise StartRefused(f"cannot create the mount point `{path}`: {error.strerror}") from error
+            problem = f"cannot create the mount point `{path}`: {error.strerror}"
+            if error.errno == errno.EROFS and (above := volume_above(self._volumes, path)):
+                problem += f"; create it in what is mounted at `{above.mount_point}`, or make that mount writable"
+            raise StartRefused(problem) from error
         with closing_fd(fd):
             resolved = os.readlink(f"/proc/self/fd/{fd}").removeprefix(self._path)
             if not resolved or reserved_mount_point(resolved):
