@@ -5,12 +5,22 @@ import shlex
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
+
 from manor.backup.config import BackupSettings
+from manor.backup.model import BackupFailed
 from manor.backup.protocol import Response
 from manor.cli import backup_enable
+from manor.config.errors import ManorError
 
 
-def test_the_key_of_a_replaced_repository_is_saved_and_the_printed_command_switches_back(monkeypatch, tmp_path):
+@pytest.fixture
+def warnings():
+    return []
+
+
+@pytest.fixture
+def enable(warnings, monkeypatch, tmp_path):
     record = SimpleNamespace(id="cluster", backups=BackupSettings())
     survey = SimpleNamespace(logins={"node1": "node1"}, configured=["node1"])
     for name, stand_in in {
@@ -25,16 +35,52 @@ def test_the_key_of_a_replaced_repository_is_saved_and_the_printed_command_switc
     cluster = SimpleNamespace(directory=tmp_path, file=None, remote=str)
     parser = argparse.ArgumentParser()
     backup_enable.enable_arguments(parser)
-    warnings = []
 
     def enable(*words):
         options = parser.parse_args(words)
         backup_enable.enable(SimpleNamespace(options=options, cluster=cluster, display=None, warn=warnings.append))
         return record.backups.config.repository
 
+    return enable
+
+
+def test_the_key_of_a_replaced_repository_is_saved_and_the_printed_command_switches_back(enable, warnings):
     first = enable("/mnt/my backups")
     assert enable("/mnt/my backups") == first and warnings == []
     assert enable("/mnt/typo").key != first.key
     words = shlex.split(warnings[0].split("`")[1])[3:]
     assert Path(words[-1]).stat().st_mode & 0o777 == 0o600
     assert enable(*words) == first
+
+
+def test_repeating_it_saves_a_lost_key_without_printing_it(enable, capsys):
+    key = enable("/mnt/backups").key
+    capsys.readouterr()
+    enable("/mnt/backups")
+    output = capsys.readouterr().out
+    assert key not in output
+    assert Path(output.splitlines()[0].split(" saved in ")[1]).read_text() == f"{key}\n"
+
+
+def test_a_vanished_repository_is_reported(enable, warnings, monkeypatch):
+    enable("/mnt/backups")
+    monkeypatch.setattr(backup_enable, "call", lambda *_: Response(id="another"))
+    enable("/mnt/backups")
+    assert "earlier backups are no longer at /mnt/backups" in warnings[0]
+
+
+def test_the_key_file_may_hold_the_printed_lines(enable, monkeypatch, tmp_path):
+    def call(remote, request):
+        if request.repository.key != "5b17":
+            raise BackupFailed("wrong_key", "wrong password")
+        return Response(id="one")
+
+    monkeypatch.setattr(backup_enable, "call", call)
+    (file := tmp_path / "key").write_text("recovery key: 5b17\nKeep it outside the cluster.\n")
+    assert enable("/mnt/backups", f"--key-file={file}").key == "5b17"
+
+
+def test_a_public_ssh_key_is_refused(enable, tmp_path):
+    (file := tmp_path / "id.pub").write_text("ssh-ed25519 AAAAC3Nz me@laptop\n")
+    with pytest.raises(ManorError, match="names a public key"):
+        enable("sftp:me@storage:/backups", f"--ssh-key={file}", f"--known-hosts={file}")

@@ -216,3 +216,16 @@ def test_a_kernel_is_pending_until_the_next_boot(tmp_path, monkeypatch):
     assert not pending_reboot.is_reboot_pending(tmp_path)
     (tmp_path / "run/reboot-required").touch()
     assert pending_reboot.is_reboot_pending(tmp_path)
+
+
+def test_an_interruption_needs_no_leader_while_one_of_two_nodes_is_down(cluster, monkeypatch):
+    world = cluster(WEB, 2)
+
+    def interrupt(*_):
+        world.send = lambda *_: pytest.fail("this action would wait for a leader")
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(node_reboot.RollingReboot, "_reboot", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        world.reboot("n2")
+    assert world.modes()["n2"] == "drain"

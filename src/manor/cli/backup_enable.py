@@ -76,6 +76,8 @@ def _repository(options: argparse.Namespace, known: Repository) -> Repository:
         ssh_key, known_hosts = _read(options.ssh_key, known.ssh_key), _read(options.known_hosts, known.known_hosts)
         if not (ssh_key and known_hosts):
             raise ManorError("an SFTP repository needs --ssh-key and --known-hosts")
+        if re.match(r"(ssh|ecdsa|sk)-\S+ AAAA", ssh_key):
+            raise ManorError("--ssh-key names a public key; pass the private one, usually the file without `.pub`")
         repository = replace(repository, ssh_key=ssh_key, known_hosts=known_hosts)
     return repository
 
@@ -87,6 +89,8 @@ def _open_or_create(remote: Remote, repository: Repository) -> Repository:
     except BackupFailed as error:
         if error.cause == "wrong_key" and not repository.key:
             raise ManorError("this repository exists already; pass its recovery key with --key-file") from error
+        if error.cause == "wrong_key" and (pasted := re.search(r"recovery key: (\w+)", repository.key)):
+            return _open_or_create(remote, replace(repository, key=pasted[1]))
         if error.cause != "missing":
             raise
         call(remote, Request(operation="init", repository=candidate))
@@ -119,16 +123,21 @@ def enable(context: Context) -> None:
     config = BackupConfig(
         repository=repository, cluster=record.id, repository_id=found[0].id, schedule=schedule, keep=keep
     )
+    key_directory = cluster.directory if cluster.directory.is_dir() else Path.home()
     if before.repository.location != repository.location and before.repository_id != config.repository_id:
-        key_file = _save_key(cluster.directory if cluster.directory.is_dir() else Path.home(), before.repository.key)
+        key_file = _save_key(key_directory, before.repository.key)
         command = shlex.join(["manor", "backup", "enable", before.repository.location, "--key-file", str(key_file)])
         context.warn(f"this replaces another repository, whose backups are not copied; to use them, run `{command}`")
+    elif before.repository_id and before.repository_id != config.repository_id:
+        context.warn(f"the earlier backups are no longer at {repository.location}; check that its disk is mounted")
     _store(context, survey, replace(config, drill_schedule=options.drill_schedule or before.drill_schedule))
+    if repository.key == before.repository.key and options.key_file is None:
+        print(f"the recovery key is unchanged, and saved in {_save_key(key_directory, repository.key)}")
     print(f"every volume is backed up at `{schedule}` (UTC); `manor backup now` takes a backup at once")
 
 
 def _save_key(directory: Path, key: str) -> Path:
-    """Save a recovery key that the nodes are about to forget. Theirs may be the only copy."""
+    """Save a recovery key on this computer, because the nodes may have the only copy."""
     file = directory / f"recovery-key-{hashlib.sha256(key.encode()).hexdigest()[:8]}"
     write_whole(file, f"{key}\n".encode(), mode=0o600)
     return file

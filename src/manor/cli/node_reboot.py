@@ -94,8 +94,9 @@ class RollingReboot:
         self._check(before, name)
         prove_nodes(self.cluster, [host], self.display)  # an earlier fault would leave it drained
         is_alone = len(before.nodes) == 1
+        in_maintenance = False
         if not is_alone:
-            self._empty(agent, host, before.nodes[name].mode.mode)
+            in_maintenance = self._empty(agent, host, before.nodes[name].mode.mode)
         try:
             boot_id = self._reboot(host, before)
             self.display.node(host.login, "rejoining")
@@ -113,6 +114,8 @@ class RollingReboot:
         except (ManorError, KeyboardInterrupt):
             if not is_alone:
                 self.display.say(f"{name} takes no instances until you run `manor node activate {name}`")
+            if in_maintenance:  # otherwise it is drained already, and there may be no leader to wait for
+                self.display.node(host.login, "waiting for the leader to end its maintenance mode")
                 with contextlib.suppress(ManorError):
                     node_action(self.cluster.any_agent(), "drain_node", name)
             raise
@@ -121,8 +124,8 @@ class RollingReboot:
         self._wait(agent, host, partial(reboot_plan.awaited_services, before=before))
         self.display.node(host.login, "rebooted, tested and active")
 
-    def _empty(self, agent: Client, host: Host, mode: str) -> None:
-        """Move what can move. Maintenance mode then takes the traffic off the replicas that stay."""
+    def _empty(self, agent: Client, host: Host, mode: str) -> bool:
+        """Move what can move. Return whether maintenance mode had to take the traffic off replicas that stay."""
         name = host.name
         self.display.node(host.login, "draining")
         node_action(agent, "drain_node", name)
@@ -134,7 +137,7 @@ class RollingReboot:
                 if not self.force:
                     raise SetupFailed(f"{name} was not rebooted: {text}; make room, or accept a pause with --force")
                 self.display.say(f"warning: {text}")
-            if not all(resident.pauses for resident in staying):
+            if in_maintenance := not all(resident.pauses for resident in staying):
                 node_action(agent, "maintenance_node", name)
                 wait_for_view(agent, self.within_s, partial(awaited_mode, node=name, mode="maintenance"))
             reboot_plan.require_rebootable(wait_for_view(agent, self.within_s, reboot_plan.awaited_routes), name)
@@ -142,6 +145,7 @@ class RollingReboot:
             with contextlib.suppress(ManorError):
                 node_action(agent, f"{mode}_node", name)
             raise
+        return in_maintenance
 
     def _reboot(self, host: Host, view: ClusterView) -> str:
         """Return the id of the new boot."""
