@@ -28,19 +28,25 @@ def test_the_routes_of_a_renamed_daemon_always_have_a_ready_instance(name, image
     options = {"instances": instances, "domains": ["a.test:80"], "publish": ["81:81"], "routes": [{"domain": "b.test"}]}
 
     def deliver(version, daemon, image):
-        declaration = {"daemons": {daemon: options}, "update": {"strategy": strategy, "up-timeout": "20s"}}
+        declaration = {
+            "daemons": {daemon: options},
+            "update": {"strategy": strategy, "up-timeout": "20s", "min-age": "0s"},
+        }
         play.runtime.setdefault("site", {})[version] = {"daemons": {daemon: {"image": image}}, "role": declaration}
 
     deliver("v1", "web", "old")
     settle(play)
     deliver("v2", name, image)
     play.act(role="site", action="start_update", version="v2")
-    for round in play.rounds(12):
+    service = "site/web"
+    for round in play.rounds(14):
         network = service_map(round.outcome.data, play._input())
         routes = scheduled_routes({"network": network})
         assert len(routes) == 3 and "errors" not in network
+        before_reload = service
         (service,) = {route.service for route in routes}
-        assert any(backend.get("ready") for backend in network["services"][service]["backends"].values())
+        for target in (before_reload, service):
+            assert any(backend.get("ready") for backend in network["services"][target]["backends"].values())
     assert service == ("site/web" if image == "broken" else f"site/{name}")
     assert {instance.partition("-")[0] for _, instance in running(play)} == {service}
 

@@ -1,15 +1,17 @@
 """Domains and published ports that an update moves to another daemon, as when a service is renamed.
 
-The route moves once the new daemon is ready. The old daemon runs for `min-age` longer, while the ingress reloads.
+The route moves once the new daemon is ready. The old daemon runs ten seconds longer, while the ingress reloads.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from manor.verwalter.ingress.routes import long_route, parse_domain, parse_published
 from manor.verwalter.scheduler.roles.role import RoleRound
+
+_RELOAD_MS: Final = 10_000  # for the report, the schedule and the reload of nginx on a busy node
 
 
 class _Handover(NamedTuple):
@@ -21,7 +23,26 @@ class _Handover(NamedTuple):
 def awaits_successor(this: RoleRound, daemon: str) -> bool:
     """Whether a removed daemon must keep running for one of its routes."""
     successors = {handover.new for handover in _handovers(this) if handover.old == daemon}
-    return any(this.role.daemons[new].update_order != "stop-first" and not _is_ready(this, new) for new in successors)
+    awaited = (new for new in successors if this.role.daemons[new].update_order != "stop-first")
+    return not all(_is_ready(this, new) and _is_ready(this, new, age_ms=_RELOAD_MS) for new in awaited)
+
+
+def awaits_ingress(this: RoleRound) -> bool:
+    """Whether the update must not end yet, because that would stop a daemon that may still get requests."""
+    update = this.state.update
+    if update is None or this.role.update.strategy == "blue-green":  # which has `keep-old`
+        return False
+    removed = this.state.slots[update.shrinking].daemons.keys() - this.state.slots[update.growing].daemons.keys()
+    successors = (new for _, old, new in _handovers(this) if old in removed and this.state.place.get(old))
+    return any(_is_ready(this, new) and not _is_ready(this, new, age_ms=_RELOAD_MS) for new in successors)
+
+
+def is_predecessor(this: RoleRound, daemon: str) -> bool:
+    """Whether the update removes the daemon and moves one of its routes. It must be reachable until nginx reloads."""
+    update = this.state.update
+    if update is None or daemon in this.state.slots[update.growing].daemons:
+        return False
+    return any(handover.old == daemon for handover in _handovers(this))
 
 
 def standby_routes(this: RoleRound) -> dict[str, list[str]]:
@@ -58,9 +79,9 @@ def _owners(this: RoleRound, slot: str) -> dict[str, str]:
     return owners
 
 
-def _is_ready(this: RoleRound, daemon: str, *, any_age: bool = False) -> bool:
+def _is_ready(this: RoleRound, daemon: str, *, any_age: bool = False, age_ms: int = 0) -> bool:
     update = this.state.update
     assert update is not None
     slot = this.state.slot if this.is_unchanged(daemon) else update.growing
-    ready = this.ready(daemon, slot, this.placed(daemon, slot), since=update.goal_ts, any_age=any_age)
+    ready = this.ready(daemon, slot, this.placed(daemon, slot), since=update.goal_ts, any_age=any_age, age_ms=age_ms)
     return ready >= this.total(daemon)

@@ -14,7 +14,7 @@ from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.roles import backups, pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
-from manor.verwalter.scheduler.roles.handover import standby_routes
+from manor.verwalter.scheduler.roles.handover import is_predecessor, standby_routes
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
@@ -251,7 +251,9 @@ def _on_node(this: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str,
 def _entries(this: RoleRound, key: str, slot: str, setup: Setup, host: str, count: int) -> dict[str, Any]:
     """One lithos entry for all instances, or one for each where they have ports of their own."""
     # Blue-green hides one slot from load balancers, but a stop-first daemon has no second set to fall back on.
-    always_active = this.role.update.strategy == "blue-green" and pacing.stops_first(this, key)
+    always_active = this.role.update.strategy == "blue-green" and (
+        pacing.stops_first(this, key) or is_predecessor(this, key)
+    )
     entry = {
         "daemon": key,
         "slot": this.state.slot if always_active else slot,

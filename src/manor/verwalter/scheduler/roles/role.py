@@ -177,13 +177,24 @@ class RoleRound:
         node = self.nodes.get(host)
         return node is not None and node.mode == "maintenance" and node.state != "dead"
 
-    def ready(self, daemon: str, slot: str, hosts: Mapping[str, int], *, since: int = 0, any_age: bool = False) -> int:
+    def ready(
+        self,
+        daemon: str,
+        slot: str,
+        hosts: Mapping[str, int],
+        *,
+        since: int = 0,
+        any_age: bool = False,
+        age_ms: int = 0,
+    ) -> int:
         """How many of the placed instances have served for `min-age`, by the nodes' reports.
 
         Args:
             since: on nodes without lithos, which report no instances, they count from this moment.
+            age_ms: count only instances that have each served this long, whatever `min-age` is.
         """
         min_age = 0 if any_age or self.is_leaving_bad_release else int(self.role.update.min_age * 1000)
+        min_age = age_ms or min_age
         setup = self.state.slots[slot].daemons.get(daemon)
         total = of_any_age = 0
         for host, count in hosts.items():
@@ -198,6 +209,8 @@ class RoleRound:
                 if one is not None and one["state"] in (READY, COMPLETED) and one["image"] in ("", setup.image):
                     total += self._is_old(one["since"], min_age)
                     of_any_age += 1
+        if age_ms:
+            return total
         return of_any_age if 0 < total < of_any_age and self._needs_min_age_once(daemon, slot) else total
 
     def _needs_min_age_once(self, daemon: str, slot: str) -> bool:

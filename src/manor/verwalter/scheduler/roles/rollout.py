@@ -15,6 +15,7 @@ from typing import Final
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
 from manor.verwalter.scheduler.roles.declaration import Step
+from manor.verwalter.scheduler.roles.handover import awaits_ingress
 from manor.verwalter.scheduler.roles.pacing import Order, batch_size, starts_ahead, update_order
 from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
 from manor.verwalter.scheduler.roles.preparation import awaits_preparation
@@ -193,6 +194,9 @@ def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str]
             this.waits_for = this.waits_for or f"{daemon} of {version} ({update.goals[daemon]} of {limit} begun)"
     if not reached:
         _check_timeout(this, update, this.waits_for or "", only_forward=True)
+    elif share >= 100 and not daemons and awaits_ingress(this):
+        this.waits_for = "the ingress to move domains and ports"
+        return False
     return reached
 
 
