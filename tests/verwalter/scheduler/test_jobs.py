@@ -4,7 +4,16 @@ import copy
 
 import pytest
 
-from tests.verwalter.scheduler.simulated_cluster import after, edit_input, release, role, settle, simulate, site
+from tests.verwalter.scheduler.simulated_cluster import (
+    after,
+    answer_to,
+    edit_input,
+    release,
+    role,
+    settle,
+    simulate,
+    site,
+)
 
 MIGRATING = site(3, update="{steps: [{run: migrate}]}")
 
@@ -123,3 +132,23 @@ def test_the_migration_of_a_reverted_update_does_not_start_late():
     play.behind = set()
     assert "runs" not in after(play, 2).outcome.data["state"]["site"]
     assert len(runs(play)) == 1
+
+
+@pytest.mark.parametrize(("drained_minutes", "runs"), [(2, 1), (12, 0)])
+def test_a_cron_job_that_is_due_during_a_drain_runs_late_within_its_deadline(drained_minutes, runs):
+    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 2}}")
+    play.runtime["site"] = {
+        "v1": {"commands": {"clean": {"image": "app"}}, "role": {"commands": {"clean": {"schedule": "every 20m"}}}}
+    }
+    after(play, 1)
+    for node in play.machines:
+        assert answer_to(play, role="_cluster", action="drain_node", node=node)["ok"]
+
+    def state(round):
+        return round.outcome.data["state"]["site"]
+
+    before = state(play.round())["cron"]
+    assert any(state(round)["cron"] != before for round in play.rounds(21))
+    after(play, drained_minutes)
+    play.act(role="_cluster", action="active_node", node="n1")
+    assert len({id for round in play.rounds(2) for id in state(round).get("runs", ())}) == runs

@@ -183,7 +183,9 @@ def start_due(this: RoleRound) -> None:
                 ids = [start(this, name, this.state.slot, host=host, at=due) for host in hosts]
                 run = next((id for id in ids if id is not None), None)
                 if run is None:
-                    this.say(f"{name} cannot run: {why_not_startable(this, name, this.state.slot)}")
+                    due -= 1  # so it stays due, until `start-deadline`
+                    if known.last_ts != due:
+                        this.say(f"{name} cannot run: {why_not_startable(this, name, this.state.slot)}")
         this.state.cron = {**this.state.cron, name: Cron(last_ts=due, run=run)}
 
 
