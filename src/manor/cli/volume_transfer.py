@@ -9,13 +9,14 @@ and deleted last. The scheduler follows the new copy, whether or not the final a
 from __future__ import annotations
 
 import contextlib
+import os
 import secrets
 import shlex
 import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import IO, Any, Final
 
@@ -44,6 +45,11 @@ _VOLUME: Final[Call[VolumeRequest, str]] = Call(
 RENEW_EVERY_S: Final = 20.0
 STOP_WITHIN_S: Final = 300.0
 POLL_S: Final = 0.2
+_CHUNK_BYTES: Final = 1 << 16
+
+
+class LocalWriteFailed(ManorError):
+    """A download cannot be stored. The node is not at fault."""
 
 
 @dataclass
@@ -170,9 +176,22 @@ class Transfer:
     # Operations.
 
     def save(self, key: str, node: str, output: IO[bytes]) -> None:
-        with self.stopped([key], "`manor volumes save`"):
-            self.on_node(node, "archive", key, stdout=output)
-        self.act("unlock_volume", key)
+        """If the node can store the archive, the volume's users start again before the download."""
+        is_spooled = self._can_spool(key, node)
+        if not is_spooled:
+            self.say(f"{node} cannot store the archive, so the users of {key} stay stopped during the download")
+        command = self.command(node, "archive-spooled" if is_spooled else "archive", key)
+        with contextlib.closing(_read_output(node, command)) as chunks:
+            with self.stopped([key], "`manor volumes save`"):
+                _write_locally([next(chunks, b"")] if is_spooled else chunks, output)
+            self.act("unlock_volume", key)
+            _write_locally(chunks, output)
+
+    def _can_spool(self, key: str, node: str) -> bool:
+        try:
+            return self.on_node(node, "can-spool", key) == "yes"
+        except ManorError:  # an older node
+            return False
 
     def load(self, key: str, node: str, archive: IO[bytes], *, gzip: bool) -> None:
         self.say(f"uploading to {node}")
@@ -267,12 +286,37 @@ def run_on(
     node: str, command: Sequence[str], *, stdin: IO[bytes] | None = None, stdout: IO[bytes] | None = None
 ) -> str:
     """Run a `Remote.command` without a time limit, and return its output unless that is redirected."""
-    done = subprocess.run(
-        command, stdin=stdin or subprocess.DEVNULL, stdout=stdout or subprocess.PIPE, stderr=subprocess.PIPE
-    )
-    if done.returncode != 0:
-        raise ManorError(f"{node}: {_last_lines(done.stderr)} (exit status {done.returncode})")
-    return (done.stdout or b"").decode(errors="replace").strip()
+    with contextlib.closing(_read_output(node, command, stdin)) as chunks:
+        if stdout is None:
+            return b"".join(chunks).decode(errors="replace").strip()
+        _write_locally(chunks, stdout)
+    return ""
+
+
+def _read_output(node: str, command: Sequence[str], stdin: IO[bytes] | None = None) -> Generator[bytes, None, None]:
+    """The command starts at the first read, and is killed if the generator is closed early."""
+    with tempfile.TemporaryFile() as errors:
+        with subprocess.Popen(command, stdin=stdin or subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors) as ssh:
+            assert ssh.stdout is not None
+            try:
+                while chunk := os.read(ssh.stdout.fileno(), _CHUNK_BYTES):
+                    yield chunk
+                ssh.wait()
+            finally:
+                ssh.kill()
+        if ssh.returncode != 0:
+            errors.seek(0)
+            raise ManorError(f"{node}: {_last_lines(errors.read())} (exit status {ssh.returncode})")
+
+
+def _write_locally(chunks: Iterable[bytes], output: IO[bytes]) -> None:
+    for chunk in chunks:
+        written = 0
+        try:
+            while written < len(chunk):
+                written += os.write(output.fileno(), chunk[written:])
+        except OSError as error:
+            raise LocalWriteFailed(f"cannot write the download on this computer: {error.strerror}") from error
 
 
 def _last_lines(errors: bytes) -> str:

@@ -26,7 +26,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.cli.volume_operations import describe, has_succeeded
 from manor.cli.volume_removal import VolumeRemoval
 from manor.cli.volume_sources import stage
-from manor.cli.volume_transfer import POLL_S, Transfer, run_on
+from manor.cli.volume_transfer import POLL_S, LocalWriteFailed, Transfer, run_on
 from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView
 from manor.kernel.threads import preload_msgspec_types
@@ -159,6 +159,8 @@ class Volumes:
     def _download(self, node: str, words: list[str], output: IO[bytes], origin: str) -> None:
         try:
             run_on(node, self._transfer.remote(node).command(shlex.join(words)), stdout=output)
+        except LocalWriteFailed:
+            raise
         except ManorError as error:
             raise ManorError(f"nothing was saved, because reading from {origin} failed: {error}") from error
         if not os.fstat(output.fileno()).st_size:

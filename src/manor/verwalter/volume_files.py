@@ -18,6 +18,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -113,10 +114,23 @@ class Volume:
                 (process / "root").readlink()  # the check counts only if it has not exited meanwhile
                 checked.add(view)
 
-    def archive(self) -> None:
-        """Write a tar.gz to standard output."""
+    def archive(self, output: IO[bytes] | None = None) -> None:
+        """Write a tar.gz, by default to standard output."""
         self.require_unused()
-        _run(*_TAR, "--sparse", "--use-compress-program=gzip -1", "-C", self.path, "-cf", "-", ".")
+        _run(*_TAR, "--sparse", "--use-compress-program=gzip -1", "-C", self.path, "-cf", "-", ".", stdout=output)
+
+    def can_spool(self) -> str:
+        """`yes` if an archive fits beside the volume."""
+        usage = shutil.disk_usage(self.path.parent)
+        fits = self.size() < available_bytes(usage.free, usage.total)
+        return "yes" if fits and os.access(self.path.parent, os.W_OK) else "no"
+
+    def archive_spooled(self) -> None:
+        """Like `archive`, but the whole volume has been read when the first byte is written."""
+        with tempfile.TemporaryFile(dir=self.path.parent, prefix=".") as spool:
+            self.archive(spool)
+            spool.seek(0)
+            _run("cat", stdin=spool)
 
     def staged_links(self) -> str:
         """`none` if no staged file has a second name, which an update in place would change too."""
@@ -247,8 +261,10 @@ def unpack(directory: Path, *, gzip: bool, source: IO[bytes] | None = None) -> N
     _run(*_TAR, *(["--gzip"] if gzip else []), "-C", directory, "-xpf", "-", stdin=source)
 
 
-def _run(*words: str | Path, tolerated: Sequence[int] = (), stdin: IO[bytes] | None = None) -> None:
-    done = subprocess.run(words, stdin=stdin, stderr=subprocess.PIPE, text=True, errors="replace")
+def _run(
+    *words: str | Path, tolerated: Sequence[int] = (), stdin: IO[bytes] | None = None, stdout: IO[bytes] | None = None
+) -> None:
+    done = subprocess.run(words, stdin=stdin, stdout=stdout, stderr=subprocess.PIPE, text=True, errors="replace")
     if done.returncode != 0 and done.returncode not in tolerated:
         raise ManorError(
             "; ".join(done.stderr.strip().splitlines()[:3]) or f"{words[0]}: exit status {done.returncode}"
@@ -267,10 +283,10 @@ def find_volume(master: Path, key: str) -> Volume:
     return Volume(path)
 
 
-def _archive_if_current(volume: Volume, master: Path, key: str) -> None:
+def _current(volume: Volume, master: Path, key: str) -> Volume:
     own = read_own_volumes(Path(lithos.read_master(master).value.services_file).with_name(OWN_VOLUMES_FILE))
     require_current(volume.path, own.oldest_copies.get(key, 0))
-    volume.archive()
+    return volume
 
 
 def respond(request: VolumeRequest, master: Path = Path(lithos.DEFAULT_MASTER_CONFIG)) -> str:
@@ -278,7 +294,9 @@ def respond(request: VolumeRequest, master: Path = Path(lithos.DEFAULT_MASTER_CO
         "state": Volume.state,
         "size": lambda volume: str(volume.size()),
         "available": Volume.available,
-        "archive": lambda volume: _archive_if_current(volume, master, request.volume),
+        "archive": lambda volume: _current(volume, master, request.volume).archive(),
+        "can-spool": Volume.can_spool,
+        "archive-spooled": lambda volume: _current(volume, master, request.volume).archive_spooled(),
         "send": lambda volume: volume.send(final=False),
         "send-final": lambda volume: volume.send(final=True),
         "send-in-place": lambda volume: volume.send(final=True, in_place=True),

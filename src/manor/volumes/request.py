@@ -11,6 +11,8 @@ FileOperation = Literal[
     "size",
     "available",
     "archive",
+    "can-spool",
+    "archive-spooled",
     "send",
     "send-final",
     "send-in-place",

@@ -1,0 +1,61 @@
+"""`manor volumes save`: how long the services are stopped, and whose failure an error names."""
+
+import random
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from manor.cli.volume_transfer import Transfer
+from manor.config.errors import ManorError
+from manor.verwalter.volume_files import Volume
+
+DATA = random.Random(1).randbytes(1 << 20)
+NODE = """import pathlib, sys
+from manor.verwalter.volume_files import Volume
+getattr(Volume(pathlib.Path(sys.argv[1])), sys.argv[2].replace("-", "_"))()"""
+
+
+def save(tmp_path, target, sizes, *, is_old=False):
+    """Record the target's size at each action. The service overwrites its data as soon as it is unlocked."""
+    volume = tmp_path / "data"
+    volume.mkdir()
+    (volume / "rows").write_bytes(DATA)
+
+    class LocalTransfer(Transfer):
+        def act(self, action, key, **fields):
+            sizes[action] = target.stat().st_size
+            if action == "unlock_volume":
+                (volume / "rows").write_text("later")
+
+        def command(self, node, operation, key):
+            return [sys.executable, "-c", NODE, str(volume), operation]
+
+        def _wait_stopped(self, keys):
+            assert "lock_volume" in sizes
+
+        def on_node(self, node, operation, key):
+            if is_old:
+                raise ManorError("unknown operation")
+            return Volume(volume).can_spool()
+
+    with target.open("wb") as output:
+        LocalTransfer(None, None, print).save("shop/data", "node1", output)
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_services_start_before_the_download_if_the_node_stores_the_archive(tmp_path, is_old):
+    sizes = {}
+    save(tmp_path, tmp_path / "saved", sizes, is_old=is_old)
+    assert (sizes["unlock_volume"] > len(DATA)) == is_old
+    with tarfile.open(tmp_path / "saved") as archive:
+        assert archive.extractfile("./rows").read() == DATA
+    assert {path.name for path in tmp_path.iterdir()} == {"data", "saved"}
+
+
+def test_a_full_local_disk_is_not_blamed_on_the_node(tmp_path):
+    sizes = {}
+    with pytest.raises(ManorError, match="on this computer: No space left"):
+        save(tmp_path, Path("/dev/full"), sizes)
+    assert "unlock_volume" in sizes
