@@ -704,3 +704,17 @@ def test_a_retired_instance_has_drained_only_once_it_gets_its_stop_signal() -> N
     assert (world.status().state, world.status().drained) == ("stopping", msgspec.UNSET)
     world.tick(2)
     assert (world.status().state, world.status().drained) == ("stopping", True)
+
+
+@pytest.mark.parametrize(("launch_s", "period_s"), [(0.1, 1), (2, 12), (10, 25)])
+def test_a_crash_loop_is_paced_by_the_time_that_a_start_takes(launch_s, period_s):
+    world = World(wanted(instance()))
+    starts = []
+    for _ in range(8):
+        assert any(launches(world.tick(0.1)) for _ in range(600))
+        starts.append(world.record().started_at)
+        world.now = starts[-1] + launch_s
+        world.launch()
+        world.end("shop/web.0", KILLED)
+    assert starts[5] - starts[4] == pytest.approx(max(1, launch_s), abs=0.1)
+    assert starts[7] - starts[6] == pytest.approx(period_s, abs=0.1)

@@ -72,6 +72,13 @@ class SmallServer(Node):
             ip route add default via {_NETWORK}.2
         """)
         self.load_modules()
+        self._scan_less_often()
+
+    def _scan_less_often(self):
+        """At its default interval, cantal takes half of an emulated CPU."""
+        self.run(
+            "sed -i '/^ExecStart=/s/$/ --interval 6000/' /lib/systemd/system/cantal.service; systemctl daemon-reload"
+        )
 
 
 @contextlib.contextmanager

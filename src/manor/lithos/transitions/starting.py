@@ -15,6 +15,9 @@ from manor.lithos.transitions import readiness
 from manor.lithos.validation.results import Instance
 
 REFUSED_AGAIN_S: Final = 1.0  # a refused start takes no time and would otherwise spin
+_PACED_AFTER_RESTARTS: Final = 5
+_PAUSE_PER_LAUNCH_SECOND_S: Final = 5.0
+_PAUSE_MAX_S: Final = 15.0
 
 
 def adopt(slot: Slot, record: Record, now: float, *, heard: bool) -> Actions:
@@ -81,6 +84,9 @@ def launched(slot: Slot, record: Record, now: float) -> Actions:
     slot.step(Step.RUNS, now)
     slot.record = changed(record, state="running")
     _count_start(slot)
+    if slot.restarts >= _PACED_AFTER_RESTARTS:  # on a slow machine, a crash loop would starve its own rollback
+        pause_s = min((now - record.started_at) * _PAUSE_PER_LAUNCH_SECOND_S, _PAUSE_MAX_S)
+        slot.not_before = max(slot.not_before, now + pause_s)
     pid = record.main_pid or record.init_pid
     actions: Actions = [e.Log("warn", f'Started "{slot.name}" (pid {pid})'), e.Count(slot.name.entry, "starts")]
     if slot.is_ready_unprobed:
