@@ -56,7 +56,7 @@ def check_large_build_of_a_set_id_image(server, laptop):
     (laptop.project / "tool").mkdir()
     (laptop.project / "tool/Dockerfile").write_text(
         f"FROM {REGISTRY}/busybox:1.37\n"
-        "RUN dd if=/dev/zero of=/dev/null count=1 bs=520M && busybox install -m 4755 /bin/busybox /set-id\n"
+        "RUN dd if=/dev/zero of=/dev/null count=1 bs=520M && busybox cp /bin/busybox /id && busybox chmod 4755 /id\n"
     )
     command = f"COMPOSE_FILE=compose.yaml:tool.yaml manor run -T tool {LABEL} /proc/self/status"
     assert "add swap" in laptop.run(command, status=1)
