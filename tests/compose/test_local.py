@@ -182,6 +182,11 @@ def test_another_up_keeps_the_services_that_run(project, prepare):
         for name, cause in (("broken", "service `broken`"), ("typo", "`missing` cannot be started")):
             failed = manor(project, "up", "-d", "--profile", name, name)
             assert failed.returncode == 1 and cause in failed.stderr, failed.stderr
+        project.write("compose.yaml", text.replace("8000:80", "8001:80"))
+        with project.in_network(lambda: socket.create_server(("127.0.0.1", 8001))):
+            assert "Address already in use" in manor(project, "up", "-d").stderr
+        assert page(project) == "a"
+        project.write("compose.yaml", text)
         project.write("token", "b")
         assert started_by() == ["job", "web", "worker"]
         assert page(project) == "b"
@@ -189,6 +194,8 @@ def test_another_up_keeps_the_services_that_run(project, prepare):
         assert started_by("--force-recreate", "worker") == ["worker"]
         listed = json.loads(manor(project, "ps", "--json").stdout)
         assert [one["service"] for one in listed if one["state"] == "running"] == ["db", "web", "worker"]
+        project.write("compose.yaml", text.replace("{ data: }", "{ data: { driver_opts: { o: bind, device: out } } }"))
+        assert started_by("web") == ["web"]
         state = project.home / ".local/state/manor/up/project/state.json"
         state.write_text(state.read_text().replace('"protocol"', '"unknown"'))  # as an older manor wrote it
         assert started_by("--profile", "db", "db") == ["db", "web", "worker"]

@@ -12,7 +12,7 @@ import re
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from threading import Thread
@@ -116,8 +116,8 @@ def _machine_name_servers() -> list[str]:
     return []
 
 
-def publish_ports(service: Service) -> Iterator[PublishedPort]:
-    """Open the service's ports, on loopback unless the file names an address."""
+def publish_ports(service: Service, skipped: Collection[int] = ()) -> Iterator[PublishedPort]:
+    """Open the service's ports, on loopback unless the file names an address. `skipped`: port numbers."""
     for index, port in enumerate([] if is_on_host_network(service) else service.spec.ports):
         if port.protocol != "tcp":
             service.warn(("ports", index), "`manor up` publishes only TCP ports; other services can reach this one")
@@ -126,6 +126,8 @@ def publish_ports(service: Service) -> Iterator[PublishedPort]:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:
             number = parse_port_range(published)[0]
+            if number in skipped or (number < 1024 and number + LOW_PORT_OFFSET in skipped):
+                continue
             try:
                 listener = socket.create_server((host, number), family=family)
             except PermissionError:

@@ -143,6 +143,7 @@ def run_project(
 
         if earlier:
             if connection:
+                _require_free_ports(services, present, diagnostics)
                 _stop_replaced(connection, added, members)
             else:
                 _stop_whole(earlier, project)
@@ -194,6 +195,17 @@ def _outdated(
         if follows or name in recreate or present.services[name].fingerprint != fingerprints[name]:
             changed.add(name)
     return [service for service in services if service.name in changed or service.name not in live]
+
+
+def _require_free_ports(services: Sequence[Service], present: Inventory, diagnostics: Diagnostics) -> None:
+    """Try the ports that the run does not hold, before anything is stopped."""
+    _flush_warnings(diagnostics)
+    held = {port.listener.getsockname()[1] for port in present.ports}
+    for service in services:
+        for port in publish_ports(service, held):
+            port.listener.close()
+    diagnostics.raise_errors()
+    diagnostics.warnings.clear()  # they come again when the ports are opened
 
 
 def _stop_replaced(connection: Connection, added: Inventory, staying: Collection[str]) -> None:
@@ -249,7 +261,9 @@ def _fingerprint(service: Service, image: Image, mounts: LocalMounts) -> str:
     settings = sorted(item for item in data.items() if item[0] not in ("build", "profiles", "pull_policy"))
     meta = image.meta()
     parts = (settings, service.spec.variables, network_member(service), mounts.contents, meta.identity, meta.state)
-    return hashlib.sha256(repr(parts).encode()).hexdigest()
+    volumes = (service.project.spec.volumes.get(mount.source) for mount in service.spec.volumes)
+    devices = [volume.bind_path for volume in volumes if volume is not None]
+    return hashlib.sha256(repr((parts, devices)).encode()).hexdigest()
 
 
 def remove_volumes(project: Project) -> None:

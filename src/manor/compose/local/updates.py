@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import os
 import socket
+import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -83,6 +84,9 @@ def connect(run: BackgroundRun, held: contextlib.ExitStack) -> Connection | None
     peer = held.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
     with contextlib.suppress(ConnectionError, FileNotFoundError), _address(Path(state.scratch)) as address:
         peer.connect(address)
+        _, uid, _ = struct.unpack("iII", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        if uid != os.geteuid():  # /tmp was cleaned, and somebody else has taken the name
+            return None
         return Connection(peer, Path(state.scratch), channel.receive(peer))
     return None
 
