@@ -66,7 +66,9 @@ def _open_subpath(top: int, subpath: str | None) -> int:
         ):
             os.mkdir(name, 0o755, dir_fd=parent)
             above = os.fstat(parent)
-            os.chown(name, above.st_uid, above.st_gid, dir_fd=parent, follow_symlinks=False)
+            with closing_fd(os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)) as made:
+                if _is_empty(made):  # a container may have renamed something else to this name
+                    os.fchown(made, above.st_uid, above.st_gid)
         reached += f"/{name}"
     return open_beneath_no_symlinks(top, reached, os.O_PATH)
 
