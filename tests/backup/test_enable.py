@@ -84,3 +84,10 @@ def test_a_public_ssh_key_is_refused(enable, tmp_path):
     (file := tmp_path / "id.pub").write_text("ssh-ed25519 AAAAC3Nz me@laptop\n")
     with pytest.raises(ManorError, match="names a public key"):
         enable("sftp:me@storage:/backups", f"--ssh-key={file}", f"--known-hosts={file}")
+
+
+def test_the_old_key_is_saved_when_the_same_location_gets_another(enable, warnings, tmp_path):
+    key = enable("/mnt/backups").key
+    (file := tmp_path / "key").write_text("of another disk")
+    enable("/mnt/backups", f"--key-file={file}")
+    assert Path(warnings[0].split(" is in ")[1]).read_text() == f"{key}\n"

@@ -82,7 +82,8 @@ def _repository(options: argparse.Namespace, known: Repository) -> Repository:
     return repository
 
 
-def _open_or_create(remote: Remote, repository: Repository) -> Repository:
+def _open_or_create(remote: Remote, repository: Repository) -> tuple[Repository, bool]:
+    """Also return whether it had to be created."""
     candidate = replace(repository, key=repository.key or secrets.token_hex(24))
     try:
         call(remote, Request(operation="check", repository=candidate))
@@ -98,7 +99,8 @@ def _open_or_create(remote: Remote, repository: Repository) -> Repository:
         if not repository.key:
             print(f"recovery key: {candidate.key}")
             print("Keep it outside the cluster. It is not shown again, and no backup opens without it.", flush=True)
-    return candidate
+        return candidate, True
+    return candidate, False
 
 
 def enable(context: Context) -> None:
@@ -110,7 +112,7 @@ def enable(context: Context) -> None:
     repository = _repository(options, before.repository if before.repository.location == known.location else known)
     remotes = [cluster.remote(survey.logins[name]) for name in survey.configured]
     in_parallel(lambda remote: install_restic(remote, context.display), remotes)
-    repository = _open_or_create(remotes[0], repository)
+    repository, is_new = _open_or_create(remotes[0], repository)
     try:
         found = in_parallel(lambda remote: call(remote, Request(operation="check", repository=repository)), remotes)
     except BackupFailed as error:
@@ -128,7 +130,9 @@ def enable(context: Context) -> None:
         key_file = _save_key(key_directory, before.repository.key)
         command = shlex.join(["manor", "backup", "enable", before.repository.location, "--key-file", str(key_file)])
         context.warn(f"this replaces another repository, whose backups are not copied; to use them, run `{command}`")
-    elif before.repository_id and before.repository_id != config.repository_id:
+    elif before.repository.key not in ("", repository.key):
+        context.warn(f"the recovery key changes; the old one is in {_save_key(key_directory, before.repository.key)}")
+    elif before.repository.key and (is_new or before.repository_id not in ("", config.repository_id)):
         context.warn(f"the earlier backups are no longer at {repository.location}; check that its disk is mounted")
     _store(context, survey, replace(config, drill_schedule=options.drill_schedule or before.drill_schedule))
     if repository.key == before.repository.key and options.key_file is None:
