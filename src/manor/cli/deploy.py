@@ -276,7 +276,7 @@ def _roll_out(
 def _report_routes(options: argparse.Namespace, agent: Client, releases: list[Release], display: Display) -> None:
     routes = [route for release in releases for route in routes_of(release)]
     if not options.no_follow:
-        for line in describe_served(agent, routes):
+        for line in describe_served(agent, routes, display.say):
             display.say(visible(line))
     elif routes:
         display.say("`manor status` will name any port or domain that is not served")

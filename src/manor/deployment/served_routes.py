@@ -12,6 +12,8 @@ from manor.config.errors import visible
 from manor.deployment.published_routes import describe_routes, site_urls
 from manor.deployment.release import DeployFailed
 from manor.deployment.services import schedule_of
+from manor.deployment.target_ports import wait_for_targets
+from manor.features import Feature, has_feature
 from manor.http.client import Client, ClientError
 from manor.verwalter.health.snapshot import name_nodes
 from manor.verwalter.ingress.routes import Route, scheduled_routes
@@ -34,13 +36,19 @@ class _Survey:
     restrictions: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     refused: set[tuple[str, str]] = field(default_factory=set)  # routes whose port an ingress cannot open
     too_old: set[str] = field(default_factory=set)
+    with_listeners: set[str] = field(default_factory=set)  # the nodes that can list their instances' ports
+    target_warnings: list[str] = field(default_factory=list)
+    target_errors: list[str] = field(default_factory=list)
     patience_s: float = 0.0  # for what is still unconfirmed
 
 
-def describe_served(agent: Client, routes: Sequence[Route]) -> Iterator[str]:
+def describe_served(
+    agent: Client, routes: Sequence[Route], say: Callable[[str], None] = lambda _: None
+) -> Iterator[str]:
     """Nodes apply routes while the instances start, so there is usually nothing to wait for.
 
-    Ends with DeployFailed if no node can open a route's ports. A firewall may close one on purpose, so that only warns.
+    Ends with DeployFailed if no node can open a route's ports, or if it leads to a wrong port (`target_ports.py`).
+    A firewall may close one on purpose, so that only warns. `say` announces a long wait.
     """
     if not routes:
         return
@@ -49,6 +57,7 @@ def describe_served(agent: Client, routes: Sequence[Route]) -> Iterator[str]:
     except ClientError as error:
         yield f"warning: {_describe_unknown(error)}"
         return
+    _check_targets(agent, routes, survey, say)
     yield from (f"warning: {text}" for text in _warnings(survey))
     if survey.too_old:
         yield f"note: {name_nodes(survey.too_old)} cannot confirm ports and domains; upgrade with `manor setup`"
@@ -81,9 +90,25 @@ def check_served(agent: Client, role: str, warn: Callable[[str], None], daemons:
     if isinstance(errors, Mapping):
         for service in filter(is_wanted, errors):
             warn(visible(f"{service}: {errors[service]}"))
+    _check_targets(agent, routes, survey, lambda text: warn(visible(text)))
     for text in _warnings(survey):
         warn(visible(text))
     _require_open_ports(survey)
+
+
+def _check_targets(agent: Client, routes: Sequence[Route], survey: _Survey, say: Callable[[str], None]) -> None:
+    """Note in `survey` the routes that lead to a closed port."""
+    try:
+        closed = wait_for_targets(agent, routes, survey.with_listeners, say)
+    except ClientError as error:
+        survey.target_warnings.append(_describe_unknown(error))
+        return
+    for target in closed:
+        (survey.target_errors if target.is_error else survey.target_warnings).append(str(target))
+        if target.is_everywhere:
+            if any(route == target.route for route, _ in survey.served):  # some node has opened its port
+                survey.refused.discard((target.route.service, str(target.route)))
+            survey.served = [(route, port) for route, port in survey.served if route != target.route]
 
 
 def _describe_unknown(error: ClientError) -> str:
@@ -95,9 +120,12 @@ def _warnings(survey: _Survey) -> Iterator[str]:
         yield f"{subject} is not served{f' on {name_nodes(nodes)}' if nodes else ''}: {cause}"
     for text, nodes in survey.restrictions.items():
         yield f"on {name_nodes(nodes)}, {text}"
+    yield from survey.target_warnings
 
 
 def _require_open_ports(survey: _Survey) -> None:
+    if survey.target_errors:
+        raise DeployFailed(visible(f"the release runs, but does not serve: {'. '.join(survey.target_errors)}"))
     if lost := sorted(survey.refused - {(route.service, str(route)) for route, _ in survey.served}):
         listed = ", ".join(f"{route} of {service}" for service, route in lost)
         raise DeployFailed(f"the release runs, but no node serves {listed}; free the port, or publish another")
@@ -120,6 +148,9 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
     granted = {(route.service, str(route)) for route in scheduled}
     digest = routes_digest(scheduled)
     reports = {name: node.report for name, node in nodes.items() if node.state == "alive" and _has_ingress(node.report)}
+    for name, node in nodes.items():
+        if node.state == "alive" and node.report is not None and has_feature(node.report, Feature.LISTENERS):
+            survey.with_listeners.add(name)
     for route in routes:
         subject = f"{route.service}: {route}"
         if (route.service, str(route)) not in granted:

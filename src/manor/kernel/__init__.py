@@ -11,6 +11,7 @@ fs_credentials.py                per-thread filesystem credentials
 inotify.py                       file change notification
 netlink.py, vxlan.py             bridges, veth pairs and tunnels, made with rtnetlink.py
 conntrack.py                     tracked connections; netlink_messages.py has the framing for both
+tcp_sockets.py                   the listening sockets of a process
 sd_notify.py                     notifications to systemd
 threads.py                       interpreter setup for threaded programs
 syscalls.py, polyfills.py        libc through ctypes; functions that some Python builds lack

@@ -323,6 +323,14 @@ class InstanceInfo(Struct, kw_only=True):
         return self.state == "ready" or self.between_crashes
 
 
+class OpenPorts(Struct, kw_only=True):
+    """The TCP ports on which a ready instance listens. `loopback_ports` cannot be reached from outside of it."""
+
+    ports: list[int] = []
+    loopback_ports: list[int] = []
+    ready_for_ms: int = 0
+
+
 class CertificateInfo(Struct, kw_only=True):
     """A domain's TLS certificate. `due_since` is set while a new one is being ordered."""
 

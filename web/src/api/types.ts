@@ -12,6 +12,7 @@ export type Responses = {
   "/v1/releases/{role}/history": Array<ReleaseInfo>
   "/v1/releases/{role}": Record<string, Origin | null>
   "/v1/volume-sizes/{role}": Record<string, number>
+  "/v1/listeners/{role}": Record<string, OpenPorts>
   "/v1/announcements": Array<Announcement>
   "/v1/instances": Array<InstanceInfo>
   "/v1/election": Election
@@ -464,6 +465,12 @@ export type OffSiteBackup = {
 
 export type Ok = {
   ok: boolean
+}
+
+export type OpenPorts = {
+  ports: Array<number>
+  loopback_ports: Array<number>
+  ready_for_ms: number
 }
 
 export type Origin = {

@@ -46,6 +46,7 @@ OPERATIONS: Final = {
     ),
     "/v1/releases/{role}": Operation("Where each release of a role came from", dict[str, Origin | None], "node"),
     "/v1/volume-sizes/{role}": Operation("Bytes of its volumes on one node, once measured", dict[str, int], "node"),
+    "/v1/listeners/{role}": Operation("Ports of its ready instances on one node", dict[str, models.OpenPorts], "node"),
     "/v1/announcements": Operation("Deployments and rollbacks of the last day", list[Announcement]),
     "/v1/instances": Operation("All scheduled instances with their states", list[models.InstanceInfo]),
     "/v1/election": Operation("State of the leader election", models.Election, "node"),

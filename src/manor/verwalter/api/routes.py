@@ -7,6 +7,7 @@ Request bodies are limited to 64 KiB (`http/limits.py`) unless a route says othe
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import aiohttp
 
@@ -19,6 +20,7 @@ from manor.verwalter.api.actions import ActionHandlers, SessionHandlers
 from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.forwarding import CantalProxy, Forwarding, blocking
 from manor.verwalter.api.history import HistoryHandlers
+from manor.verwalter.api.listeners import ListenerHandlers
 from manor.verwalter.api.log_access import within_token_limits
 from manor.verwalter.api.logs import LogHandlers
 from manor.verwalter.api.openapi import build_document
@@ -84,6 +86,7 @@ def routes(
         lambda: rounds.runtime.values,
     )
     sizes = VolumeSizes(node.identity.hostname, queries.schedule_or_empty, deployer.measure_volume)
+    listeners = ListenerHandlers(lambda: Path(node.settings.lithos.master), queries.schedule_or_empty)
     deletion = VolumeDeletion(node, deployer.delete_volume)
 
     def origins(request: Request) -> dict[str, Origin | None]:
@@ -103,6 +106,7 @@ def routes(
         Route("GET", "/v1/announcements", blocking(projects.announcements)),
         Route("GET", "/v1/release_log", projects.release_log, "c"),
         Route("GET", "/v1/volume-sizes/{role}", here(sizes.of_role)),
+        Route("GET", "/v1/listeners/{role}", here(blocking(listeners.of_role))),
         Route("GET", "/v1/instances", forwarding.with_leader_view(queries.instances)),
         Route("GET", "/v1/election", here(queries.election)),
         Route("GET", "/v1/schedule", here(queries.download)),

@@ -1,0 +1,47 @@
+"""The handler of `/v1/listeners`: the TCP ports on which a role's instances on this node listen, read on demand."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from manor.http.message import Request
+from manor.kernel.tcp_sockets import listening_sockets
+from manor.lithos import process_config as lithos
+from manor.verwalter.models import OpenPorts
+from manor.verwalter.schedule import found_at
+from manor.verwalter.views import ScheduleData
+
+
+class ListenerHandlers:
+    def __init__(self, master: Callable[[], Path], schedule: Callable[[], ScheduleData]) -> None:
+        self._master = master
+        self._schedule = schedule
+
+    def of_role(self, request: Request) -> dict[str, OpenPorts]:
+        """Blocking. By instance name."""
+        sandbox = found_at(self._schedule(), "roles", request.parameters["role"], "sandbox")
+        master = self._master()
+        if not isinstance(sandbox, str) or not master.exists():
+            return {}
+        places = lithos.Places.of(lithos.read_master(master).value, master)
+        status = lithos.read_status(places.status_file)
+        return {} if status is None else _find_open_ports(status, sandbox)
+
+
+def _find_open_ports(status: lithos.MasterStatus, sandbox: str) -> dict[str, OpenPorts]:
+    """Only of ready instances with `networks`. Others may share the node's sockets, or be handed some by lithos."""
+    found = {}
+    for instance in status.instances:
+        has_own_sockets = instance.overlay_address is not None and not instance.ports
+        is_ready = instance.state == "ready"
+        if instance.name.startswith(f"{sandbox}/") and has_own_sockets and is_ready and instance.pid is not None:
+            sockets = list(listening_sockets(instance.pid))
+            reachable = {socket.port for socket in sockets if not socket.is_loopback}
+            found[instance.name] = OpenPorts(
+                ports=sorted(reachable),
+                loopback_ports=sorted({socket.port for socket in sockets} - reachable),
+                ready_for_ms=max(0, int(1000 * time.time()) - instance.since),
+            )
+    return found
