@@ -6,6 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from manor.backup.config import BackupSettings
 from manor.backup.model import BackupFailed
@@ -41,6 +42,7 @@ def enable(warnings, monkeypatch, tmp_path):
         backup_enable.enable(SimpleNamespace(options=options, cluster=cluster, display=None, warn=warnings.append))
         return record.backups.config.repository
 
+    enable.record = record
     return enable
 
 
@@ -91,3 +93,13 @@ def test_the_old_key_is_saved_when_the_same_location_gets_another(enable, warnin
     (file := tmp_path / "key").write_text("of another disk")
     enable("/mnt/backups", f"--key-file={file}")
     assert Path(warnings[0].split(" is in ")[1]).read_text() == f"{key}\n"
+
+
+@pytest.mark.parametrize("is_gone", [False, True])
+def test_the_nodes_learn_that_the_repository_of_an_older_manor_is_gone(enable, monkeypatch, is_gone):
+    enable("/mnt/backups")
+    enable.record.backups = BackupSettings(config=replace(enable.record.backups.config, repository_id=""))
+    for is_new in (is_gone, False):  # a node may be down until after the second command
+        monkeypatch.setattr(backup_enable, "_open_or_create", lambda _, repository, new=is_new: (repository, new))
+        enable("/mnt/backups")
+        assert enable.record.backups.config.is_recreated == is_gone

@@ -116,3 +116,20 @@ def test_no_backup_is_expected_from_before_they_were_enabled(tmp_path):
     daemon.publish_due_times(own)
     age = node_module.now_ms() - read_backup_status(own.status_file).expected_since
     assert LATE_AFTER_MS <= age < LATE_AFTER_MS + 26 * 3_600_000
+
+
+@pytest.mark.parametrize("was_followed", [False, True])
+def test_backups_of_an_unidentified_repository_stop_counting_once_it_is_recreated(tmp_path, was_followed):
+    own = make_node(tmp_path)
+    config = {"repository": {"location": "/a", "key": "k"}, "cluster": "c"}
+
+    def counts(**settings):
+        own.config_file.write_text(json.dumps(config | settings))
+        own.follow_repository()
+        return KEY in report_backups(read_backup_status(own.status_file), [KEY]).newest
+
+    own.update_status(KEY, last_good=5)
+    assert not was_followed or counts()
+    assert not counts(repository_id="2", is_recreated=True)
+    own.update_status(KEY, last_good=6)
+    assert counts(repository_id="2", is_recreated=True)

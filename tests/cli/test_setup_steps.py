@@ -402,3 +402,14 @@ def test_only_a_new_cluster_gets_the_default_sandbox_unasked(monkeypatch, tmp_pa
     cluster = Cluster("c", tmp_path, ClusterFile(hosts=(Host(login="a", name="a", address=""),) * saved))
     setup.setup(cluster, main.parser().parse_args(["a", "--dry-run", "--allow-downgrade", *flags]), LinesDisplay())
     assert cluster.file.default_sandbox is expected
+
+
+@pytest.mark.parametrize(
+    ("saved", "keys", "warns"), [(True, (), True), (False, (), False), (True, ("ab" * 32,), False)]
+)
+def test_setup_of_a_wiped_cluster_says_that_backups_are_off(monkeypatch, tmp_path, capsys, saved, keys, warns):
+    reach_machines(monkeypatch, cluster_keys=keys)
+    monkeypatch.setattr(setup, "gather_facts", lambda *_: facts("a"))
+    cluster = Cluster("c", tmp_path, ClusterFile(hosts=(Host(login="a", name="a", address=""),) * saved))
+    setup.setup(cluster, main.parser().parse_args(["a", "--dry-run"]), LinesDisplay())
+    assert ("off-site backups are off" in "".join(capsys.readouterr())) == warns

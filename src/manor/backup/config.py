@@ -31,6 +31,7 @@ class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
     repository: Repository
     cluster: str  # the id of the cluster record
     repository_id: str = ""  # restic's; empty if an older manor has enabled backups
+    is_recreated: bool = False  # an earlier repository at this location, whose id is unknown, is gone
     schedule: str = "17 2 * * *"
     drill_schedule: str = "47 4 * * 0"
     keep: dict[str, int] = msgspec.field(default_factory=lambda: {"last": 3, "daily": 7, "weekly": 4, "monthly": 6})

@@ -112,6 +112,9 @@ class Node:
             current = RepositoryInUse(location=config.repository.location, id=config.repository_id)
             known = backups.repository or current
             is_same = known.id == current.id if known.id and current.id else known.location == current.location
+            if config.is_recreated and not (backups.repository and backups.repository.id):
+                has_backups = any(status.last_good is not None for status in backups.volumes.values())
+                is_same = is_same and not has_backups
             current = replace(current, since=known.since if is_same else now_ms())
             volumes = backups.volumes
             if not is_same:  # `verified` stays, so that retention spares it if the old repository is enabled again

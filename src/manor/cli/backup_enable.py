@@ -125,8 +125,11 @@ def enable(context: Context) -> None:
     config = BackupConfig(
         repository=repository, cluster=record.id, repository_id=found[0].id, schedule=schedule, keep=keep
     )
+    is_same_location = before.repository.location == repository.location
+    was_unidentified = record.backups.config is not None and not before.repository_id
+    config = replace(config, is_recreated=is_same_location and (before.is_recreated or (is_new and was_unidentified)))
     key_directory = cluster.directory if cluster.directory.is_dir() else Path.home()
-    if before.repository.location != repository.location and before.repository_id != config.repository_id:
+    if not is_same_location and before.repository_id != config.repository_id:
         key_file = _save_key(key_directory, before.repository.key)
         command = shlex.join(["manor", "backup", "enable", before.repository.location, "--key-file", str(key_file)])
         context.warn(f"this replaces another repository, whose backups are not copied; to use them, run `{command}`")

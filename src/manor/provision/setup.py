@@ -91,6 +91,7 @@ class _Setup:
         self.display = display
         self.nodes = nodes
         self.survey = survey_after_failures(nodes, cluster.file, options.hosts)
+        self._has_lost_record = self.survey.record is None and bool(cluster.file.hosts)
         self.logins = planning.logins_to_set_up(self.survey)
         self.states = {
             self.survey.logins[name]: state for name, state in self.survey.reached.items()
@@ -103,6 +104,7 @@ class _Setup:
         for node in self.facts:
             upgrade = f"upgrade from {node.package}" if self._is_outdated(node) else "compare its settings"
             self.display.node(node.login, f"would {upgrade if node.package else 'install'}")
+        self._warn_about_lost_backup_settings()
         self._warn_about_absent_members()
 
     def execute(self) -> None:
@@ -373,12 +375,21 @@ class _Setup:
                 f"or `manor node forget {name}`"
             )
 
+    def _warn_about_lost_backup_settings(self) -> None:
+        """Only the nodes had them, so this computer cannot tell whether backups were enabled."""
+        if self._has_lost_record:
+            self.display.say(
+                "warning: no node has this cluster's earlier settings, so off-site backups are off; "
+                "if you had any, run `manor backup enable REPOSITORY --key-file FILE`, and then `manor backup restore`"
+            )
+
     def _report(self, hosts: Sequence[Host], *, changed: bool) -> None:
         display = self.display
         for host in hosts:
             display.node(host.login, "ready")
         if not changed:
             display.say("nothing had to be changed")
+        self._warn_about_lost_backup_settings()
         self._warn_about_absent_members()
         if not self.record.network.no_encrypt and (warning := addresses.clear_text_warning(hosts)):
             display.say(f"warning: {warning}")
