@@ -64,6 +64,17 @@ def test_http_defaults_and_metrics(ingress):
     assert ingress.process.wait(PATIENCE_S) == 0 and ingress.request("shop.test")[0] == 0
 
 
+def test_new_routes_are_reported_only_once_nginx_serves_them(ingress):
+    def serving():
+        return json.loads((ingress.directory / "serving.json").read_text())
+
+    routes = declared_routes("shop/web", {"domains": ["new.test:8000"]})
+    ingress.serve(routes)
+    wait_until(lambda: serving()["routes"] == routes_digest(routes))
+    assert serving()["is_reloaded"]
+    assert [ingress.request(host)[0] for host in ("new.test", "shop.test")] == [200, 404]
+
+
 def test_a_repeated_failing_query_is_one_error_and_is_not_stored(ingress):
     assert [ingress.request("shop.test", path)[0] for path in ["/?crash=1", "/"] * 4] == [502, 200] * 4
     registry = CollectorRegistry()

@@ -3,6 +3,7 @@
 import pytest
 
 from manor.verwalter.ingress.routes import scheduled_routes
+from manor.verwalter.ingress.status import routes_digest
 from manor.verwalter.scheduler.services import service_map
 from manor.verwalter.scheduler.simulation import NewVersion
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, release, role, running, settle, simulate, site
@@ -49,6 +50,41 @@ def test_the_routes_of_a_renamed_daemon_always_have_a_ready_instance(name, image
             assert any(backend.get("ready") for backend in network["services"][target]["backends"].values())
     assert service == ("site/web" if image == "broken" else f"site/{name}")
     assert {instance.partition("-")[0] for _, instance in running(play)} == {service}
+
+
+@pytest.mark.parametrize(
+    ("lag_s", "is_reloaded", "stops_after_s"), [(2, True, 2), (25, True, 25), (999, True, 60), (2, False, 10)]
+)
+def test_a_renamed_daemon_stops_when_every_ingress_has_reloaded(monkeypatch, lag_s, is_reloaded, stops_after_s):
+    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 2}}")
+    plain_input, moved_at = play._input, []
+
+    def with_ingress():
+        document = plain_input()
+        for parent in document["parents"]:
+            routes = scheduled_routes(parent)
+            if not moved_at and [route.service for route in routes] == ["site/api"]:
+                moved_at.append(play.now)
+            prompt, slow = (node["report"] for node in document["nodes"].values())
+            prompt["ingress"] = {"routes": routes_digest(routes), "is_reloaded": True}
+            has_caught_up = moved_at and play.now >= moved_at[0] + 1000 * lag_s
+            slow["ingress"] = {"routes": routes_digest(routes) if has_caught_up else 1, "is_reloaded": is_reloaded}
+        return document
+
+    def deliver(version, daemon):
+        declaration = {"daemons": {daemon: {"instances": 2, "publish": ["81:81"]}}, "update": {"min-age": "0s"}}
+        play.runtime.setdefault("site", {})[version] = {"daemons": {daemon: {"image": version}}, "role": declaration}
+
+    deliver("v1", "web")
+    settle(play)
+    monkeypatch.setattr(play, "_input", with_ingress)
+    deliver("v2", "api")
+    play.act(role="site", action="start_update", version="v2")
+    for _ in range(100):
+        after(play, 1 / 60)
+        if not any(instance.startswith("site/web") for _, instance in running(play)):
+            break
+    assert (play.now - moved_at[0]) / 1000 == pytest.approx(stops_after_s, abs=3)
 
 
 def test_maintenance_outlasts_an_update():

@@ -324,6 +324,7 @@ export type IngressStatus = {
   routes?: number | null
   faults?: Array<IngressFault>
   is_enabled?: boolean
+  is_reloaded?: boolean
 }
 
 export type Instance = {

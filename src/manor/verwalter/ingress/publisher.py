@@ -101,11 +101,14 @@ class IngressPublisher:
         digest = routes_digest(scheduled_routes(schedule))
         try:
             plan, refused = await asyncio.to_thread(self._plan, schedule)
-            is_settled, faults = await asyncio.to_thread(self._publish, self._with_certificates(plan))
+            is_settled, serving = await asyncio.to_thread(self._publish, self._with_certificates(plan))
         except (OSError, lithos.ConfigError, msgspec.MsgspecError) as error:
             return IngressStatus(routes=digest, faults=[IngressFault(str(error).splitlines()[0])])
         return IngressStatus(
-            routes=digest if is_settled else None, faults=refused + faults, is_enabled=self._has_label()
+            routes=digest if is_settled else None,
+            faults=refused + serving.faults,
+            is_enabled=self._has_label(),
+            is_reloaded=serving.is_reloaded,
         )
 
     def _has_label(self) -> bool:
@@ -145,23 +148,23 @@ class IngressPublisher:
         found = {one.domain: pem for one in plan.routes if one.domain and (pem := source.pem_for(one.domain))}
         return msgspec.structs.replace(plan, certificates=found, thumbprint=source.thumbprint)
 
-    def _publish(self, plan: IngressPlan) -> tuple[bool, list[IngressFault]]:
-        """Write the plan if it has changed. Return whether the wait for the ingress is over, and its faults."""
+    def _publish(self, plan: IngressPlan) -> tuple[bool, IngressStatus]:
+        """Write the plan if it has changed. Return whether the wait for the ingress is over, and its status."""
         path, text = self._path, encode_plan(plan)
         missing_since, self._missing_since = self._missing_since, None
         if not plan.routes:
             path.unlink(missing_ok=True)
-            return True, []
+            return True, IngressStatus()
         if not path.exists() or path.read_bytes() != text:
             write_whole(path, text, mode=0o640, durable=True)
         status = self._read_status()
         if status is not None and status.routes in (None, routes_digest(plan.routes)):
-            return True, status.faults
+            return True, status if status.routes is not None else IngressStatus(faults=status.faults)
         self._missing_since = missing_since or time.monotonic()
         if time.monotonic() - self._missing_since <= START_WITHIN_S:
-            return False, status.faults if status else []
+            return False, status or IngressStatus()
         cause = "it is not running" if status is None else "it does not apply its new routes"
-        return True, [IngressFault(f"{cause}; see `systemctl status manor-ingress` there")]
+        return True, IngressStatus(faults=[IngressFault(f"{cause}; see `systemctl status manor-ingress` there")])
 
     def _read_status(self) -> IngressStatus | None:
         """Without a digest if the ingress cannot read its plan, or is still that of an older release."""

@@ -52,6 +52,7 @@ POLL_INTERVAL_S: Final = 0.25
 RETRY_S: Final = 2.0
 UPGRADE_WITHIN_S: Final = 10.0
 OPEN_WITHIN_S: Final = 10.0
+_RELOAD_WITHIN_S: Final = 5.0
 RETIRED_VERSIONS_MAX: Final = 30  # a process cannot drop series, so it is replaced when it has this many old labels
 _MAKE_PLACEHOLDER: Final = "from manor.verwalter.certificates import pem; print(pem.self_signed_placeholder())"
 
@@ -97,9 +98,8 @@ def main() -> int:
                     problems = [IngressFault(f"cannot apply {plan_file}: {error}")]
                 applied = found.st_ino, found.st_mtime_ns
                 retry_at = time.monotonic() + RETRY_S if problems else float("inf")
-                write_whole(
-                    directory / SERVING_FILE, msgspec.json.encode(IngressStatus(routes=digest, faults=problems))
-                )
+                status = IngressStatus(routes=digest, faults=problems, is_reloaded=nginx.is_reloaded)
+                write_whole(directory / SERVING_FILE, msgspec.json.encode(status))
                 write_whole(directory / STATUS_FILE, msgspec.json.encode([fault.text for fault in problems]))
             time.sleep(POLL_INTERVAL_S)
     return 1
@@ -137,6 +137,7 @@ class Nginx:
         self._opening: set[Listener] = set()  # in nginx.conf, but not yet seen open
         self._ports: list[IngressPort] | None = None  # as last written for lithos
         self._half_taken: set[Listener] = set()  # another program has the port on IPv6
+        self.is_reloaded = True  # false if it is not known that new connections get the present configuration
 
     @property
     def has_exited(self) -> bool:
@@ -235,12 +236,24 @@ class Nginx:
 
     def _start_or_reload(self) -> None:
         if self._master is not None:
-            pidfds.send_signal(self._master, signal.SIGHUP)
+            self.is_reloaded = self._reload(self._master)
             return
         (self._directory / "nginx.pid").unlink(missing_ok=True)
         self._master = pidfds.open_pidfd(os.posix_spawn(NGINX, self._command("nginx.conf"), {}))
         while not self.has_exited and self._read_pid() is None:  # until then, SIGHUP would kill it
             time.sleep(0.01)
+
+    def _reload(self, master: int) -> bool:
+        """Return whether the old workers have stopped accepting. nginx retires them only after starting new ones."""
+        pid = self._read_pid()
+        old = _accepting_workers(pid)
+        pidfds.send_signal(master, signal.SIGHUP)
+        deadline = time.monotonic() + _RELOAD_WITHIN_S
+        while old & _accepting_workers(pid):
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(0.02)
+        return bool(old)
 
     def _available_listeners(self, plan: IngressPlan, problems: list[IngressFault]) -> set[Listener]:
         available, self._half_taken = set(), set()
@@ -282,6 +295,17 @@ class Nginx:
                 raise OSError(f"cannot make {path.name}: {made.stderr.decode(errors='replace')[-200:]}")
             write_whole(path, made.stdout, mode=0o600)
         return path.name
+
+
+def _accepting_workers(master: int | None) -> set[str]:
+    """Their PIDs. A retired worker adds `is shutting down` to its title."""
+    workers = set()
+    with contextlib.suppress(OSError):
+        for pid in Path(f"/proc/{master}/task/{master}/children").read_text().split():
+            with contextlib.suppress(OSError):
+                if b"shutting down" not in Path(f"/proc/{pid}/cmdline").read_bytes():
+                    workers.add(pid)
+    return workers
 
 
 def _listeners_in(config: str) -> set[Listener]:

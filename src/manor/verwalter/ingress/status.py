@@ -30,6 +30,7 @@ class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
     routes: int | None = 0
     faults: list[IngressFault] = []
     is_enabled: bool = True  # false if the node lacks the ingress' label
+    is_reloaded: bool = False  # nginx was seen to take up its last configuration; older releases do not look
 
 
 def routes_digest(routes: Iterable[Route]) -> int:

@@ -1,6 +1,7 @@
 """Domains and published ports that an update moves to another daemon, as when a service is renamed.
 
-The route moves once the new daemon is ready. The old daemon runs ten seconds longer, while the ingress reloads.
+The route moves once the new daemon is ready. The old daemon runs until every node reports that nginx has reloaded.
+A node that cannot report that gets ten seconds, and one that is late a minute.
 """
 
 from __future__ import annotations
@@ -8,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from manor.verwalter.ingress.routes import long_route, parse_domain, parse_published
+from manor.verwalter.ingress.routes import long_route, parse_domain, parse_published, scheduled_routes
+from manor.verwalter.ingress.status import routes_digest
+from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
 
 _RELOAD_MS: Final = 10_000  # for the report, the schedule and the reload of nginx on a busy node
+_LATE_RELOAD_MS: Final = 60_000  # one broken node must not hold up the update for ever
 
 
 class _Handover(NamedTuple):
@@ -24,7 +28,7 @@ def awaits_successor(this: RoleRound, daemon: str) -> bool:
     """Whether a removed daemon must keep running for one of its routes."""
     successors = {handover.new for handover in _handovers(this) if handover.old == daemon}
     awaited = (new for new in successors if this.role.daemons[new].update_order != "stop-first")
-    return not all(_is_ready(this, new) and _is_ready(this, new, age_ms=_RELOAD_MS) for new in awaited)
+    return not all(_is_ready(this, new) and _has_taken_over(this, new) for new in awaited)
 
 
 def awaits_ingress(this: RoleRound) -> bool:
@@ -34,7 +38,7 @@ def awaits_ingress(this: RoleRound) -> bool:
         return False
     removed = this.state.slots[update.shrinking].daemons.keys() - this.state.slots[update.growing].daemons.keys()
     successors = (new for _, old, new in _handovers(this) if old in removed and this.state.place.get(old))
-    return any(_is_ready(this, new) and not _is_ready(this, new, age_ms=_RELOAD_MS) for new in successors)
+    return any(_is_ready(this, new) and not _has_taken_over(this, new) for new in successors)
 
 
 def is_predecessor(this: RoleRound, daemon: str) -> bool:
@@ -57,6 +61,32 @@ def standby_routes(this: RoleRound) -> dict[str, list[str]]:
             has_moved = _is_ready(this, new, any_age=True) or not this.state.place.get(old)
         standby.setdefault(old if has_moved else new, []).append(route)
     return standby
+
+
+def _has_taken_over(this: RoleRound, daemon: str) -> bool:
+    """Whether every ingress sends the requests of the moved routes to their new daemon."""
+    routes = scheduled_routes(this.previous_schedule)
+    moved = {handover.route for handover in _handovers(this) if handover.new == daemon}
+    served = {str(route) for route in routes if route.service == f"{this.name}/{daemon}"}
+    digest = routes_digest(routes) if moved <= served else None
+    wait_ms = max((_reload_wait_ms(node, digest) for node in this.nodes.values()), default=0)
+    return wait_ms == 0 or _is_ready(this, daemon, age_ms=wait_ms)
+
+
+def _reload_wait_ms(node: Node, digest: int | None) -> int:
+    """How long the new daemon must have been ready for this node. `digest` is None until the routes have moved."""
+    if node.state == "dead" or node.ingress.get("is_enabled") is False:
+        return 0
+    if not node.ingress.get("is_reloaded"):
+        return _RELOAD_MS
+    if digest is not None and node.ingress.get("routes") == digest:
+        return _RELOAD_MS if _is_rejected(node) else 0
+    return _LATE_RELOAD_MS
+
+
+def _is_rejected(node: Node) -> bool:
+    """Whether the node has a fault that is not about one port, so that nginx may still have its old routes."""
+    return any(fault.get("port") is None for fault in node.ingress.get("faults") or ())
 
 
 def _handovers(this: RoleRound) -> Iterator[_Handover]:

@@ -43,6 +43,7 @@ class Node:
     repository_since: int = 0  # earlier off-site backups went to another repository
     volume_operations: Mapping[str, Any] = field(default_factory=dict)  # id -> its `Progress`
     reports_host_writers: bool = True  # `writes_to_host` of its instances, which came with `boot_id`
+    ingress: Mapping[str, Any] = field(default_factory=dict)  # its `IngressStatus`; empty if it is too old
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -109,6 +110,7 @@ def read_nodes(
             off_site_backups=(report.get("backups") or {}).get("newest", {}),
             repository_since=(report.get("backups") or {}).get("repository_since", 0),
             reports_host_writers=report.get("boot_id") != "",
+            ingress=report.get("ingress") or {},
             volume_operations=report.get("volume_operations") or {},
         )
     return result

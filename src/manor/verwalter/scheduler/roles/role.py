@@ -50,6 +50,7 @@ class RoleRound:
     members: int = 1  # of the cluster
     up_to_date: frozenset[str] = frozenset()  # the nodes that have stored the previous schedule
     awaits_majority: bool = False  # before a job starts; not where a minority may lead
+    previous_schedule: Mapping[str, Any] = field(default_factory=dict, repr=False, kw_only=True)
 
     @property
     def sandbox(self) -> str | None:

@@ -242,7 +242,7 @@ class _Round:
             values=self.document["metrics"], troubles=self.document["metrics_errors"], changes=self.changes,
             from_release=from_release, pins=self.cluster.volumes, members=self.members, up_to_date=self.up_to_date,
             awaits_majority=not self.document["partition"].get("minority_allowed", True),
-            deleted_volumes=self.cluster.deleted_volumes,
+            deleted_volumes=self.cluster.deleted_volumes, previous_schedule=self.newest,
         )  # fmt: skip
         if this.state.removed is not None:
             self.parts[name] = removed_part(this)
