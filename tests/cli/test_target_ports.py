@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.deployment import served_routes, target_ports
+from manor.cli.backup_restore import wait_until_ready
+from manor.deployment import served_routes, service_routing, target_ports
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.state import InstanceStatus
 from manor.verwalter.api.listeners import _find_open_ports
@@ -15,7 +16,7 @@ from manor.verwalter.ingress.routes import declared_routes
 from manor.verwalter.ingress.status import routes_digest
 
 
-def deploy(daemon, *polls, features=("listeners",)):
+def deploy(daemon, *polls, features=("listeners",), command=served_routes.describe_served):
     """Each of `polls` is one response about the instance's ports. All must be requested, and no more."""
     routes = declared_routes("shop/web", daemon)
     network = {"checked_ports": [port for route in routes for port in route.ports]}
@@ -27,6 +28,7 @@ def deploy(daemon, *polls, features=("listeners",)):
     responses = {
         "/v1/schedule": {"data": schedule},
         "/v1/certificates": [],
+        "/v1/nodes": {},
         "/v1/nodes?brief=1": {"a": {"report": report | {"ingress": {"routes": routes_digest(routes)}}}},
     }
     left = list(polls)
@@ -36,7 +38,7 @@ def deploy(daemon, *polls, features=("listeners",)):
             return msgspec.convert({"shop/web-a.0": {"ready_for_ms": 60_000} | left.pop(0)}, kind)
         return msgspec.convert(responses[path], kind)
 
-    lines = list(served_routes.describe_served(SimpleNamespace(get=get), routes))
+    lines = list(command(SimpleNamespace(get=get), routes))
     assert not left
     return lines
 
@@ -77,6 +79,34 @@ def test_a_port_may_open_after_the_health_check_has_passed(monkeypatch):
     monkeypatch.setattr(target_ports, "_POLL_S", 0)
     early = {"ports": [25672], "ready_for_ms": 59_000}
     assert deploy({"publish": ["81:5672"]}, early, {"ports": [5672]}) == ["shop/web is published on port 81"]
+
+
+def test_a_volume_command_waits_for_the_port_and_only_warns_of_a_wrong_one(monkeypatch):
+    def after_save(agent, _routes):
+        lines = []
+        wait_until_ready(agent, ["shop/web"], lines.append)
+        return lines
+
+    monkeypatch.setattr(target_ports, "_POLL_S", 0)
+    monkeypatch.setattr("manor.deployment.services.ClusterView.projects", {})  # so it counts as ready
+    assert deploy({"publish": ["81:80"]}, {"ready_for_ms": 59_000}, {"ports": [80]}, command=after_save) == []
+    (warning,) = deploy({"publish": ["81:80"]}, {"ports": [8000]}, command=after_save)
+    assert "listens only on 8000" in warning
+
+
+def test_every_node_must_have_applied_the_map_in_which_the_service_is_ready(monkeypatch):
+    def schedule(generation, ready):
+        services = {"shop/web": {"backends": {"a": {"entries": ["web-a"], "ready": ready}}}}
+        return {"data": {"network": {"generation": generation, "services": services}}}
+
+    def nodes(generation):
+        report = {"id": "b", "hostname": "b", "at": 0, "network": {}, "routes_generation": generation}
+        return {"b": {"report": report}, "old": {"report": report | {"network": None, "routes_generation": 0}}}
+
+    monkeypatch.setattr(service_routing, "_POLL_S", 0)
+    left = [schedule(5, ready=0), schedule(6, ready=1), nodes(5), nodes(6)]
+    agent = SimpleNamespace(get=lambda _, kind=object: msgspec.convert(left.pop(0), kind))
+    assert service_routing.wait_for_routing(agent, ["shop/web"]) == [] and not left
 
 
 def test_an_older_node_is_not_queried():

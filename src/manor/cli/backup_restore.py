@@ -9,7 +9,7 @@ import re
 import tarfile
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -33,7 +33,9 @@ from manor.cli.backup_nodes import BackupNodes
 from manor.cli.confirmation import confirm
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
+from manor.deployment.release import DeployFailed
 from manor.deployment.scaling import POLL_S, is_stuck
+from manor.deployment.served_routes import check_served
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.transfer.order import Content
@@ -129,7 +131,7 @@ def _operation_step(step: RestoreStep, facts: ClusterFacts) -> Step:
 def _report(nodes: BackupNodes, operation: Operation) -> None:
     volumes = nodes.inventory().volumes
     users = {user for key in operation.volumes if key in volumes for user in volumes[key].users}
-    wait_until_ready(nodes.transfer.agent, sorted(users))
+    wait_until_ready(nodes.transfer.agent, sorted(users), nodes.transfer.say)
     for step in operation.steps:
         if step.volume in operation.deferred:
             print(f"{step.volume} is a dump; {step.target} loads it when you deploy, before its service starts")
@@ -218,8 +220,11 @@ def _stage(nodes: BackupNodes, step: RestoreStep) -> Response:
     return Response()
 
 
-def wait_until_ready(agent: Client, users: Sequence[str]) -> None:
-    """Wait for services, named `PROJECT/SERVICE`, whose volumes were just unlocked. Raises ManorError."""
+def wait_until_ready(agent: Client, users: Sequence[str], say: Callable[[str], None] = lambda _: None) -> None:
+    """Wait for services, named `PROJECT/SERVICE`, whose volumes were just unlocked. Raises ManorError.
+
+    It also waits for their ports and domains. One that is not served is no fault of the data, so that only warns.
+    """
     started_at = time.monotonic()
     for user in users:
         project, _, name = user.partition("/")
@@ -232,3 +237,9 @@ def wait_until_ready(agent: Client, users: Sequence[str]) -> None:
                 cause = service.error or service.state
                 raise ManorError(f"the data is in place, but {user} is not ready: {cause}; see `manor logs {user}`")
             time.sleep(POLL_S)
+    for user in users:
+        project, _, name = user.partition("/")
+        try:
+            check_served(agent, project, lambda text: say(f"warning: {text}"), [name])
+        except DeployFailed as error:
+            say(f"warning: {error}")

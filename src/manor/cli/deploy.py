@@ -32,7 +32,7 @@ from manor.deployment.preflight import check_native_roles, check_project, requir
 from manor.deployment.published_routes import check_routes, is_in_roles_file, routes_of
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes, differs
-from manor.deployment.rollback import dismiss_rollback, follow_rollbacks, start_rollbacks
+from manor.deployment.rollback import dismiss_rollback, follow_rollbacks, report_abandoned_jobs, start_rollbacks
 from manor.deployment.safeguard import Safeguard, choose_reaction
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.served_routes import describe_served
@@ -202,7 +202,11 @@ def _roll_back_all(
     options: argparse.Namespace, cluster: Cluster, agent: Client, roles: list[str], display: Display
 ) -> int:
     targets = start_rollbacks(agent, roles, options.version, display, dry_run=options.dry_run)
-    return 0 if options.no_follow or options.dry_run else follow_rollbacks(cluster, agent, targets, display)
+    if not (options.no_follow or options.dry_run):
+        return follow_rollbacks(cluster, agent, targets, display)
+    for name, version in targets.items():
+        report_abandoned_jobs(agent, name, version, display)
+    return 0
 
 
 def _follow(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from manor.cli.runner import Command, Context, Parser
 from manor.delivery.progress import QuietDisplay
-from manor.deployment.rollback import follow_rollbacks, start_rollbacks
+from manor.deployment.rollback import follow_rollbacks, report_abandoned_jobs, start_rollbacks
 
 
 def _arguments(parser: Parser) -> None:
@@ -20,6 +20,7 @@ def _run(context: Context) -> int:
     display = context.display if options.verbose or options.json else QuietDisplay(context.display)
     targets = start_rollbacks(context.agent, [project], options.version, display, dry_run=options.dry_run)
     if options.no_follow or options.dry_run:
+        report_abandoned_jobs(context.agent, project, targets[project], display)
         return 0
     return follow_rollbacks(context.cluster, context.agent, targets, display)
 

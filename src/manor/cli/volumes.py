@@ -77,7 +77,7 @@ class Volumes:
     def _await_users(self, users: list[str]) -> None:
         """Only warns: a service may be waiting for another volume that is yet to be loaded."""
         try:
-            wait_until_ready(self._transfer.agent, users)
+            wait_until_ready(self._transfer.agent, users, self._transfer.say)
         except ManorError as error:
             self._transfer.say(f"warning: {error}")
 
@@ -115,7 +115,7 @@ class Volumes:
         id, _ = self._operation_of(options.name)
         operation = self._transfer.operations.follow(id)
         users = {user for key in operation.volumes if key in self._all for user in self._all[key].users}
-        wait_until_ready(self._transfer.agent, sorted(users))
+        wait_until_ready(self._transfer.agent, sorted(users), self._transfer.say)
         print(describe(operation))
 
     def cancel(self, options: argparse.Namespace) -> None:
@@ -213,7 +213,7 @@ class Volumes:
         self._live_node(volume)
         working = self._working_users(volume)
         self._transfer.move(volume.name, options.node)
-        wait_until_ready(self._transfer.agent, working)
+        wait_until_ready(self._transfer.agent, working, self._transfer.say)
         print(f"{volume.name} is on {options.node}")
 
     def promote(self, options: argparse.Namespace) -> None:

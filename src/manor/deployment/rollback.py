@@ -15,7 +15,7 @@ from manor.deployment.shipped_notices import fetch_shipped_notices
 from manor.deployment.updates import previous_version, roll_back, send_action, update_target
 from manor.http.client import Client, ClientError
 from manor.provision.clusters import Cluster
-from manor.verwalter.models import Kind
+from manor.verwalter.models import Kind, NodeInfo
 from manor.verwalter.scheduler.roles.state import Slot
 
 
@@ -54,8 +54,28 @@ def follow_rollbacks(cluster: Cluster, agent: Client, targets: Mapping[str, str]
         if slot and any(setup.shipped_volumes for setup in (*slot.daemons.values(), *slot.commands.values())):
             for notice in fetch_shipped_notices(agent, name, began_at):
                 display.say(notice)
+        report_abandoned_jobs(agent, name, version, display)
         check_served(agent, name, lambda text: display.say(f"warning: {text}"))
     return status
+
+
+def report_abandoned_jobs(agent: Client, name: str, version: str, display: Display) -> None:
+    """Warn of the jobs of another release than `version` that still run. A rollback does not interrupt a migration."""
+    with contextlib.suppress(ClientError):  # the rollback is not affected
+        state = role_state(schedule_of(agent.get("/v1/schedule")), name)
+        if state is None or not state.runs:
+            return
+        kept_slots = {key for key, slot in state.slots.items() if slot.version == version}
+        nodes = agent.get("/v1/nodes", dict[str, NodeInfo])
+        for id, run in state.runs.items():
+            report = nodes[run.host].report if run.host in nodes else None
+            job = report.jobs.get(id) if report is not None else None
+            is_running = not run.abandoned if job is None else job.ended is None
+            if is_running and run.backup is None and run.slot not in kept_slots:
+                text = f"`{run.command}` of the abandoned release is still running on {run.host}, and may change data"
+                if any(run.command in state.slots[key].commands for key in kept_slots):
+                    text += f"; `manor wait -p {name} {run.command}` waits for it"
+                display.say(f"warning: {name}: {text}")
 
 
 def _wait_for_slot(agent: Client, name: str, version: str) -> Slot | None:

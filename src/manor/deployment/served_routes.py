@@ -11,6 +11,7 @@ from typing import Final
 from manor.config.errors import visible
 from manor.deployment.published_routes import describe_routes, site_urls
 from manor.deployment.release import DeployFailed
+from manor.deployment.service_routing import wait_for_routing
 from manor.deployment.services import schedule_of
 from manor.deployment.target_ports import wait_for_targets
 from manor.features import Feature, has_feature
@@ -97,12 +98,17 @@ def check_served(agent: Client, role: str, warn: Callable[[str], None], daemons:
 
 
 def _check_targets(agent: Client, routes: Sequence[Route], survey: _Survey, say: Callable[[str], None]) -> None:
-    """Note in `survey` the routes that lead to a closed port."""
+    """Note in `survey` the routes that lead to a closed port, and the nodes that do not reach their services."""
+    if not routes:
+        return
     try:
+        behind = wait_for_routing(agent, {route.service for route in routes})
         closed = wait_for_targets(agent, routes, survey.with_listeners, say)
     except ClientError as error:
         survey.target_warnings.append(_describe_unknown(error))
         return
+    if behind:
+        survey.target_warnings.append(f"the new instances may not be reachable through {name_nodes(behind)} yet")
     for target in closed:
         (survey.target_errors if target.is_error else survey.target_warnings).append(str(target))
         if target.is_everywhere:

@@ -40,3 +40,9 @@ def test_the_generation_grows_when_an_instance_is_taken_out_of_use(backend, gene
 )
 def test_every_living_node_has_to_confirm(node, expected):
     assert number_map(services(SERVING), [PARENT], {"a": {"report": {"routes_generation": 5}}, "b": node}) == expected
+
+
+def test_the_generation_grows_when_a_service_comes_up():
+    starting = ServiceMap(version=1, services=services(Backend(entries=("web-a",))), generation=5)
+    assert number_map(starting.services, [starting], {})[0] == 5
+    assert number_map(services(SERVING), [starting], {})[0] == 6

@@ -1,4 +1,7 @@
-"""Number the service maps, so that a retiring instance learns when no node uses it any more. No I/O."""
+"""Number the service maps, so that a retiring instance learns when no node uses it any more. No I/O.
+
+A client likewise learns when every node routes to a service that was down.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,18 @@ def number_map(
     is_changed = any(
         _affects_draining(before, services.get(name)) for parent in parents for name, before in parent.services.items()
     )
+    is_changed |= any(
+        _has_come_up(before, services.get(name)) for parent in parents for name, before in parent.services.items()
+    )
     if is_changed or max(applied, default=0) > generation:  # the latter comes from another side of a partition
         generation = max([generation, *applied]) + 1
     return generation, min(applied, default=0)
+
+
+def _has_come_up(before: lithos.Service, after: lithos.Service | None) -> bool:
+    if after is None or any(backend.ready for backend in before.backends.values()):
+        return False
+    return any(backend.ready for backend in after.backends.values())
 
 
 def _affects_draining(before: lithos.Service, after: lithos.Service | None) -> bool:
