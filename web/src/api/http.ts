@@ -22,7 +22,7 @@ export type Resource<T> = {
 export type Params = Record<string, string | number | null | undefined>
 
 export const TIMEOUT_MS = 10_000
-const ACTION_TIMEOUT_MS = 125_000 // the server gives up after two minutes
+const ACTION_TIMEOUT_MS = 160_000 // the server gives up after at most 150 s
 
 let token: string | null = null
 

@@ -25,7 +25,7 @@ from manor.verwalter.models import NodeInfo
 
 T = TypeVar("T")
 
-WITHIN_S: Final = 130.0  # an action may wait two minutes
+WITHIN_S: Final = 150.0  # an action may wait two minutes for a round, and 20 s for a majority
 LIVENESS_POLL_S: Final = 0.25  # while waiting for a response
 DEAD_PEER_GRACE_S: Final = 3.0  # cantal may be wrong, or may itself be what stopped
 RESPONSE_HEADERS: Final = ("ETag", "Content-Range", "Accept-Ranges", "Location")

@@ -15,7 +15,7 @@ from typing import Any, Final
 from manor import VERSION
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
-from manor.http.client import Client, NoConnection
+from manor.http.client import ANSWER_WITHIN_S, Client, NoConnection
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.trust.requests import sign_as_this_machine
 from manor.verwalter.ctl.session import URL, Session, exit_status, read_token
@@ -91,11 +91,14 @@ def _target_options(options: argparse.Namespace) -> tuple[str, ...]:
 
 
 def _client(options: argparse.Namespace, reach: Callable[[str], Client] | None) -> Client:
+    within_s = ANSWER_WITHIN_S if options.timeout is None else options.timeout
     if reach is None or options.cluster_name is None:
         token = read_token(options.token_file)
         signer = sign_as_this_machine() if token is None and options.url == URL else None
-        return Client(options.url, token, signer, answer_within_s=options.timeout, ca=options.ca)
-    found = replace(reach(options.cluster_name), answer_within_s=options.timeout)
+        return Client(
+            options.url, token, signer, answer_within_s=within_s, ca=options.ca, action_within_s=options.timeout
+        )
+    found = replace(reach(options.cluster_name), answer_within_s=within_s, action_within_s=options.timeout)
     return found if options.token_file is None else replace(found, token=read_token(options.token_file))
 
 
@@ -116,7 +119,7 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
         target.add_argument("--cluster", dest="cluster_name", metavar="NAME", help=text)
     add("--token-file", type=Path, metavar="F", help="API token (default: $VERWALTER_TOKEN, ~/.config/manor/token)")
     add("--ca", type=Path, metavar="FILE", help="CA certificate to trust for https")
-    add("--timeout", type=duration, default=30.0, metavar="DURATION", help="request timeout (default: 30s)")
+    add("--timeout", type=duration, metavar="DURATION", help="request timeout (default: 30s, and 160s for an action)")
     add("--json", action="store_true", help="print JSON instead of tables")
     add("--watch", type=_seconds, metavar="SECONDS", help="repeat every 2 s, or as in --watch=5")
     add("--version", action="version", version=f"verwalter-ctl v{VERSION}")
