@@ -20,6 +20,8 @@ from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wan
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.compose.parser.loader import NoComposeFile
+from manor.compose.parser.model import Project
+from manor.compose.parser.resolve import shown_path
 from manor.config.errors import ManorError, visible
 from manor.delivery.names import check_role_version
 from manor.delivery.progress import Display, QuietDisplay, end_rows, show_step
@@ -135,6 +137,17 @@ def _safeguard(options: argparse.Namespace, reads: CachedReads, directory: Path,
     return Safeguard(reads, directory, reaction, display, given.get("env_file") or ())
 
 
+def _report_env_files(options: argparse.Namespace, project: Project, display: Display, *, is_first: bool) -> None:
+    """A project that is named with -p is often a second environment, while `.env` has the values of the first."""
+    files = list(dict.fromkeys(shown_path(file) for file in project.env_files))
+    if not files:
+        return
+    text = f"{project.name}: variables are read from {', '.join(files)}"
+    if is_first and options.project_name and not options.env_file and shown_path(project.directory / ".env") in files:
+        text = f"warning: {text}; if `.env` belongs to another environment, pass --env-file"
+    display.say(visible(text))
+
+
 def deploy_compose(
     options: argparse.Namespace,
     cluster_name: str | None,
@@ -173,6 +186,7 @@ def deploy_compose(
     assert compose.native is not None
     _check_options(options, cluster, agent, [compose.name], display)
     _refuse_unplaceable(options, check_project(reads, compose.project, compose.native), display)
+    _report_env_files(options, compose.project, display, is_first=not destination(present))
     safeguard = _safeguard(options, reads, compose.project.directory, display)
     safeguard.check_project(compose.native, is_named=bool(options.project_name))
     builder = vars(options).get("builder")
