@@ -7,6 +7,7 @@ import shutil
 import socket
 import subprocess
 import urllib.request
+from pathlib import Path
 
 import pytest
 import yaml
@@ -168,6 +169,10 @@ def test_another_up_keeps_the_services_that_run(project, prepare):
     """
     prepare(project, text)
 
+    def tokens_in(directory):
+        with contextlib.suppress(FileNotFoundError):  # it is being deleted
+            return [file.read_bytes() for file in directory.iterdir() if file.is_file() and file.stat().st_size == 1]
+
     def started_by(*words):
         starts = project.write("out/starts", "")
         result = manor(project, "up", "--wait", *words)
@@ -190,13 +195,15 @@ def test_another_up_keeps_the_services_that_run(project, prepare):
         project.write("token", "b")
         assert started_by() == ["job", "web", "worker"]
         assert page(project) == "b"
+        state = project.home / ".local/state/manor/up/project/state.json"
+        scratch = Path(json.loads(state.read_text())["scratch"])
+        wait_for(lambda: tokens_in(scratch) == [b"b"])
         project.write("compose.yaml", text.replace("  proxy: {", "  # proxy: {"))
         assert started_by("--force-recreate", "worker") == ["worker"]
         listed = json.loads(manor(project, "ps", "--json").stdout)
         assert [one["service"] for one in listed if one["state"] == "running"] == ["db", "web", "worker"]
         project.write("compose.yaml", text.replace("{ data: }", "{ data: { driver_opts: { o: bind, device: out } } }"))
         assert started_by("web") == ["web"]
-        state = project.home / ".local/state/manor/up/project/state.json"
         state.write_text(state.read_text().replace('"protocol"', '"unknown"'))  # as an older manor wrote it
         assert started_by("--profile", "db", "db") == ["db", "web", "worker"]
     finally:

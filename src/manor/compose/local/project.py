@@ -138,7 +138,9 @@ def run_project(
             name = service.name
             processes = list(_plan(service, images, built[name], mounts[name], selected, hooks[name]))
             hosts_file = mounts[name].files["/etc/hosts"]
-            added.services[name] = PlannedService(fingerprints[name], members[name], hosts_file, processes)
+            added.services[name] = PlannedService(
+                fingerprints[name], members[name], hosts_file, processes, files=mounts[name].written
+            )
         diagnostics.raise_errors()
 
         if earlier:

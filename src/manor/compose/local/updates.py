@@ -19,6 +19,7 @@ from manor.compose.local.background import BackgroundRun, LocalService
 from manor.compose.local.network import NAME_SERVER, Namespaces, PublishedPort, update_hosts, update_network
 from manor.compose.local.resolvers import Member, Reach, member_reach
 from manor.compose.local.supervisor import Process, Supervisor
+from manor.compose.local.volumes import delete_unused_files
 from manor.lithos.instance.own_ids import closing_fd
 from manor.vagga.run.supervisor import readable
 
@@ -32,6 +33,7 @@ class PlannedService:
     hosts_file: Path
     processes: list[Process]
     ports: list[PublishedPort] = field(default_factory=list)
+    files: list[Path] = field(default_factory=list)  # that it mounts from the run's private directory
 
 
 @dataclass
@@ -120,9 +122,15 @@ class UpdatableSupervisor(Supervisor):
             if await self._has_input(self._listener, *live):
                 with self._listener.accept()[0] as peer, contextlib.suppress(ConnectionError):
                     await self._serve(peer)
+                self._delete_unused_files()
                 self.fail_missing_dependencies()
             await asyncio.gather(*(task for task in self.tasks.values() if task.done()))  # raises their errors
         await super().wait()
+
+    def _delete_unused_files(self) -> None:
+        """A command writes the secrets of all its services, also if it then fails or leaves them as they are."""
+        used = {file for service in self._inventory.services.values() for file in service.files}
+        delete_unused_files(self._scratch, used)
 
     async def _has_input(self, source: socket.socket, *tasks: asyncio.Task[None]) -> bool:
         """Wait for input. False if the shutdown begins first, or one of the tasks ends."""

@@ -11,8 +11,9 @@ import os
 import socket
 import subprocess
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -42,6 +43,8 @@ from manor.vagga.project.loader import Project
 from manor.vagga.project.volumes import BindRO, BindRW, Sources, Tmpfs, Volume
 from manor.vagga.settings import expanded, user_file
 
+_FILE_PREFIX: Final = "+file-"  # no service, and so no other entry of the directory, has such a name
+
 
 class _OwnPath(Volume, frozen=True, kw_only=True):
     """A file or directory that `manor up` has created on the host."""
@@ -51,6 +54,13 @@ class _OwnPath(Volume, frozen=True, kw_only=True):
 
     def mounts(self, at: str, sources: Sources) -> list[Mount]:
         return [("read-only" if self.read_only else "writable", (str(self.path), ""), at, 0, 0)]
+
+
+def delete_unused_files(scratch: Path, used: Collection[Path]) -> None:
+    """Delete the secrets and other files that a `LocalMounts` has written, except `used`."""
+    for file in scratch.glob(f"{_FILE_PREFIX}*"):
+        if file not in used:
+            file.unlink(missing_ok=True)
 
 
 def volume_directory(project_name: str) -> Path:
@@ -68,6 +78,7 @@ class LocalMounts:
         self._volumes: dict[str, Volume] = {"/dev/shm": Tmpfs(size=service.spec.shm_size or SHM_BYTES)}
         self._stored: dict[str, spec.Mount] = {}
         self._missing: list[Path] = []
+        self.written: list[Path] = []  # in `scratch`
         self.files = {path: self._add_file(path, text.encode(), 0o644, read_only=False) for path, text in files.items()}
         for index, mount in enumerate(service.spec.volumes):
             self._add_mount(("volumes", index), _absolute(mount.target), mount)
@@ -191,7 +202,8 @@ class LocalMounts:
         return os.fsencode(text or "")
 
     def _add_file(self, target: str, content: bytes, mode: int, *, read_only: bool = True) -> Path:
-        with tempfile.NamedTemporaryFile(dir=self._scratch, delete=False) as file:
+        with tempfile.NamedTemporaryFile(dir=self._scratch, prefix=_FILE_PREFIX, delete=False) as file:
+            self.written.append(Path(file.name))
             file.write(content)
             os.fchmod(file.fileno(), (0o555 if mode & 0o100 else 0o444) | (0 if read_only else 0o200))
         self._volumes[_absolute(target)] = _OwnPath(path=Path(file.name), read_only=read_only)
