@@ -170,7 +170,7 @@ def test_a_source_is_looked_up_without_links(tmp_path: Path) -> None:
 @pytest.mark.parametrize("uid", [0, 1000])
 def test_rights_are_given_up_by_every_user(containers: Containers, uid: int) -> None:
     said = containers.python(STATUS, user=(uid, 5, 6))
-    assert said.splitlines()[0].split() == ["Groups:", "6"]
+    assert said.splitlines()[0].split() == ["Groups:", "5", "6"]
     assert [line.split()[1] for line in said.splitlines() if line.startswith("Cap")] == ["0" * 16] * 5
     assert "NoNewPrivs:\t1" in said
     mask = f"{capability_mask(['CAP_NET_BIND_SERVICE', 'KILL']):016x}"

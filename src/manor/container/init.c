@@ -649,7 +649,8 @@ static void become_user(void)
     if (own_user) {
         must(prctl(PR_SET_KEEPCAPS, 1, 0, 0, 0), "capabilities");
         if ((pid_one ? groups_allowed : may_set_groups()) || id_count > 2) {
-            must(setgroups((size_t)id_count - 2, ids + 2), "supplementary groups");
+            /* With the primary group, so that a set-group-id program cannot shed it. */
+            must(setgroups((size_t)id_count - 1, ids + 1), "supplementary groups");
         }
         must(setresgid(ids[1], ids[1], ids[1]), "group");
         must(setresuid(ids[0], ids[0], ids[0]), "user");
@@ -935,7 +936,7 @@ static void execute_request(char **words, char **variables)
         numbers[count++] = (gid_t)strtoul(part, NULL, 10);
     }
     if (count >= 2 && (numbers[0] != getuid() || numbers[1] != getgid())) {
-        must(setgroups(count - 2, numbers + 2), "cannot switch user");
+        must(setgroups(count - 1, numbers + 1), "cannot switch user");
         must(setresgid(numbers[1], numbers[1], numbers[1]), "cannot switch user");
         must(setresuid(numbers[0], numbers[0], numbers[0]), "cannot switch user");
         must(prctl(PR_SET_DUMPABLE, 0, 0, 0, 0), "dumpable"); /* the switch has reset it to fs.suid_dumpable */

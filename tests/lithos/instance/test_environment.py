@@ -154,7 +154,7 @@ def test_a_process_has_no_privileges(machine: Machine) -> None:
     assert {int(status[f"Cap{kind}"], 16) for kind in ("Inh", "Prm", "Eff", "Bnd", "Amb")} == {0}
     assert status["NoNewPrivs"] == "1"
     assert status["Seccomp"] == "2"
-    assert status["Groups"].strip() == ""
+    assert status["Groups"].split() == status["Gid"].split()[:1]
 
 
 def test_the_host_cannot_be_reached(machine: Machine) -> None:
