@@ -21,6 +21,7 @@ class Feature(StrEnum):
     RECORD = "record"  # it stores the cluster record
     SELF_TEST = "self-test"
     SHIPPED_LOG = "shipped-log"
+    SPOOL = "spool"  # it can store a volume's archive before the download
     TEE = "tee"  # `lithos_cmd --tee`
     TRANSFERS = "transfers"  # it moves, loads and restores volumes by itself
     VOLUMES = "volumes"

@@ -4,11 +4,13 @@ import random
 import sys
 import tarfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
+from manor.verwalter.scheduler.reports import NodeReport
 from manor.verwalter.volume_files import Volume
 
 DATA = random.Random(1).randbytes(1 << 20)
@@ -17,7 +19,7 @@ from manor.verwalter.volume_files import Volume
 getattr(Volume(pathlib.Path(sys.argv[1])), sys.argv[2].replace("-", "_"))()"""
 
 
-def save(tmp_path, target, sizes, *, is_old=False):
+def save(tmp_path, target, sizes, *, is_old=False, error=None):
     """Record the target's size at each action. The service overwrites its data as soon as it is unlocked."""
     volume = tmp_path / "data"
     volume.mkdir()
@@ -36,12 +38,14 @@ def save(tmp_path, target, sizes, *, is_old=False):
             assert "lock_volume" in sizes
 
         def on_node(self, node, operation, key):
-            if is_old:
-                raise ManorError("unknown operation")
+            if is_old or error:
+                raise ManorError(error or "unknown operation")
             return Volume(volume).can_spool()
 
+    report = NodeReport(id="a", hostname="node1", at=0, features=None if is_old else ["spool"])
+    agent = SimpleNamespace(get=lambda *_: {"node1": SimpleNamespace(state="alive", report=report)})
     with target.open("wb") as output:
-        LocalTransfer(None, None, print).save("shop/data", "node1", output)
+        LocalTransfer(None, agent, print).save("shop/data", "node1", output)
 
 
 @pytest.mark.parametrize("is_old", [False, True])
@@ -59,3 +63,10 @@ def test_a_full_local_disk_is_not_blamed_on_the_node(tmp_path):
     with pytest.raises(ManorError, match="on this computer: No space left"):
         save(tmp_path, Path("/dev/full"), sizes)
     assert "unlock_volume" in sizes
+
+
+def test_an_error_of_a_current_node_is_reported_before_anything_stops(tmp_path):
+    sizes = {}
+    with pytest.raises(ManorError, match="connection lost"):
+        save(tmp_path, tmp_path / "saved", sizes, error="connection lost")
+    assert not sizes

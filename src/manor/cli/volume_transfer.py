@@ -25,6 +25,7 @@ from manor.cli.remote import Remote
 from manor.cli.volume_operations import Operations
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
+from manor.deployment.node_features import nodes_without
 from manor.features import Feature
 from manor.http.client import Client
 from manor.provision.calls import Call
@@ -188,10 +189,9 @@ class Transfer:
             _write_locally(chunks, output)
 
     def _can_spool(self, key: str, node: str) -> bool:
-        try:
-            return self.on_node(node, "can-spool", key) == "yes"
-        except ManorError:  # an older node
+        if node in retrying(lambda: nodes_without(self.agent, Feature.SPOOL)):
             return False
+        return self.on_node(node, "can-spool", key) == "yes"
 
     def load(self, key: str, node: str, archive: IO[bytes], *, gzip: bool) -> None:
         self.say(f"uploading to {node}")
