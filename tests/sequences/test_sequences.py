@@ -9,6 +9,7 @@ import pytest
 
 from manor.demo.wait import wait_until
 from manor.kernel.files import remove_tree
+from tests.demo.snapshot import installed_tree
 from tests.sequences import bystander, defects, plan
 from tests.sequences.model import Invariant, Step, Violation, Volume
 from tests.sequences.run import Run
@@ -25,7 +26,7 @@ KINDS = ("setup", "lose_laptop", "revoke", "create_token", "rotate", "deploy", "
 def run():
     directory = Path(f"/var/lib/manor-test-sequences-{os.getpid()}")  # short enough for ssh's control sockets
     try:
-        with open_testbed(directory) as bed:
+        with open_testbed(directory, base=installed_tree) as bed:
             run = Run(bed)
             yield run
             for session in run.sessions.values():

@@ -11,6 +11,7 @@ import string
 import subprocess
 import sys
 import tarfile
+from functools import partial
 from pathlib import Path
 
 from manor.demo.base_image import base_tree
@@ -37,22 +38,23 @@ class ComposeTemplate(string.Template):
 
 
 @contextlib.contextmanager
-def open_testbed(directory, *, keep=False):
-    """With `keep` the nodes stay up, until the directory is used again."""
+def open_testbed(directory, *, keep=False, base=None):
+    """With `keep` the nodes stay up, until the directory is used again. `base()` returns a new node's files."""
     clean(directory / "cluster")
     remove_tree(directory)
     directory.mkdir(parents=True)
     cluster = Cluster.create(directory / "cluster", label=label(), count=len([*NODES, STORE]))
     try:
-        yield Testbed(cluster, directory)
+        yield Testbed(cluster, directory, base or partial(base_tree, CACHE, lambda line: None))
     finally:
         if not keep:
             clean(directory / "cluster")
 
 
 class Testbed:
-    def __init__(self, cluster, directory):
+    def __init__(self, cluster, directory, base):
         self.cluster, self.directory = cluster, directory
+        self._base = base
         self.nodes = {name: Node(cluster, name) for name in NODES}
         self.timeline = Timeline(directory / "timeline.log")
         self.package = shutil.copy(build_package(), directory)  # a later build deletes the original
@@ -68,7 +70,7 @@ class Testbed:
 
     def boot(self, node):
         if not self._disk(node).exists():
-            self.cluster.make_disk(node, base_tree(CACHE, lambda line: None))
+            self.cluster.make_disk(node, self._base())
         self.cluster.start_node(node)
 
     def kill(self, node):

@@ -17,14 +17,11 @@ from pathlib import Path
 
 import pytest
 
-from manor.demo.base_image import base_tree
-from manor.demo.main import CACHE
 from manor.kernel import namespaces, netlink
 from manor.packaging.deb import build_package
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
-from manor.verwalter.ingress.nginx import STREAM_MODULE
-from manor.verwalter.ingress.runner import NGINX
 from tests.demo.machines import machines
+from tests.demo.snapshot import installed_tree
 from tests.lithos.machine import BIN, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
@@ -157,11 +154,11 @@ class User:
 @pytest.mark.timeout(900)
 def test_services_across_real_nodes(tmp_path):
     package = build_package()
-    base_tree(CACHE, lambda line: None)
+    base = installed_tree()
 
     def story():
         netlink.set_up("lo")
-        with machines(3) as cluster:
+        with machines(3, base=base) as cluster:
             user = User(cluster, tmp_path, package)
             for step in (deploy_and_resolve, publish, update_under_load, stay_closed, encrypt, lose_a_node):
                 step(user)
@@ -205,10 +202,6 @@ def deploy_and_resolve(user):
     user.write({"etc/lithos/sandboxes/shop.yaml": SANDBOX, "etc/verwalter/scheduler/v1/roles.yaml": ROLES})
     user.write({"etc/lithos/master.yaml": "drain-delay: 15s\n"})  # enough for a very busy machine
     user.setup(*user.cluster.names, "--etc", "etc")
-    for node in user.cluster.names:  # no package mirror is reachable from this namespace
-        for path in (NGINX, STREAM_MODULE):
-            user.cluster.file(node, str(path.parent)).mkdir(parents=True, exist_ok=True)
-            shutil.copy(path, user.cluster.file(node, str(path)))
     user.deploy("v1")
     done = user.manor("run", "shop", "get", "http://web/")
     assert done.stdout == "v1" and "to stderr" in done.stderr
