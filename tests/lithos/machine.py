@@ -22,6 +22,7 @@ from manor.kernel.files import write_whole
 from manor.lithos.formats.output import output_files
 from manor.lithos.formats.sandbox import DEFAULT_SANDBOX_TEXT
 from manor.lithos.formats.state import InstanceStatus, MasterStatus, Record, RecordStore, read_status
+from manor.lithos.master.bootstrap import MULTIPROC_DIR
 
 T = TypeVar("T")
 
@@ -138,7 +139,7 @@ class Machine:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env={**os.environ, "TERM": "xterm"},
+                env={MULTIPROC_DIR: str(self.run_dir / "metrics"), **os.environ, "TERM": "xterm"},  # as its unit does
             )
         return self.master
 
