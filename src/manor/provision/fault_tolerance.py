@@ -12,7 +12,7 @@ def fault_tolerance(nodes: int) -> str | None:
         )
     if nodes == 2:
         return (
-            "two nodes keep each other's backups, but do not fail over: while one is down, the other keeps its "
-            "containers and schedules nothing until you run `manor node forget`; three nodes survive the loss of one"
+            "two nodes do not fail over: while one is down, the other keeps its containers and schedules nothing "
+            "until you run `manor node forget`; three nodes survive the loss of one"
         )
     return None
