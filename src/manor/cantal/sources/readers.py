@@ -165,7 +165,8 @@ class SeriesWriter:
         )
         kept = ids if present is None else ids[present]
         if changed:
-            tick.end(np.setdiff1d(self._ids(tick), kept, assume_unique=True))
+            if self._columns is not NO_COLUMNS:  # a new container has dozens of sources, and nothing to end
+                tick.end(np.setdiff1d(self._ids(tick), kept, assume_unique=True))
             self._columns, self._present = columns, present
         tick.put(kept, values if present is None else values[present], read_at)
 
