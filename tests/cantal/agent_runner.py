@@ -22,6 +22,8 @@ AGENT = str(Path(sys.executable).with_name("cantal-agent"))
 DEADLINE_S = 120.0
 ANSWER_WITHIN_S = 60.0
 INTERVAL_S = 1.0  # a series counts as lost after five: on a busy machine that must not be too soon
+# A test's agent otherwise skips /sys: scanning the cgroups of all other tests would take most of its CPU time.
+WITH_CONTAINERS = "--sys-root=/sys"
 BEHIND = """
 import sys, time
 right = time.time
@@ -80,6 +82,7 @@ class Agent:
             f"node-{number}",
             "--config-dir",
             str(directory / "config"),
+            f"--sys-root={directory}/no-sys",
             f"--receivers-file={directory}/receivers.json",
             f"--verwalter-url={self.address}",  # never this machine's verwalter
             "--interval",

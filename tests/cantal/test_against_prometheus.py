@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cantal.agent_runner import Agent, running, wait_until
+from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, running, wait_until
 from tests.ports import free_port
 
 pytestmark = pytest.mark.system
@@ -115,7 +115,7 @@ def _answers(address: str, query: str, moment: float) -> dict[tuple[tuple[str, s
 
 
 def test_both_answer_alike(tmp_path: Path, target: str, prometheus: str) -> None:
-    agent = Agent(tmp_path, 1, "--interval", "1000")
+    agent = Agent(tmp_path, 1, "--interval", "1000", WITH_CONTAINERS)
     (tmp_path / "config" / "disks.scrape.yaml").write_text(
         f"targets: ['http://{target}/metrics']\ninterval: 2s\ntimeout: 1s\n"
     )

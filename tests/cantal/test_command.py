@@ -15,7 +15,15 @@ import pytest
 from manor.cantal.cli_client import format_series, table
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.trust.tokens import make_token
-from tests.cantal.agent_runner import DEADLINE_S, Agent, introduce, own_network_namespace, running, wait_until
+from tests.cantal.agent_runner import (
+    DEADLINE_S,
+    WITH_CONTAINERS,
+    Agent,
+    introduce,
+    own_network_namespace,
+    running,
+    wait_until,
+)
 from tests.ports import free_port
 
 CANTAL = str(Path(sys.executable).with_name("cantal"))
@@ -26,7 +34,7 @@ pytestmark = pytest.mark.system
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent]]:
     directory = tmp_path_factory.mktemp("cluster")
     flags = ("--cluster-name", "c", "--interval", "2000")  # each command asks once: no node may seem late
-    with running(*(Agent(directory, number, *flags) for number in (1, 2, 3))) as agents:
+    with running(*(Agent(directory, number, WITH_CONTAINERS, *flags) for number in (1, 2, 3))) as agents:
         introduce(agents)
         wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
         wait_until(lambda: len(agents[0].values("rate(process_cpu_seconds_total[10s])")) >= 3)

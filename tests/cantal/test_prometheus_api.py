@@ -17,14 +17,15 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
 from manor.cantal.query_client import BlockingClient, QueryRefused
-from tests.cantal.agent_runner import Agent, running, wait_until
+from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, running, wait_until
 
 pytestmark = pytest.mark.system
 
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    one = Agent(tmp_path_factory.mktemp("agent"), 1, "--interval", "2000")  # a late tick then goes unnoticed for 10 s
+    interval = "--interval=2000"  # a late tick then goes unnoticed for 10 s
+    one = Agent(tmp_path_factory.mktemp("agent"), 1, interval, WITH_CONTAINERS)
     with running(one):
         wait_until(lambda: one.get("/v1/status")["ticks"] > 3)
         yield one

@@ -132,7 +132,8 @@ def agents(tmp_path_factory):
         )
         agents = Agents(directory, namespace)
         secrets = ("--cluster-key-file", key, "--api-token-file", tokens)
-        agents.start(stack, "cantal", "manor.cantal.agent", "--cluster-name", "test", *secrets)
+        no_containers = ("--sys-root", directory / "no-sys")
+        agents.start(stack, "cantal", "manor.cantal.agent", "--cluster-name", "test", *secrets, *no_containers)
         state = ("--storage-dir", directory / "var", "--log-dir", directory / "log")
         agents.start(stack, "verwalter", "manor.verwalter.daemon", "--key-file", key, "--tokens-file", tokens, *state)
         for agent in PORTS:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from manor.http.static_files import APPLICATION
-from tests.cantal.agent_runner import Agent, introduce, running, wait_until
+from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, introduce, running, wait_until
 from tests.web.browser_tests import run
 from tests.web.real_agents import one_machine
 
@@ -48,7 +48,7 @@ def test_the_pages_on_real_agents(tmp_path: Path) -> None:
 def test_the_pages_of_a_cluster_without_verwalter(tmp_path: Path) -> None:
     hostile = "<img src=x onerror=alert(1)>"
     (tmp_path / hostile).symlink_to(shutil.which("sleep") or "")
-    agents = [Agent(tmp_path, number, "--cluster-name=alone") for number in (1, 2, 3)]
+    agents = [Agent(tmp_path, number, "--cluster-name=alone", WITH_CONTAINERS) for number in (1, 2, 3)]
     with running(*agents), subprocess.Popen([tmp_path / hostile, "1000"]) as sleeping:
         try:
             introduce(agents)

@@ -17,7 +17,7 @@ from manor.cantal.promql.syntax import parse
 from manor.cantal.store.directory import StorageDirectory
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import Store
-from tests.cantal.agent_runner import Agent, wait_until
+from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, wait_until
 from tests.cantal.fanout.cluster_of_stores import cluster_of
 
 TICK, MINUTE, HOUR, DAY = 10_000, 60_000, 3_600_000, 86_400_000
@@ -275,12 +275,12 @@ def test_a_cluster_query_names_the_nodes_whose_part_is_missing(tmp_path):
 @pytest.mark.system
 def test_an_agent_remembers_last_night_by_default(tmp_path):
     flags = ("--storage-dir", str(tmp_path / "storage"))
-    last_night = Agent(tmp_path, 1, *flags, behind_s=10 * 3600).start()
+    last_night = Agent(tmp_path, 1, WITH_CONTAINERS, *flags, behind_s=10 * 3600).start()
     try:
         (total,) = wait_until(lambda: last_night.prometheus("query", query="node_memory_MemTotal_bytes")["result"])
     finally:
         last_night.stop()
-    today = Agent(tmp_path, 1, *flags).start()
+    today = Agent(tmp_path, 1, WITH_CONTAINERS, *flags).start()
     try:
         (found,) = today.prometheus("query", query="max_over_time(node_memory_MemTotal_bytes[2h] offset 9h)")["result"]
         assert found["value"][1] == total["value"][1]

@@ -15,7 +15,15 @@ from typing import Any
 
 import pytest
 
-from tests.cantal.agent_runner import INTERVAL_S, Agent, introduce, own_network_namespace, running, wait_until
+from tests.cantal.agent_runner import (
+    INTERVAL_S,
+    WITH_CONTAINERS,
+    Agent,
+    introduce,
+    own_network_namespace,
+    running,
+    wait_until,
+)
 
 pytestmark = pytest.mark.system
 
@@ -152,8 +160,9 @@ def expensive() -> list[str]:
 
 
 def test_expensive_queries_delay_neither_scans_nor_gossip(tmp_path: Path, expensive: list[str]) -> None:
-    agents = [Agent(tmp_path, number, "--cluster-name", "c", "--interval", "2000") for number in (1, 2)]
-    unasked = Agent(tmp_path, 3, "--interval", "2000")
+    flags = ("--interval", "2000", WITH_CONTAINERS)
+    agents = [Agent(tmp_path, number, "--cluster-name", "c", *flags) for number in (1, 2)]
+    unasked = Agent(tmp_path, 3, *flags)
     with running(*agents, unasked):
         _gather(agents)
         rounds = []

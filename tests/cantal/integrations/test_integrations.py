@@ -28,7 +28,7 @@ from manor.cantal.integrations.scrape import Target as Scraped
 from manor.cantal.integrations.statsd import Statsd, StatsdConfig
 from manor.cantal.sources.readers import Tick
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
-from tests.cantal.agent_runner import AGENT, Agent, running, wait_until
+from tests.cantal.agent_runner import AGENT, WITH_CONTAINERS, Agent, running, wait_until
 from tests.cantal.fanout.cluster_of_stores import filled
 from tests.ports import free_port
 
@@ -90,7 +90,7 @@ def target() -> Iterator[Target]:
 
 
 def configured(directory: Path, *flags: str, **files: str) -> Agent:
-    agent = Agent(directory, 1, *flags)
+    agent = Agent(directory, 1, WITH_CONTAINERS, *flags)
     for name, text in files.items():
         (directory / "config" / f"{name.replace('__', '.').replace('_', '-')}.yaml").write_text(text)
     return agent

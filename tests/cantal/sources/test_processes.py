@@ -13,7 +13,7 @@ import pytest
 
 from manor.cantal.sources.processes import RSS
 from manor.cantal.sources.readers import SLOW
-from tests.cantal.agent_runner import Agent, running
+from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, running
 from tests.cantal.sources.manual_scanner import Scanned
 
 pytestmark = pytest.mark.system
@@ -126,7 +126,7 @@ def test_who_has_not_run_is_looked_at_now_and_then_only(tmp_path: Path) -> None:
 
 
 def test_without_root_foreign_processes_are_listed_all_the_same(open_directory: Path) -> None:
-    agent = Agent(open_directory, 1)
+    agent = Agent(open_directory, 1, WITH_CONTAINERS)
     agent._command = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", *agent._command]
     with running(agent):
         document = agent.get("/v1/processes")

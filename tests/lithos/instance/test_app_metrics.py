@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cantal.agent_runner import Agent, running
+from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, running
 from tests.lithos.machine import Machine, shell, wait_until
 
 WEB = {"web": {"image": "first", "config": "/config/web.yaml"}}
@@ -35,7 +35,7 @@ def test_numbers_come_out_of_a_container_and_hold_nothing_back(machine: Machine,
     machine.processes(WEB)
     machine.start()
     machine.wait_states(web_0="ready")
-    with running(Agent(tmp_path, 1)) as (agent,):
+    with running(Agent(tmp_path, 1, WITH_CONTAINERS)) as (agent,):
         labels = "instance=node-1,instance_name=shop/web.0,process=web,sandbox=shop"
         wait_until(lambda: agent.values("orders_of_container_total"), "its series")
         [(found, value)] = agent.values("orders_of_container_total").items()
