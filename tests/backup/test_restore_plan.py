@@ -57,7 +57,7 @@ def test_after_the_death_of_a_node_only_its_volumes_are_restored_and_only_once()
         plan(cluster)
     recovered = facts(snapshots, {DATA: pin("b"), CACHE: pin("b", 3)})
     for options in ({"node": "b"}, {"scope": "lost"}, {"name": CACHE, "node": "b"}):
-        with pytest.raises(UnclearChoice, match="is lost, so nothing was changed"):
+        with pytest.raises(UnclearChoice, match="is lost, so nothing was changed; if b has just failed, repeat"):
             plan(recovered, **options)
 
 

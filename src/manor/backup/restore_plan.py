@@ -152,9 +152,10 @@ def _in_scope(sources: list[str], request: RestoreRequest, facts: ClusterFacts, 
     if request.scope is None and is_deliberate and is_in_place:
         return sources
     if live and not lost:
+        holders = " or ".join(sorted({facts.pins[key].host for key in live}))
         raise UnclearChoice(
-            f"nothing of {request.target_of(request.name)} is lost, so nothing was changed; to replace live data, "
-            "leave out --node and --lost (a node that has just failed counts as dead after 15 s)"
+            f"nothing of {request.target_of(request.name)} is lost, so nothing was changed; if {holders} has just "
+            "failed, repeat this in 15 s, when it counts as dead; to overwrite live data, leave out --node and --lost"
         )
     plan.warnings += [f"{key} is intact on {facts.pins[key].host}, and is left as it is" for key in live]
     return [source for source in sources if not lost or targets[source] in lost]

@@ -32,7 +32,7 @@ _POLL_S: Final = 0.25
 _RUN_REPORTED_WITHIN_S: Final = 10.0
 _VISIBLE_WITHIN_S: Final = 60.0
 _ACTIVITIES: Final[dict[int, str]] = {
-    Phase.PREPARING: "copying the data while the services run",
+    Phase.PREPARING: "copying the data",
     Phase.STOPPING: "stopping the services",
     Phase.SEALING: "completing the copy",
     Phase.COMMITTING: "waiting for a majority of the nodes",
