@@ -64,7 +64,12 @@ class Cluster:
     """Some daemons that know each other through files the test writes."""
 
     def __init__(
-        self, directory: Path, names: Sequence[str], settings: str = SETTINGS, flags: Sequence[str] = ()
+        self,
+        directory: Path,
+        names: Sequence[str],
+        settings: str = SETTINGS,
+        flags: Sequence[str] = (),
+        roles: str = SITE,
     ) -> None:
         self.directory = directory
         self.names = list(names)
@@ -75,7 +80,7 @@ class Cluster:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.cantal: subprocess.Popen[bytes] | None = None
         for name in names:
-            self.write(name, "scheduler/v1/roles.yaml", SITE)
+            self.write(name, "scheduler/v1/roles.yaml", roles)
             self.write(name, "runtime/site/v1.yaml", "daemons: {web: {image: site.1, config: /config/web.yaml}}\n")
             self.write(name, "templates/site/v1/site.txt.j2", "{{ daemons | to_json }}\n")
             target = self.directory / name / "rendered.txt"

@@ -16,7 +16,7 @@ from manor.http.client import Client, ClientError
 from manor.trust.keys import ClusterKeys, generate_key
 from manor.trust.requests import sign
 from manor.trust.tokens import make_token
-from tests.verwalter.cluster import ALONE, SETTINGS, Cluster, running_cluster, until
+from tests.verwalter.cluster import ALONE, SETTINGS, SITE, Cluster, running_cluster, until
 
 pytestmark = pytest.mark.system
 
@@ -242,8 +242,10 @@ def test_a_scheduler_that_fails_on_the_leader_only_makes_another_lead(tmp_path: 
 
 
 def test_a_new_leader_whose_scheduler_raises_changes_nothing(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, *THREE) as cluster:
+    on_every_node = SITE.replace("instances: 3", "instances: {per-node: 1}")  # also on one that starts late
+    with running_cluster(tmp_path, *THREE, roles=on_every_node) as cluster:
         leader = cluster.wait_leader()
+        until(lambda: all((tmp_path / name / "rendered.txt").exists() for name in THREE), "an instance on every node")
         known = cluster.wait_stable()
         rest = followers(cluster, leader)
         nodes = cluster.ask(leader, "schedule")[1]["data"]["nodes"]
