@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import pwd
 import shutil
@@ -225,6 +226,7 @@ def copy_programs(into: Path, programs: Sequence[str] = BUSY_PROGRAMS) -> None:
         shutil.copy2(Path(library).resolve(), place)
 
 
+@functools.cache
 def _libraries(program: Path) -> list[str]:
     output = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
     return [word for line in output.splitlines() for word in line.split() if word.startswith("/")]
