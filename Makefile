@@ -5,7 +5,7 @@ SEEDS ?= full
 # Without byte code, every pytest process would compile the source and the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups test-benchmarks test-examples nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
+.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups test-benchmarks test-examples test-soaks nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
 setup:
 	@scripts/setup demo
 
@@ -26,13 +26,18 @@ test-quick: venv
 test-slow: MAY_BE_EMPTY = $(if $(ARGS),|| [ $$? = 5 ])
 test-slow:
 	@scripts/setup demo test slow
-	.venv/bin/python -m pytest -n 3 --whole-files -m "slow and not (benchmark or example or serial)" $(ARGS) $(MAY_BE_EMPTY); \
+	.venv/bin/python -m pytest -n 3 --whole-files -m "slow and not (benchmark or example or soak or serial)" $(ARGS) $(MAY_BE_EMPTY); \
 		status=$$?; .venv/bin/python -m pytest -m serial $(ARGS) $(MAY_BE_EMPTY) && exit $$status
 
-# vagga's examples, the native tutorial, the podman guide, the sdist, imitated providers, and every page of the demo in a browser
+# vagga's examples and mirrors, the native tutorial, the podman guide, the sdist, imitated providers, and every page of the demo in a browser
 test-examples:
 	@scripts/setup demo test slow
 	.venv/bin/python -m pytest -n 3 --whole-files -m example $(ARGS)
+
+# Tests under sustained load
+test-soaks:
+	@scripts/setup demo test slow
+	.venv/bin/python -m pytest -m soak $(ARGS)
 
 # Every benchmark at a small size, to see that it still runs
 test-benchmarks:
@@ -40,7 +45,7 @@ test-benchmarks:
 	.venv/bin/python -m pytest -m benchmark $(ARGS)
 
 # What takes too long for .ci/run. Every target runs, also after a failure.
-NIGHTLY = test-chaos test-examples test-benchmarks simulate fuzz test-install test-targets test-backups test-machines sequences chaos bench
+NIGHTLY = test-chaos test-soaks test-examples test-benchmarks simulate fuzz test-install test-targets test-backups test-machines sequences chaos bench
 nightly:
 	@scripts/run-stages $(NIGHTLY:%="make %")
 

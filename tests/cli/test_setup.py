@@ -18,7 +18,7 @@ from manor.demo.wait import wait_until
 from manor.http.ssh import session_command
 from tests.demo.machines import machines
 
-pytestmark = [pytest.mark.system, pytest.mark.alone("cluster")]
+pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 COMMANDS = Path(sys.executable).parent
@@ -89,7 +89,6 @@ def manor(cluster: Cluster, tmp_path: Path) -> Iterator[Manor]:
         subprocess.run([*session_command(ssh, name), "-O", "exit", name], capture_output=True)
 
 
-@pytest.mark.longest
 @pytest.mark.timeout(900)
 def test_install_push_upgrade_and_purge(cluster: Cluster, manor: Manor, tmp_path: Path) -> None:
     etc = ("--etc", str(ROOT / "examples/django/nodes"))

@@ -34,6 +34,8 @@ SCHEDULE = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_the_documentation_builds_and_all_its_references_lead_somewhere(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "docs", str(tmp_path)]
     outcome = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)

@@ -55,6 +55,7 @@ def test_the_tutorials_job_from_building_to_broken_networks() -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.slow
 def test_a_demo_that_was_killed_is_taken_away_by_clean() -> None:
     with subprocess.Popen(
         [MANOR, "demo", "--nodes", "1"], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True

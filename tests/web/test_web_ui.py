@@ -22,12 +22,13 @@ def test_what_the_pages_compute() -> None:
 
 
 @pytest.mark.alone("browser")
-@pytest.mark.longest
+@pytest.mark.slow
 def test_the_pages_in_a_browser() -> None:
     run("--test", "web/tests/pages.test.ts")
 
 
 @pytest.mark.alone("browser")
+@pytest.mark.slow
 def test_the_page_of_a_compose_project() -> None:
     run("--test", "web/tests/project.test.ts")
 
@@ -45,6 +46,7 @@ def test_the_pages_on_real_agents(tmp_path: Path) -> None:
 
 
 @pytest.mark.alone("browser")
+@pytest.mark.slow
 def test_the_pages_of_a_cluster_without_verwalter(tmp_path: Path) -> None:
     hostile = "<img src=x onerror=alert(1)>"
     (tmp_path / hostile).symlink_to(shutil.which("sleep") or "")

@@ -159,6 +159,8 @@ def expensive() -> list[str]:
     ]
 
 
+@pytest.mark.slow
+@pytest.mark.soak
 def test_expensive_queries_delay_neither_scans_nor_gossip(tmp_path: Path, expensive: list[str]) -> None:
     flags = ("--interval", "2000", WITH_CONTAINERS)
     agents = [Agent(tmp_path, number, "--cluster-name", "c", *flags) for number in (1, 2)]

@@ -35,6 +35,8 @@ def sleepers(request: pytest.FixtureRequest) -> Iterator[list[int]]:
 
 
 @pytest.mark.parametrize("sleepers", [1000], indirect=True)
+@pytest.mark.slow
+@pytest.mark.soak
 def test_nobody_is_ever_missing_while_others_come_and_go(sleepers: list[int]) -> None:
     storm = subprocess.Popen(["sh", "-c", "while :; do /bin/true; sleep 0.004; done"])
     try:

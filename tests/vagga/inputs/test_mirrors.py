@@ -171,6 +171,7 @@ def make_node_package(registry: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.example
 @pytest.mark.longest
 @pytest.mark.timeout(1200)
 def test_with_mirrors_a_build_reaches_nothing_else(

@@ -120,6 +120,7 @@ while True:
 @pytest.mark.system
 @pytest.mark.timeout(600)
 @pytest.mark.alone("debian")
+@pytest.mark.slow
 def test_an_ordinary_user_cuts_and_mends_a_network(users_project: ProjectFolder, own_network: int) -> None:
     project = users_project
     children = "".join(

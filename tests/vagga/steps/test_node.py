@@ -43,6 +43,7 @@ def package(project, directory, code="", **manifest):
     project.write(f"{directory}/index.js", f"#!/usr/bin/env node\n{code}", mode=0o755)
 
 
+@pytest.mark.slow
 def test_modules_of_every_origin_are_found_by_import_and_require(node):
     files = {"package.json": '{"name": "private", "version": "1.0.0"}', "index.js": "module.exports = 'ssh'"}
     url, user = private_repository(node.home, files)

@@ -20,6 +20,7 @@ from tests.verwalter.scheduler.operator_sequences import (
 SEEDS = range(20)
 
 
+@pytest.mark.slow
 def test_sequences_hold_the_invariants():
     completed = sum((play_sequence(seed).completed for seed in SEEDS), Counter())
     assert completed.keys() == {command.__name__ for command in WEIGHTS}
