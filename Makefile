@@ -5,7 +5,7 @@ SEEDS ?= full
 # Without byte code, every pytest process would compile the source and the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups test-benchmarks test-examples test-soaks nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
+.PHONY: setup demo deb test test-quick test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-benchmarks test-examples test-soaks nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
 setup:
 	@scripts/setup demo
 
@@ -22,19 +22,21 @@ test:
 test-quick: venv
 	.venv/bin/python -m pytest -q -n auto --dist worksteal -m "not (system or slow or simulate)" $(ARGS)
 
-# ARGS may select tests from only one of the two runs; pytest's status 5 means that it selected none.
-test-slow: MAY_BE_EMPTY = $(if $(ARGS),|| [ $$? = 5 ])
 test-slow:
 	@scripts/setup demo test slow
-	.venv/bin/python -m pytest -n 3 --whole-files -m "slow and not (benchmark or example or soak or serial)" $(ARGS) $(MAY_BE_EMPTY); \
-		status=$$?; .venv/bin/python -m pytest -m serial $(ARGS) $(MAY_BE_EMPTY) && exit $$status
+	.venv/bin/python -m pytest -n 3 --whole-files -m "slow and not (benchmark or example or soak or serial)" $(ARGS)
+
+# `manor demo --check`, whose nodes other clusters would starve
+test-demo:
+	@scripts/setup demo test slow
+	.venv/bin/python -m pytest -m serial tests/system $(ARGS)
 
 # vagga's examples and mirrors, the native tutorial, the podman guide, the sdist, imitated providers, and every page of the demo in a browser
 test-examples:
 	@scripts/setup demo test slow
 	.venv/bin/python -m pytest -n 3 --whole-files -m example $(ARGS)
 
-# Tests under sustained load
+# Tests under sustained load, or of millions of cases
 test-soaks:
 	@scripts/setup demo test slow
 	.venv/bin/python -m pytest -m soak $(ARGS)

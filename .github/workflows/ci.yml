@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: ${{ fromJSON(github.event_name == 'schedule' && '["nightly"]' || '["lint", "test", "test-slow", "test-machines-quick"]') }}
+        target: ${{ fromJSON(github.event_name == 'schedule' && '["nightly"]' || '["lint", "test", "test-slow", "test-demo", "test-machines-quick"]') }}
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:

@@ -74,6 +74,7 @@ def test_day_of_month_and_day_of_week():
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("zone", ZONES)
 def test_every_minute_of_two_years(zone):
     compare([*DAILY, "*/30 2 * * 0"], zone, FIRST, LAST)
