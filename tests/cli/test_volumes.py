@@ -66,7 +66,9 @@ class Nodes(Transfer):
         self.step()
         return answer_to(self.play, **action)
 
-    def get(self, path):
+    def get(self, path, _type=None):
+        if path == "/v1/nodes?brief=1":  # none is known to be too old to spool an archive
+            return {}
         if path == "/v1/nodes":  # too old for operations
             return {"n1": {"report": {"id": "n1", "hostname": "n1", "at": 0}}}
         return {"data": self.play.round().outcome.data}
