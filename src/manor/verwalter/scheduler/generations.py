@@ -18,12 +18,8 @@ def number_map(
     living = [node for node in nodes.values() if node.get("state") != "dead"]
     applied: list[int] = [(node.get("report") or {}).get("routes_generation", 0) for node in living]
     generation = max((parent.generation for parent in parents), default=0)
-    is_changed = any(
-        _affects_draining(before, services.get(name)) for parent in parents for name, before in parent.services.items()
-    )
-    is_changed |= any(
-        _has_come_up(before, services.get(name)) for parent in parents for name, before in parent.services.items()
-    )
+    pairs = ((before, services.get(name)) for parent in parents for name, before in parent.services.items())
+    is_changed = any(_affects_draining(before, after) or _has_come_up(before, after) for before, after in pairs)
     if is_changed or max(applied, default=0) > generation:  # the latter comes from another side of a partition
         generation = max([generation, *applied]) + 1
     return generation, min(applied, default=0)
