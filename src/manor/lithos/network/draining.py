@@ -11,8 +11,8 @@ import contextlib
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from manor.kernel.tcp_sockets import tcp_tables
 from manor.lithos.formats.state import Drain, Record
-from manor.lithos.network.listeners import tcp_tables
 from manor.lithos.network.routing import Routes
 
 _FIN_WAIT2, _TIME_WAIT, _LISTEN = "05", "06", "0A"  # include/net/tcp_states.h
