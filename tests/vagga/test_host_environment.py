@@ -1,12 +1,15 @@
 """Builds and commands do not depend on the user's umask, file system, git setup or editor."""
 
+import contextlib
 import os
+import signal
 import subprocess
 import tarfile
 import zipfile
 
 import pytest
 
+from manor.kernel.process import descendants
 from manor.vagga.errors import SetupError
 from manor.vagga.inputs import archives
 from manor.vagga.run.environ_file import parse_environ_file
@@ -137,6 +140,10 @@ def test_clean_unused_removes_what_a_killed_build_left(tiny):
     project.settings = "{}"
     with project.start("_build", "tiny") as build:
         wait_for((project.root / "started").exists)
+        for pid in descendants(build.pid):  # its forks die a moment after it, which can be enough to clean up
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                if os.path.samefile(f"/proc/{pid}/exe", f"/proc/{build.pid}/exe"):
+                    os.kill(pid, signal.SIGSTOP)
         build.kill()
     wait_for(lambda: not processes_in(project.root))
     layers = project.root / ".vagga/.layers"

@@ -15,7 +15,7 @@ def daemons_on(cluster: Cluster, name: str):
 def act(cluster: Cluster, via: str, action: str, node: str) -> bool:
     """Send an action to the leader that `via` knows, and tell whether it was applied."""
     leader = (cluster.status(via).get("leader") or {}).get("hostname")
-    if leader is None:
+    if leader not in cluster.address:  # one that has just removed itself is known only by its id
         return False
     status, response = cluster.ask(leader, "action", {"role": "_cluster", "action": action, "node": node})
     return status == 200 and response["ok"]
