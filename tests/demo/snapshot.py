@@ -29,19 +29,30 @@ def installed_machines(count, **options):
     return machines(count, base=installed_tree(), prepare=make_different, **options)
 
 
-def installed_tree():
+def installed_tree(base=None):
     """Return the snapshot for the current package, building it if it is missing. Copy it at once."""
-    base = base_tree(CACHE, lambda line: None)
+    base = base or base_tree(CACHE, lambda line: None)
     (package,) = find_packages()
     digest = hashlib.sha256(base.name.encode() + Path(__file__).read_bytes() + package.path.read_bytes())
-    tree = _SNAPSHOTS / digest.hexdigest()[:16]
+
+    def install_manor(remote, display):
+        install(remote, "node1", package, display)
+        assert install_ingress(remote, package, display)
+        remote.run("systemctl disable cantal lithos verwalter")
+
+    return derived_tree(digest.hexdigest()[:16], base, install_manor)
+
+
+def derived_tree(name, base, change):
+    """The cached disk of a node that has booted from `base`, after `change(remote, display)`."""
+    tree = _SNAPSHOTS / name
     _SNAPSHOTS.mkdir(mode=0o700, parents=True, exist_ok=True)
     with locked_directory(_SNAPSHOTS):
         if not tree.exists():
             clean(_BUILD)  # after a run that was killed
             remove_tree(_BUILD)
             _remove_unused()
-            _build(tree, package)
+            _build(tree, base, change)
         os.utime(tree)
     return tree
 
@@ -54,13 +65,9 @@ def _remove_unused():
             remove_tree(tree.rename(trash))
 
 
-def _build(tree, package):
-    with machines(1, _BUILD) as cluster:
-        remote = Remote("node1", cluster.ssh)
-        display = LinesDisplay()
-        install(remote, "node1", package, display)
-        assert install_ingress(remote, package, display)
-        cluster.run("node1", "systemctl", "disable", "cantal", "lithos", "verwalter")
+def _build(tree, base, change):
+    with machines(1, _BUILD, base=base) as cluster:
+        change(Remote("node1", cluster.ssh), LinesDisplay())
         cluster.kill_node("node1")
         disk = cluster.spec("node1").disk
         for pattern in _IDENTITY:
