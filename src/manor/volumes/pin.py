@@ -8,6 +8,8 @@ from typing import Any
 
 import msgspec
 
+from manor.volumes.replication import Replication
+
 
 class State(StrEnum):
     CHOSEN = "chosen"  # it has a node, but no majority has stored that
@@ -87,6 +89,7 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     restored: bool = False  # an operator has put data into it
     off_site: OffSiteBackup | None = None
     saved: SavedCopy | None = None
+    replication: Replication | None = None
 
     @property
     def generation(self) -> int:
@@ -113,6 +116,15 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     def has_existed(self) -> bool:
         """If so, no start may create it."""
         return self.state in (State.SWAPPING, State.ARRIVING, State.PRESENT)
+
+    @property
+    def is_movable(self) -> bool:
+        """Whether it is replicated, so that another node can take it over without a copy."""
+        return self.replication is not None and self.replication.is_movable
+
+    @property
+    def can_fail_over(self) -> bool:
+        return self.replication is not None and self.is_movable and not self.replication.obstacle
 
 
 def read_pins(schedule: object) -> dict[str, VolumePin]:

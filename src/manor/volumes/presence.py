@@ -17,6 +17,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
 from manor.kernel.mounts import read_mounts
+from manor.volumes.replication import Assignment
 
 OWN_VOLUMES_FILE: Final = "volumes.json"  # beside the service map
 
@@ -43,6 +44,8 @@ class OwnVolumes(msgspec.Struct, frozen=True, kw_only=True):
     existing: list[str] = []  # `SANDBOX/NAME`; no start may create these
     labels: dict[str, Label] = {}
     oldest_copies: dict[str, int] = {}  # see `VolumePin.oldest_copy`
+    replicated: dict[str, str] = {}  # of the whole cluster, with their nodes; these are not on this node's disk
+    assignments: list[Assignment] = []
 
 
 def read_own_volumes(path: Path) -> OwnVolumes:

@@ -27,6 +27,7 @@ FileOperation = Literal[
     "reinstate",
     "discard-retired",
     "remove",
+    "remove-with-images",
 ]
 
 

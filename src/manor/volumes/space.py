@@ -40,6 +40,15 @@ def require_space(node: str, spaces: Sequence[Space]) -> None:
         )
 
 
+def require_space_inside(key: str, space: Space) -> None:
+    """Check a replicated volume, which is a file system of its own. Raises ManorError."""
+    if space.needed > space.available:
+        raise ManorError(
+            f"{key} needs {format_size(space.needed)} beside its present content, and has "
+            f"{format_size(space.available)} available; deploy it with a larger `size` first"
+        )
+
+
 def format_size(size: int | None) -> str:
     """Only what is empty is shown as 0.0."""
     if size is None:

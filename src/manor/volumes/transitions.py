@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.volumes.pin import Arrival, State, VolumePin
+from manor.volumes.replication import Replication
 
 _ARRIVALS_MAX: Final = 10
 
@@ -81,7 +82,22 @@ def begin_generation(pin: VolumePin, event: Event, host: str, now: int) -> Volum
     arrivals = pin.arrivals
     if host != pin.host:
         arrivals = [*arrivals, Arrival(host=host, generation=generation)][-_ARRIVALS_MAX:]
+        # A conversion ends with its node's copy.
+        kept = replace(pin.replication, failing_ts=None) if pin.replication and pin.is_movable else None
+        pin = replace(pin, replication=kept)
     return replace(advance(pin, event), host=host, ts=generation, arrivals=arrivals, empty_on=[], oldest_copy=0)
+
+
+def hand_over(pin: VolumePin, host: str, now: int) -> VolumePin:
+    """Give a replicated volume to another node. If its swap is unfinished, its users wait for another restore."""
+    moved = begin_generation(pin, Event.MOVED, host, now)
+    return advance(moved, Event.COMMITTED, pin.swap) if pin.swap else moved
+
+
+def with_replication(pin: VolumePin, replication: Replication | None, now: int) -> VolumePin:
+    """Begin a stage of its replication, or end that."""
+    moved = begin_generation(pin, Event.MOVED, pin.host, now)
+    return replace(moved, replication=replication, oldest_copy=pin.oldest_copy)
 
 
 def next_generation(pin: VolumePin, now: int) -> int:

@@ -1,0 +1,168 @@
+"""Judge the pool from what Ceph reports. Pure. The structs have the fields of Ceph's JSON that are used."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from manor.ceph.config import StorageConfig
+from manor.volumes.replication import COPIES, PoolHealth
+
+_USABLE_SHARE: Final = 0.8  # Ceph calls an OSD nearly full at 85 %, and stops writes at 95 %
+_METADATA_BYTES: Final = 512 << 20
+_CAPACITY_STEP: Final = 64 << 20  # each change of a report starts a scheduling round
+_LAGGY_MAX_S: Final = 30.0  # longer than Ceph takes to notice a silent replica
+_FAULTS: Final = frozenset({"inconsistent", "laggy", "stale"})
+_SETTLED: Final = frozenset({"active", "clean", "undersized", "degraded", "scrubbing", "deep", "remapped"})
+
+
+class Osd(Struct):
+    osd: int
+    uuid: str
+    up: int
+    state: list[str]
+    public_addr: str = ""  # HOST:PORT/NONCE
+
+
+class PoolSettings(Struct):
+    pool_name: str
+    size: int
+    min_size: int
+    flags_names: str = ""
+    quota_max_bytes: int = 0
+
+
+class OsdMap(Struct):
+    modified: str
+    osds: list[Osd]
+    pools: list[PoolSettings]
+    blocklist: dict[str, str] = {}  # client -> when its fence expires
+
+
+class Monitor(Struct):
+    name: str
+    public_addr: str = ""
+
+
+class MonitorMap(Struct):
+    mons: list[Monitor]
+
+
+class Quorum(Struct):
+    quorum_names: list[str]
+    monmap: MonitorMap
+
+
+class _OsdDisk(Struct):
+    bluestore_bdev_size: str = ""  # unknown until its first start
+
+
+class _Statistics(Struct):
+    stored: int
+    max_avail: int
+
+
+class _PoolUsage(Struct):
+    name: str
+    stats: _Statistics
+
+
+class _Usage(Struct):
+    pools: list[_PoolUsage]
+
+
+class _PlacementGroup(Struct):
+    state: str  # such as `active+clean`
+    acting: list[int] = []  # its OSDs, the primary first
+
+    @property
+    def flags(self) -> set[str]:
+        return set(self.state.split("+"))
+
+
+class Observation(Struct):
+    osd_map: OsdMap
+    quorum: Quorum
+    error: str = ""
+    images: dict[str, int] = {}
+    unmapped: list[str] = []
+    groups: list[_PlacementGroup] = []
+    disks: list[_OsdDisk] = []
+    usage: _Usage | None = None
+
+    @property
+    def addresses(self) -> set[str]:
+        """Those of all daemons."""
+        endpoints = [osd.public_addr for osd in self.osd_map.osds]
+        endpoints += [monitor.public_addr for monitor in self.quorum.monmap.mons]
+        return {endpoint.rpartition(":")[0].strip("[]") for endpoint in endpoints}
+
+
+class LagWatch:
+    """Tells when this node's OSD must peer again.
+
+    After a stall, as under memory pressure, a placement group can stay `laggy` and hold its requests for ever, although
+    all daemons are up (https://github.com/ceph/ceph/pull/71663).
+    """
+
+    def __init__(self, server_id: str) -> None:
+        self._server_id = server_id
+        self._laggy_since: dict[int, float] = {}
+
+    def stuck_osd(self, seen: Observation, now: float) -> int | None:
+        own = next((osd.osd for osd in seen.osd_map.osds if osd.uuid == self._server_id), None)
+        laggy = (number for number, one in enumerate(seen.groups) if "laggy" in one.flags and own in one.acting[:1])
+        self._laggy_since = {number: self._laggy_since.get(number, now) for number in laggy}
+        if now - min(self._laggy_since.values(), default=now) < _LAGGY_MAX_S:
+            return None
+        self._laggy_since = {}
+        return own
+
+
+def usable_bytes(disk_size: int) -> int:
+    """What volumes may take of a disk."""
+    return max(0, int(disk_size * _USABLE_SHARE) - _METADATA_BYTES) // _CAPACITY_STEP * _CAPACITY_STEP
+
+
+def judge_pool(config: StorageConfig, seen: Observation) -> PoolHealth:
+    pool = next((pool for pool in seen.osd_map.pools if pool.pool_name == config.pool), None)
+    if pool is None:
+        return PoolHealth(error=f"Ceph has no pool `{config.pool}`")
+    running = {osd.uuid for osd in seen.osd_map.osds if osd.up}
+    down = [
+        name
+        for name, server in sorted(config.servers.items())
+        if server.id not in running or server.monitor_name(name) not in seen.quorum.quorum_names
+    ]
+    states = [group.flags for group in seen.groups]
+    flags = set(pool.flags_names.split(",")).union(*(osd.state for osd in seen.osd_map.osds))
+    is_clean = bool(states) and all("clean" in state and state.isdisjoint(_FAULTS) for state in states)
+    all_run = all(server.id in running for server in config.servers.values())
+    return PoolHealth(
+        error=_error(pool, flags, seen.error),
+        down=down,
+        is_clean=is_clean and not down,
+        is_recovering=not is_clean and (all_run or any(state - _SETTLED for state in states)),
+        is_nearly_full=not flags.isdisjoint({"nearfull", "backfillfull", "full"}),
+        capacity=_capacity(pool, seen),
+        images=seen.images,
+        unmapped=seen.unmapped,
+    )
+
+
+def _error(pool: PoolSettings, flags: set[str], lock_error: str) -> str:
+    if pool.size < COPIES or pool.min_size < COPIES - 1:
+        return f"the pool has `size` {pool.size} and `min_size` {pool.min_size}, and needs {COPIES} and {COPIES - 1}"
+    if "full" in flags:
+        return "the pool is full"
+    return lock_error and f"no lock can be taken in the pool: {lock_error}"
+
+
+def _capacity(pool: PoolSettings, seen: Observation) -> int:
+    limits = [int(disk.bluestore_bdev_size) for disk in seen.disks if disk.bluestore_bdev_size]
+    if seen.usage is not None:
+        limits += [one.stats.stored + one.stats.max_avail for one in seen.usage.pools if one.name == pool.pool_name]
+    if pool.quota_max_bytes:
+        limits.append(pool.quota_max_bytes)
+    return usable_bytes(min(limits, default=0))

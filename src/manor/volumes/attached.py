@@ -1,0 +1,66 @@
+"""How the other programs of a node see the replicated volumes that `manor.storage` has attached.
+
+They reach a volume through a symbolic link to a directory inside its file system. While it is not attached, the link
+dangles, so not even `mkdir -p` can put an empty directory in its place.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.volumes.presence import OwnVolumes
+from manor.volumes.replication import StorageReport, volume_of
+
+RUNTIME_DIRECTORY: Final = Path("/run/manor-storage")
+STATUS_FILE: Final = RUNTIME_DIRECTORY / "status.json"
+_STATUS_AGE_MAX_S: Final = 30.0
+
+
+class NotAttached(ManorError):
+    """A replicated volume cannot be used on this node now."""
+
+
+class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
+    at: float  # by the monotonic clock
+    report: StorageReport
+    replicated: list[str] = []  # a directory of such a name on the node's disk is not the volume
+
+    def volume_names(self, sandbox: str, on_disk: list[str]) -> list[str]:
+        """The volumes of a sandbox that this node has."""
+        keys = {f"{sandbox}/{name}" for name in on_disk}.difference(self.replicated)
+        keys.update(volume_of(image) or "" for image, held in self.report.held.items() if held.exists)
+        return sorted(key.partition("/")[2] for key in keys if key.startswith(f"{sandbox}/"))
+
+
+def read_storage_status(path: Path = STATUS_FILE) -> StorageStatus | None:
+    """None unless storage is enabled. The volumes of an agent that has stopped are not usable: nothing guards them."""
+    try:
+        status = msgspec.json.decode(path.read_bytes(), type=StorageStatus)
+    except (OSError, msgspec.MsgspecError):
+        return None
+    if time.monotonic() - status.at <= _STATUS_AGE_MAX_S:
+        return status
+    report = msgspec.structs.replace(status.report, is_running=False, pool=None, held={})
+    return msgspec.structs.replace(status, report=report)
+
+
+def attached_path(key: str) -> Path:
+    """Ends in `SANDBOX/NAME` like the path of any volume. Its parent is the link."""
+    return RUNTIME_DIRECTORY / "volumes" / key.partition("/")[2] / key
+
+
+def replicated_path(key: str, own: OwnVolumes) -> Path | None:
+    """None if the volume is on the node's own disk. Raises NotAttached."""
+    if key not in own.replicated:
+        return None
+    if own.replicated[key] != own.node:
+        raise NotAttached(f"{key} is replicated, and is in use on {own.replicated[key]}")
+    path = attached_path(key)
+    if not path.parent.exists():
+        raise NotAttached(f"{key} is replicated, and is not attached now; see `manor storage status`")
+    return path
