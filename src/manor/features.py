@@ -22,6 +22,7 @@ class Feature(StrEnum):
     SELF_TEST = "self-test"
     SHIPPED_LOG = "shipped-log"
     SPOOL = "spool"  # it can store a volume's archive before the download
+    STORAGE = "storage"  # replicated volumes
     TEE = "tee"  # `lithos_cmd --tee`
     TRANSFERS = "transfers"  # it moves, loads and restores volumes by itself
     VOLUMES = "volumes"

@@ -151,6 +151,10 @@ def _in_scope(sources: list[str], request: RestoreRequest, facts: ClusterFacts, 
     is_in_place = not lost and all(facts.pins[key].host == request.node for key in live)
     if request.scope is None and is_deliberate and is_in_place:
         return sources
+    if live and not lost and all(facts.pins[key].is_movable for key in live):
+        raise UnclearChoice(
+            f"{', '.join(live)} is replicated and outlives its node, so nothing was changed; see `manor storage status`"
+        )
     if live and not lost:
         holders = " or ".join(sorted({facts.pins[key].host for key in live}))
         raise UnclearChoice(
@@ -206,6 +210,7 @@ def _place(chosen: Mapping[str, Snapshot | None], request: RestoreRequest, facts
     live_nodes = facts.inventory.live_nodes
     usable = live_nodes - set(facts.draining) or live_nodes
     nodes = {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.condition(key) != "lost"}
+    nodes |= {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.pins[key].is_movable}
     for key in chosen:  # a shipped directory goes where its service runs
         if hosts := facts.inventory.unwritten.get(key, set()) & live_nodes:
             nodes[key] = min(hosts)
@@ -223,7 +228,7 @@ def _node_of_siblings(key: str, facts: ClusterFacts) -> str | None:
     """That of a live volume which one of its services mounts too."""
     volumes = facts.inventory.volumes
     users = set(volumes[key].users) if key in volumes else set()
-    siblings = (name for name, volume in volumes.items() if users.intersection(volume.users))
+    siblings = (name for name, volume in volumes.items() if users.intersection(volume.users) and not volume.replicated)
     return next((volumes[name].node for name in siblings if facts.condition(name) == "live"), None)
 
 

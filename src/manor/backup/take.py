@@ -58,6 +58,7 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
     if pin is not None:
         require_current(target.path, pin.oldest_copy)
     top = target.path.stat()
+    place = target.path.resolve()
     is_repository_damaged = damage.prepare_backup(node, key)
     capture = methods.capture(target, work)
     snapshot = Snapshot(
@@ -89,6 +90,8 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
     unread = (str(message.get("item")) for message in messages if message.get("message_type") == "error")
     if capture.stream is not None and not summary.get("total_bytes_processed"):
         problem = "the dump is empty"
+    elif target.path.resolve() != place:  # its files would look deleted
+        problem = "the volume was detached during the backup"
     elif path := next((path for path in unread if _is_unreadable(target.path, work, path)), None):
         problem = f"cannot read {path}"
     else:

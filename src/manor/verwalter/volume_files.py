@@ -5,6 +5,7 @@ made visible by one rename, so a kill at any moment leaves a whole volume. Besid
 
     .incoming/NAME/data      being loaded or received; `complete` beside it holds the id of the finished transfer
     .moved/NAME              the source of a move, from just before the target becomes visible until the move ends
+    .[un]replicating/NAME    a part of a conversion; see `storage/conversion.py`
     .replaced/NAME.TIME      what `load` has replaced; never deleted automatically
 """
 
@@ -30,15 +31,18 @@ from manor.kernel.file_systems import exchange, sync_file_system
 from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
 from manor.kernel.mounts import read_mounts
 from manor.lithos import process_config as lithos
+from manor.volumes.attached import replicated_path
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes, remove_label, require_current, require_disk
 from manor.volumes.request import FileOperation, VolumeRequest
 from manor.volumes.space import available_bytes
 
 _TAR: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls")
+_LARGE_WRITES: Final = ("--record-size=4M", "--read-full-records")  # a replicated volume flushes each write
 _RSYNC: Final = ("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--sparse", "--numeric-ids", "--delete")
 _RSYNC_FILES_CHANGED: Final = (23, 24)  # exit statuses that are normal while the volume is in use
 _RELAY: Final = "sh -c 'exec 5<&0 2>&-; cat <&5 >&4 & exec cat <&3'"  # in place of ssh; it exits with the peer
 _LOCKS: Final = Path("/run/manor-volume-locks")  # a full or read-only data disk must not prevent a backup
+_ON_LOCAL_COPY: Final = ("remove", "remove-with-images")
 _RSYNC_DAEMON: Final = """log file = /dev/null
 reverse lookup = no
 [volume]
@@ -87,6 +91,22 @@ class Volume:
         with locked_directory(lock, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB)):
             yield
 
+    def is_locked(self) -> bool:
+        try:
+            with self.locked(wait=False):
+                return False
+        except BlockingIOError:
+            return True
+
+    def is_staging(self) -> bool:
+        """Whether new content is being written beside it. This creates nothing."""
+        staging = self.path.parent / ".incoming" / self.path.name
+        try:
+            with locked_directory(staging, fcntl.LOCK_SH | fcntl.LOCK_NB):
+                return False
+        except (BlockingIOError, FileNotFoundError) as error:
+            return isinstance(error, BlockingIOError)
+
     def is_mounted_by(self, pid: int | str) -> bool:
         """Whether a process has the volume or a part of it mounted. A backup's read-only view does not count."""
         try:
@@ -134,9 +154,7 @@ class Volume:
 
     def staged_links(self) -> str:
         """`none` if no staged file has a second name, which an update in place would change too."""
-        find = ["find", str(self.hidden(".incoming")), "-type", "f", "-links", "+1", "-print", "-quit"]
-        done = subprocess.run(find, capture_output=True)
-        return "some" if done.stdout or done.returncode else "none"
+        return "some" if _has_hard_links(self.hidden(".incoming")) else "none"
 
     def staged_surprise(self) -> str:
         """Describe staged content that has nothing in common with the volume, as an archive of the wrong directory."""
@@ -161,6 +179,13 @@ class Volume:
             tolerated=() if final else _RSYNC_FILES_CHANGED,
         )  # fmt: skip
 
+    def copy_to(self, directory: Path, *, final: bool) -> None:
+        """Like `send`, to a directory on this node. In place, because it may have no room for a file's second copy."""
+        options = ["--delete-before", "--no-whole-file", *(["--checksum"] if final else [])]
+        if directory.exists() and not _has_hard_links(directory):
+            options.append("--inplace")
+        _run(*_RSYNC, *options, f"{self.path}/", f"{directory}/", tolerated=() if final else _RSYNC_FILES_CHANGED)
+
     def receive(self, id: str) -> None:
         """An rsync daemon for one connection, confined to the staging directory. It reuses an earlier attempt."""
         with self.staging(id) as data:
@@ -176,7 +201,11 @@ class Volume:
                 present = self.path.stat()
                 os.chown(data, present.st_uid, present.st_gid)
                 data.chmod(present.st_mode & 0o7777)
-            unpack(data, gzip=gzip)
+            try:
+                unpack(data, gzip=gzip)
+            except ManorError:
+                remove_tree(data)  # it may have filled the disk under the running services
+                raise
 
     @contextlib.contextmanager
     def staging(self, id: str) -> Iterator[Path]:
@@ -239,8 +268,8 @@ class Volume:
     def remove(self, *, wait: bool = True) -> None:
         with self.locked(wait=wait):
             self.require_unused()
-            self._delete(self.hidden(".incoming"))
-            self._delete(self.hidden(".moved"))
+            for kind in (".incoming", ".moved", ".replicating", ".unreplicating"):
+                self._delete(self.path.parent / kind / self.path.name)
             self.delete_copy()
 
     def delete_copy(self) -> None:
@@ -256,9 +285,14 @@ class Volume:
             remove_tree(path.rename(trash))
 
 
+def _has_hard_links(directory: Path) -> bool:
+    done = subprocess.run(["find", directory, "-type", "f", "-links", "+1", "-print", "-quit"], capture_output=True)
+    return bool(done.stdout or done.returncode)
+
+
 def unpack(directory: Path, *, gzip: bool, source: IO[bytes] | None = None) -> None:
     """Extract a tar archive; without `source`, that on standard input."""
-    _run(*_TAR, *(["--gzip"] if gzip else []), "-C", directory, "-xpf", "-", stdin=source)
+    _run(*_TAR, *_LARGE_WRITES, *(["--gzip"] if gzip else []), "-C", directory, "-xpf", "-", stdin=source)
 
 
 def _run(
@@ -271,8 +305,31 @@ def _run(
         )
 
 
+def own_volumes_file(master: Path) -> Path:
+    return Path(lithos.read_master(master).value.services_file).with_name(OWN_VOLUMES_FILE)
+
+
 def find_volume(master: Path, key: str) -> Volume:
     """Raises ManorError."""
+    attached = replicated_path(key, read_own_volumes(own_volumes_file(master)))
+    return _find_local_volume(master, key) if attached is None else Volume(attached)
+
+
+def find_current_local_volume(master: Path, key: str) -> Volume:
+    """The directory on this node's disk, also of a replicated volume. Raises ManorError if that is outdated."""
+    volume = _find_local_volume(master, key)
+    return _current(volume, master, key) if volume.path.exists() else volume
+
+
+def delete_volume(master: Path, key: str, *, wait: bool = True) -> None:
+    """Delete a volume that the leader has forgotten, with its images. Raises ManorError, OSError."""
+    from manor.ceph.pool import remove_images_of
+
+    _find_local_volume(master, key).remove(wait=wait)
+    remove_images_of(key)
+
+
+def _find_local_volume(master: Path, key: str) -> Volume:
     sandbox, _, name = key.partition("/")
     places = lithos.Places.of(lithos.read_master(master).value, master)
     config = lithos.sandbox_of(places, sandbox).value
@@ -284,7 +341,7 @@ def find_volume(master: Path, key: str) -> Volume:
 
 
 def _current(volume: Volume, master: Path, key: str) -> Volume:
-    own = read_own_volumes(Path(lithos.read_master(master).value.services_file).with_name(OWN_VOLUMES_FILE))
+    own = read_own_volumes(own_volumes_file(master))
     require_current(volume.path, own.oldest_copies.get(key, 0))
     return volume
 
@@ -311,8 +368,10 @@ def respond(request: VolumeRequest, master: Path = Path(lithos.DEFAULT_MASTER_CO
         "reinstate": Volume.reinstate,
         "discard-retired": Volume.discard_retired,
         "remove": Volume.remove,
+        "remove-with-images": lambda _: delete_volume(master, request.volume),
     }
-    result = operations[request.operation](find_volume(master, request.volume))
+    find = _find_local_volume if request.operation in _ON_LOCAL_COPY else find_volume
+    result = operations[request.operation](find(master, request.volume))
     return "" if result is None else str(result)
 
 

@@ -90,6 +90,16 @@ class World:
         self.reports["n1"]["backups"] = {"expected_since": 3}
         self.reports["n2"]["backups"] = {}
 
+    def replicate(self, pool=(), held=(), obstacle=""):
+        """n2 has the volume."""
+        replication = {"image": "one", "size": 1, "stage": 30, "obstacle": obstacle}
+        self.state["_cluster"] = {"volumes": {"site/data": {"host": "n2", "ts": 1, "replication": replication}}}
+        for report in self.reports.values():
+            report["storage"] = {"servers": list(self.reports), "pool": {"is_clean": True} | dict(pool)}
+        self.reports["n2"]["storage"]["held"] = {
+            "one": {"generation": 1, "is_usable": True, "is_done": True} | dict(held)
+        }
+
     def run_job(self, host, at, exit):
         run = {"status": "failed" if exit else "done", "exit": exit, "last_line": "no db", "started": at, "ended": at}
         self.reports[host].setdefault("jobs", {})[f"site.clean.up.{at // 1000}.{host}"] = run
@@ -139,6 +149,15 @@ CASES = [  # "kind severity role node", part of the message, cause
      lambda w: w.state.update(_cluster={"modes": {"n2": {"mode": "drain", "ts": OLD}}})),
     ("network_broken critical - n2", "fails on n2: lost", lambda w: w.lose_packets()),
     ("port_closed warning - n2", "80/tcp is closed on n2: a rule", lambda w: w.close_port()),
+    ("storage_unavailable critical - -", "unavailable: no quorum", lambda w: w.replicate({"error": "no quorum"})),
+    ("storage_unavailable warning - n2", "site/data is being attached on n2: EIO",
+     lambda w: w.replicate(held={"is_usable": False, "error": "EIO"})),
+    ("storage_degraded critical - n3", "Ceph is down on n3", lambda w: w.replicate({"down": ["n3"]})),
+    ("storage_degraded warning - -", "incomplete", lambda w: w.replicate({"is_clean": False})),
+    ("storage_full critical - -", "the pool", lambda w: w.replicate({"is_nearly_full": True})),
+    ("storage_full warning - n2", "at least 85% full", lambda w: w.replicate(held={"used_percent": 85})),
+    ("no_failover warning - n2", "cannot fail over: no room", lambda w: w.replicate(obstacle="no room")),
+    ("no_failover warning - n3", "not enabled there", lambda w: (w.replicate(), w.reports["n3"].pop("storage"))),
     ("version_skew warning - n2", "1.0 on n1 and n3; 0.9 on n2", lambda w: w.reports["n2"].update(version="0.9")),
     ("data_missing warning - -", "n1, n2 and n3 have not", lambda w: [n.update(report=None) for n in w.nodes.values()]),
     ("data_missing warning - n2", "cantal on n2", lambda w: w.usage.missing.add("n2.lan")),
@@ -199,6 +218,14 @@ def test_a_daemon_that_waits_for_a_volume_gets_advice_on_the_volume():
     (problem,) = world.problems
     assert problem.remedy.startswith("Start n2.") and "`manor volumes promote site/data n3`" in problem.remedy
     assert problem.command == "manor backup restore site --lost"
+
+
+def test_a_silent_storage_node_counts_as_down_before_ceph_says_so():
+    world = World()
+    world.replicate()
+    assert world.look() == []
+    world.nodes["n3"].update(state="suspect")
+    assert world.look() == ["storage_degraded", "node_silent"]
 
 
 def test_every_kind_is_tested_and_documented():

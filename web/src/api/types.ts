@@ -54,7 +54,7 @@ export type Responses = {
   "/v1/logout": Ok
 }
 
-export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "verwalter_error" | "network_broken" | "port_closed" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "release_worse" | "crash_loop" | "not_ready" | "requests_failing" | "update_rolled_back" | "update_stuck" | "job_failed" | "backup_late" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
+export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "verwalter_error" | "network_broken" | "port_closed" | "storage_unavailable" | "storage_degraded" | "storage_full" | "no_failover" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "release_worse" | "crash_loop" | "not_ready" | "requests_failing" | "update_rolled_back" | "update_stuck" | "job_failed" | "backup_late" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
 
 export type ActionQueued = {
   registered: number
@@ -307,6 +307,18 @@ export type FailedVersion = {
   manual?: boolean
 }
 
+export type HeldVolume = {
+  generation?: number
+  is_done?: boolean
+  error?: string
+  is_mapped?: boolean
+  is_usable?: boolean
+  exists?: boolean
+  is_busy?: boolean
+  size?: number
+  used_percent?: number
+}
+
 export type ImageSource = {
   image?: string | null
   build?: string | null
@@ -456,6 +468,7 @@ export type NodeReport = {
   failed_deliveries?: Array<string> | null
   boot_id?: string
   reboot_pending?: boolean
+  storage?: StorageReport | null
 }
 
 export type OffSiteBackup = {
@@ -521,6 +534,16 @@ export type PeerFault = {
 export type Period = {
   since: number
   until?: number | null
+}
+
+export type PoolHealth = {
+  error?: string
+  down?: Array<string>
+  is_clean?: boolean
+  is_recovering?: boolean
+  is_nearly_full?: boolean
+  capacity?: number
+  images?: Record<string, number>
 }
 
 export type Problem = {
@@ -752,6 +775,14 @@ export type Status = {
   errors: Record<string, string>
 }
 
+export type StorageReport = {
+  is_running?: boolean
+  servers?: Array<string>
+  reserved_memory?: number
+  pool?: PoolHealth | null
+  held?: Record<string, HeldVolume>
+}
+
 export type StoredBackup = {
   ts: number
   file: string
@@ -809,6 +840,7 @@ export type VolumeInfo = {
   lost?: boolean
   off_site?: OffSiteBackup | null
   saved?: SavedCopy | null
+  replicated?: boolean
 }
 
 export type VolumeWait = {

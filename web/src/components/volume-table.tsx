@@ -99,7 +99,7 @@ function Size({ project, volume, node }: { project: string; volume: string; node
 }
 
 /** The node of a volume, and those with another copy. A global service's volume has only copies. */
-function Holders({ volume: { node, copies = [] } }: { volume: VolumeInfo }) {
+function Holders({ volume: { node, copies = [], replicated } }: { volume: VolumeInfo }) {
   const nodes = useData(api.briefNodes())
   const state = !node || !nodes ? "alive" : Object.hasOwn(nodes, node) ? nodes[node]!.state : "removed"
   if (!node) return <>{listed(copies)}</>
@@ -107,6 +107,7 @@ function Holders({ volume: { node, copies = [] } }: { volume: VolumeInfo }) {
     <>
       <a href={link("node", { name: node })}>{node}</a>
       {(state === "dead" || state === "removed") && <span class="critical"> ({state})</span>}
+      {replicated && <div class="small">replicated</div>}
       {copies.length > 0 && <div class="small warning">stale copy on {listed(copies)}</div>}
     </>
   )

@@ -177,10 +177,9 @@ def _with_volumes(request: Request, prepared: Prepared, output: int | None, host
             with contextlib.suppress(OSError):
                 write_line(request.record.output, request.record.name, text, output)
 
-    if not request.scratch_volumes:
-        require_volumes(request.instance, host)
-    adopt_volumes(request.instance, host.places.output)
-    instance = follow_adoptions(request.instance)
+    instance = request.instance if request.scratch_volumes else require_volumes(request.instance, host)
+    adopt_volumes(instance, host.places.output)
+    instance = follow_adoptions(instance)
     with with_shipped_files(
         instance, prepared.image, prepared.files, host.places.shipped, warn, host.places.shipped_updates
     ) as instance:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.instance.data_volumes import make_volumes_dir
 from manor.lithos.instance.host import Host
-from manor.lithos.validation.results import Instance
+from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
+from manor.volumes.attached import NotAttached, replicated_path
 from manor.volumes.presence import (
     OWN_VOLUMES_FILE,
     DiskNotMounted,
@@ -23,20 +25,29 @@ from manor.volumes.presence import (
 )
 
 
-def require_volumes(instance: Instance, host: Host) -> None:
-    """Raises StartRefused, OSError."""
-    for planned in instance.volumes:
-        if not isinstance(planned.volume, DataVolume) or planned.host is None:
-            continue
-        path = Path(planned.host.path)
-        name = planned.volume.name
-        try:
-            require_disk(path, host.places.volume_disks)
-            if name is not None:
-                own = read_own_volumes(Path(host.config.services_file).with_name(OWN_VOLUMES_FILE))
-                _require_copy(path, f"{instance.name.sandbox}/{name}", own)
-        except (DiskNotMounted, OutdatedCopy) as error:
-            raise StartRefused(f"volume `{name or planned.mount_point}`: {error}") from error
+def require_volumes(instance: Instance, host: Host) -> Instance:
+    """Return it with the paths at which its replicated volumes are attached. Raises StartRefused, OSError."""
+    return replace(instance, volumes=tuple(_require(planned, instance, host) for planned in instance.volumes))
+
+
+def _require(planned: PlannedVolume, instance: Instance, host: Host) -> PlannedVolume:
+    if not isinstance(planned.volume, DataVolume) or planned.host is None:
+        return planned
+    path = Path(planned.host.path)
+    name = planned.volume.name
+    key = f"{instance.name.sandbox}/{name}"
+    own_file = Path(host.config.services_file).with_name(OWN_VOLUMES_FILE)
+    own = OwnVolumes() if name is None else read_own_volumes(own_file)
+    try:
+        if (attached := replicated_path(key, own)) is not None:
+            _require_copy(attached, key, own)
+            return replace(planned, host=HostPath(base=str(attached.parent), beneath=attached.name))
+        require_disk(path, host.places.volume_disks)
+        if name is not None:
+            _require_copy(path, key, own)
+    except (DiskNotMounted, NotAttached, OutdatedCopy) as error:
+        raise StartRefused(f"volume `{name or planned.mount_point}`: {error}") from error
+    return planned
 
 
 def _require_copy(path: Path, key: str, own: OwnVolumes) -> None:

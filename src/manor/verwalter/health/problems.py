@@ -13,6 +13,7 @@ from manor.verwalter.health.network_checks import check_networks
 from manor.verwalter.health.node_checks import check_cluster, check_nodes
 from manor.verwalter.health.role_checks import check_roles
 from manor.verwalter.health.snapshot import Snapshot
+from manor.verwalter.health.storage_checks import check_storage
 from manor.verwalter.health.traffic_checks import check_traffic
 from manor.verwalter.ingress.routes import Route, scheduled_routes
 from manor.verwalter.models import Kind, Problem
@@ -27,6 +28,7 @@ def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[
         found += [
             *check_nodes(snapshot),
             *check_networks(snapshot),
+            *check_storage(snapshot),
             *check_roles(snapshot),
             *check_traffic(snapshot),
             *check_backups(snapshot),

@@ -27,6 +27,7 @@ class VolumeInfo:
     lost: bool = False  # its node is dead or forgotten, or no longer has it
     off_site: OffSiteBackup | None = None
     saved: SavedCopy | None = None
+    replicated: bool = False
 
 
 @dataclass
@@ -50,7 +51,7 @@ def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inv
         for sandbox, facts in node.report.sandboxes.items() if node.report is not None else ():
             for key in (f"{sandbox}/{name}" for name in facts.volumes or ()):
                 volume = inventory.volumes.setdefault(key, VolumeInfo(key))
-                if host != volume.node:
+                if host != volume.node and not volume.replicated:
                     volume.copies.append(host)
     for role, part in (schedule.get("roles") or {}).items():
         _add_users(inventory, schedule, role, part.get("sandbox"))
@@ -67,6 +68,8 @@ def users_of(schedule: ScheduleData, key: str) -> list[str]:
 
 def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
     lost = node is None or node.state == "dead" or (pin.state is State.PRESENT and _lacks(node, key))
+    if pin.is_movable:  # it outlives its node
+        lost = lost and _has_attached(node, pin)
     lost |= pin.state is State.SWAPPING and pin.lock is None  # its operation has given up waiting
     return VolumeInfo(
         key,
@@ -77,7 +80,14 @@ def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
         lost=lost,
         off_site=pin.off_site,
         saved=pin.saved,
+        replicated=pin.is_movable,
     )
+
+
+def _has_attached(node: NodeInfo | None, pin: VolumePin) -> bool:
+    storage = node.report.storage if node is not None and node.state != "dead" and node.report else None
+    held = storage.held.get(pin.replication.image) if storage and pin.replication else None
+    return held is not None and held.is_usable
 
 
 def _lacks(node: NodeInfo, key: str) -> bool:

@@ -50,6 +50,7 @@ from manor.verwalter.scheduler.reports import (
 )
 from manor.verwalter.scheduler.roles.nodes import ARCHITECTURE_FACT
 from manor.verwalter.volume_workers import VolumeWorkers
+from manor.volumes.attached import StorageStatus, read_storage_status
 
 log = logging.getLogger(__name__)
 
@@ -126,6 +127,16 @@ def _volume_facts(config: lithos.SandboxConfig) -> dict[str, Any]:
             existing = next(path for path in (directory, *directory.parents) if path.exists())
             facts["free_gib"] = shutil.disk_usage(existing).free >> 30  # coarse: each change triggers a round
     return facts
+
+
+def _with_replicated(sandboxes: dict[str, Sandbox], storage: StorageStatus | None) -> dict[str, Sandbox]:
+    if storage is None:
+        return sandboxes
+    return sandboxes | {
+        name: msgspec.structs.replace(facts, volumes=storage.volume_names(name, facts.volumes))
+        for name, facts in sandboxes.items()
+        if facts.volumes is not None
+    }
 
 
 def _backup_report(sandboxes: Mapping[str, Sandbox]) -> BackupReport:
@@ -285,6 +296,8 @@ class Reporter:
         node, deployer = self._node, self._deployer
         stable = node.transport.stable
         status = self._status
+        storage = read_storage_status()
+        sandboxes = _with_replicated(self._sandboxes, storage)
         return NodeReport(
             id=node.identity.id,
             hostname=node.identity.hostname,
@@ -303,12 +316,13 @@ class Reporter:
             errors=node.errors.document(),
             failed_deliveries=node.errors.sources("delivery"),
             machine=deployer.machine,
-            sandboxes=self._sandboxes,
+            sandboxes=sandboxes,
+            storage=None if storage is None else storage.report,
             volume_operations=None if self.volume_workers is None else self.volume_workers.progress(),
             commands=self._commands(),
             boot_id=boot_id(),
             reboot_pending=is_reboot_pending(),
-            backups=_backup_report(self._sandboxes),
+            backups=_backup_report(sandboxes),
             default_sandbox=self.lithos is not None and self.lithos.default is not None,
             ingress=self.ingress_status(),
             network=None if status is None else status.network,

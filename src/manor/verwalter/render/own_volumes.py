@@ -11,8 +11,9 @@ import msgspec
 from manor.kernel.files import write_whole
 from manor.verwalter.errors import Errors
 from manor.verwalter.schedule import Envelope
-from manor.volumes.pin import State, read_pins
+from manor.volumes.pin import State, VolumePin, read_pins
 from manor.volumes.presence import OWN_VOLUMES_FILE, Label, OwnVolumes
+from manor.volumes.replication import Assignment
 
 _RETRY_S: Final = 1.0
 
@@ -33,16 +34,29 @@ class OwnVolumesWriter:
             pins = read_pins(envelope.data)
         except msgspec.ValidationError:  # a custom scheduler's state
             pins = {}
+        replicated = {key: pin.host for key, pin in pins.items() if self._is_off_this_disk(pin)}
         pins = {key: pin for key, pin in pins.items() if pin.host == self._hostname}
         wanted = OwnVolumes(
             node=self._hostname,
             existing=sorted(key for key, pin in pins.items() if pin.has_existed or pin.state is State.AWAITING_DUMP),
             labels={key: Label(id=pin.id, generation=pin.generation) for key, pin in pins.items()},
             oldest_copies={key: pin.oldest_copy for key, pin in pins.items()},
+            replicated=replicated,
+            assignments=[
+                Assignment(replication=pin.replication, generation=pin.generation, has_existed=pin.has_existed)
+                for pin in pins.values()
+                if pin.replication is not None
+            ],
         )
         if wanted != self._wanted:
             self._wanted = wanted
             self._changed.set()
+
+    def _is_off_this_disk(self, pin: VolumePin) -> bool:
+        """If a node dies during a switch, the others must be able to restore the volume to their own disks."""
+        if pin.replication is None:
+            return False
+        return pin.is_movable or (pin.host == self._hostname and not pin.replication.is_local)
 
     async def run(self) -> None:
         """Write each change, until cancelled."""

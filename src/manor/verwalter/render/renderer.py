@@ -288,19 +288,25 @@ def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderRe
 
 def _delete_volume(order: RenderRequest) -> None:
     """It does not wait for the lock: by the end of a backup, the project may have been deployed again."""
+    from manor.verwalter.volume_files import delete_volume
+
     try:
-        _find_volume(order).remove(wait=False)
+        delete_volume(_lithos_master(order), f"{order.sandbox}/{order.volume}", wait=False)
     except BlockingIOError:
         raise ManorError("it is being backed up or deleted; try again later") from None
 
 
 def _find_volume(order: RenderRequest) -> Volume:
-    """Only this child imports lithos' formats, which the resident process would have to keep in memory."""
-    from manor.lithos.process_config import DEFAULT_MASTER_CONFIG
     from manor.verwalter.volume_files import find_volume
 
-    master = DEFAULT_MASTER_CONFIG if by_sudo() else order.lithos_master
-    return find_volume(Path(master), f"{order.sandbox}/{order.volume}")
+    return find_volume(_lithos_master(order), f"{order.sandbox}/{order.volume}")
+
+
+def _lithos_master(order: RenderRequest) -> Path:
+    """Only this child imports lithos' formats, which the resident process would have to keep in memory."""
+    from manor.lithos.process_config import DEFAULT_MASTER_CONFIG
+
+    return Path(DEFAULT_MASTER_CONFIG if by_sudo() else order.lithos_master)
 
 
 def _program(name: str) -> str:

@@ -12,6 +12,7 @@ from manor.lithos.formats.network_status import NetworkStatus
 from manor.verwalter.backup_status import BackupReport
 from manor.verwalter.ingress.status import IngressStatus
 from manor.volumes.operation import Progress
+from manor.volumes.replication import StorageReport
 
 REPORT_BYTES_MAX: Final = 256 * 1024
 CONTAINER_FORMAT: Final = 4  # docs/reference/compatibility.md says what each has added
@@ -113,6 +114,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
     failed_deliveries: list[str] | None = None  # images as SANDBOX/NAME, and background tasks; None: likewise
     boot_id: str = ""
     reboot_pending: bool = False  # an update, such as of the kernel, is not in effect yet
+    storage: StorageReport | None = None  # None: replicated storage is not enabled on it
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:

@@ -19,6 +19,7 @@ from manor.verwalter.ingress.routes import Domain, PublishedPort, parse_publishe
 from manor.verwalter.schedule import ADDRESS_OF, COUNT_MAX, LITHOS
 from manor.verwalter.scheduler.roles.cron import schedule_problem
 from manor.verwalter.scheduler.services import HostName, ListenPort
+from manor.volumes.replication import SIZE_MAX, SIZE_MIN
 
 ROUTES_BYTES_MAX: Final = 128 * 1024  # of a role; every node gets them in each schedule
 DAY_S: Final = 86_400.0
@@ -264,6 +265,13 @@ class Command(_Options, frozen=True, kw_only=True):
     after: tuple[Name, ...] = ()  # daemons of the role that must be ready before it runs in an update
 
 
+class VolumeOptions(_Options, frozen=True, kw_only=True):
+    """Whether a named volume is on replicated storage. One that is not listed stays as it is."""
+
+    replicated: bool
+    size: Annotated[Size, Range(SIZE_MIN, SIZE_MAX)] | None = None  # None: as it is, or 5Gi for a new one
+
+
 class Backup(_Options, frozen=True, kw_only=True):
     """Scheduled backups of a named volume: the output of `command`, or else an archive made while its users stop."""
 
@@ -297,6 +305,7 @@ class Role(_Options, frozen=True, kw_only=True):
     networks: tuple[Name, ...] = ()
     backups: dict[Name, Backup] = {}  # by volume
     no_backup: tuple[Name, ...] = ()  # volumes that `manor backup` leaves out
+    volumes: dict[Name, VolumeOptions] = {}
 
     def with_dependencies(self, daemons: Iterable[str]) -> list[str]:
         """The daemons and all that they start after, transitively."""

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import fnmatch
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
+
+from manor.verwalter.schedule import ENTRY_SUFFIX
 from manor.verwalter.scheduler.reports import CONTAINER_FORMAT, STATE_FORMAT
 from manor.verwalter.scheduler.roles.declaration import Declaration, PortRange, holds
 from manor.verwalter.scheduler.roles.state import Mode
+from manor.volumes.replication import StorageReport
 
 ARCHITECTURE_FACT = "cpu_architecture"  # in a report's `machine`, as images name it; older nodes lack it
 READY = "ready"
@@ -44,6 +49,19 @@ class Node:
     volume_operations: Mapping[str, Any] = field(default_factory=dict)  # id -> its `Progress`
     reports_host_writers: bool = True  # `writes_to_host` of its instances, which came with `boot_id`
     ingress: Mapping[str, Any] = field(default_factory=dict)  # its `IngressStatus`; empty if it is too old
+    reported_ts: int = 0  # by the leader's clock
+    storage: StorageReport | None = None
+    commands: Mapping[str, Any] = field(default_factory=dict)  # its `CommandContainer`s, by instance name
+
+    @property
+    def can_attach(self) -> bool:
+        """Whether it may be given a replicated volume."""
+        return self.storage is not None and self.storage.is_running
+
+    def runs_command(self, sandbox: str | None, service: str) -> bool:
+        """Whether it has a job or a one-off container of a daemon or command."""
+        entry = re.escape(f"{sandbox}/cmd.{service}")
+        return any(re.fullmatch(rf"{entry}({ENTRY_SUFFIX})?\.[0-9]+", name) for name in self.commands)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -86,6 +104,9 @@ def read_nodes(
                 capacity |= amounts(facts.capacity.cpu, facts.capacity.memory)
                 reserved |= amounts(facts.reserved.cpu, facts.reserved.memory)
                 reserved_ports = facts.reserved.ports or reserved_ports
+        storage = msgspec.convert(report["storage"], StorageReport) if report.get("storage") is not None else None
+        if storage is not None:
+            reserved["memory"] = reserved.get("memory", 0.0) + storage.reserved_memory
         mode = modes.get(host)
         result[host] = Node(
             host=host,
@@ -112,6 +133,9 @@ def read_nodes(
             reports_host_writers=report.get("boot_id") != "",
             ingress=report.get("ingress") or {},
             volume_operations=report.get("volume_operations") or {},
+            reported_ts=report.get("at", 0),
+            storage=storage,
+            commands=report.get("commands") or {},
         )
     return result
 

@@ -137,6 +137,7 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
         },
         "jobs": {name: {"schedule": text, "next_at": this.next_runs.get(name)} for name, text in schedules.items()},
         "no_backup": list(role.no_backup),
+        "volume_options": msgspec.to_builtins(role.volumes),
         "backup_commands": {
             volume: {"node": found[0], "instance": found[1], "command": list(one.command)}
             for volume, one in role.backups.items()

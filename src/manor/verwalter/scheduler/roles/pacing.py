@@ -107,7 +107,11 @@ def _split(
         if goal and update_order(this, daemon) is Order.STOP_ALL_FIRST:
             goal = wanted
         grows, shrinks = min(grown, wanted), wanted - goal
-        if grows < goal and left <= shrinks and this.lingering(daemon, shrinking, host) <= shrinks:
+        if (
+            grows < goal
+            and left <= shrinks
+            and this.lingering(daemon, shrinking, host or _holder(this, daemon)) <= shrinks
+        ):
             grows = goal
     elif update is None:
         grows, shrinks = wanted, 0
@@ -127,3 +131,10 @@ def _split(
         shrinks = min(shrinks, left)
     both = {shrinking: shrinks, growing: grows}
     return {slot: n if daemon in state.slots[slot].daemons else 0 for slot, n in both.items() if slot in state.slots}
+
+
+def _holder(this: RoleRound, daemon: str) -> str | None:
+    """The node of a replicated volume that all its versions mount. Ceph fences the others, whatever they report."""
+    mounts = [set(slot.daemons[daemon].volumes) for slot in this.state.slots.values() if daemon in slot.daemons]
+    pins = (this.pins.get(f"{this.sandbox}/{name}") for name in sorted(set.intersection(*mounts) if mounts else ()))
+    return next((pin.host for pin in pins if pin is not None and pin.is_movable), None)

@@ -44,10 +44,11 @@ def _parse(text: str) -> Role:
 
 
 def for_older_clients(declaration: Any) -> Any:
-    """A valid `role:` section without the routes' `compress`, as a slot stores it.
+    """A valid `role:` section without `volumes` and the routes' `compress`, as a slot stores it.
 
     `manor run` and `manor start` parse it from the schedule, and older ones reject an option that they do not know.
     """
+    declaration = {option: value for option, value in declaration.items() if option != "volumes"}
     daemons = dict(declaration.get("daemons") or {})
     for name, daemon in daemons.items():
         if isinstance(routes := found_at(daemon, "routes"), list):
@@ -65,8 +66,10 @@ def declaration_problems(role: Role, release: Version) -> Iterator[tuple[tuple[s
     if isinstance(role.version, Pin):
         yield ("version",), "a release may not pin a version; write `manual` or `latest`"
     mounted = {name for one in (*release.daemons.values(), *release.commands.values()) for name in one.named_volumes}
-    for name in sorted(role.backups.keys() - mounted.union(*(daemon.volumes for daemon in role.daemons.values()))):
-        yield ("backups", name), f"nothing in the release mounts a volume `{name}`"
+    mounted.update(*(daemon.volumes for daemon in role.daemons.values()))
+    for option, names in (("backups", role.backups.keys()), ("volumes", role.volumes.keys())):
+        for name in sorted(names - mounted):
+            yield (option, name), f"nothing in the release mounts a volume `{name}`"
     for kind in ("daemons", "commands"):
         contained = getattr(release, kind)
         for name in sorted(getattr(role, kind).keys() - contained.keys()):

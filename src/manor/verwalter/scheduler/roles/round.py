@@ -40,6 +40,7 @@ from manor.verwalter.scheduler.roles.declaration import (
     Role,
     read_declaration,
 )
+from manor.verwalter.scheduler.roles.failover import Failover
 from manor.verwalter.scheduler.roles.node_actions import NodeActions
 from manor.verwalter.scheduler.roles.nodes import Node, read_nodes
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
@@ -48,6 +49,8 @@ from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 from manor.verwalter.scheduler.roles.releases import declaring_versions, preload_role_readers, takeover_problem
+from manor.verwalter.scheduler.roles.replication_round import ReplicationRound, volumes_in_use_by_commands
+from manor.verwalter.scheduler.roles.replication_stages import ReplicationStages
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import (
     InvalidState,
@@ -342,6 +345,8 @@ class _Round:
         if self.majority:
             volume_operations.advance(coordinator, self.wake, self._say)
         follow_copies(self.cluster.volumes, self.nodes, self.now, self._say)
+        if self.majority:
+            self._replicate_volumes()
         graph = {name: this.role.with_ for name, this in self.rounds.items()}
         dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())
         for phase in (
@@ -360,6 +365,24 @@ class _Round:
         self._for_each(self.names, self._place)
         if self.majority:
             self.rebalancer.plan(self.rounds.keys() - self._frozen, self.wake)
+
+    def _replicate_volumes(self) -> None:
+        pins, rounds = self.cluster.volumes, self.rounds.values()
+        if not any(this.role.volumes for this in rounds) and not any(pin.replication for pin in pins.values()):
+            return
+        operations = self.cluster.volume_operations.values()
+        shared = ReplicationRound(
+            pins=pins,
+            rounds=rounds,
+            nodes=self.nodes,
+            in_operation={key for operation in operations if not operation.has_ended for key in operation.volumes},
+            in_use=volumes_in_use_by_commands(rounds, pins),
+            now=self.now,
+            wake=self.wake,
+            say=self._say,
+        )
+        ReplicationStages(**vars(shared)).advance()
+        Failover(**vars(shared)).place()
 
     def _for_each(self, names: list[str], phase: Callable[[RoleRound], None]) -> None:
         for name in names:

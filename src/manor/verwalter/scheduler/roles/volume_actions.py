@@ -14,13 +14,22 @@ from msgspec.structs import replace
 
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
+from manor.verwalter.scheduler.roles.replication_round import volumes_in_use_by_commands
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
-from manor.verwalter.scheduler.roles.volume_copies import holders_of, is_gone
-from manor.verwalter.scheduler.roles.volumes import setups_of, volume_groups
+from manor.verwalter.scheduler.roles.volume_copies import held_by, holders_of, is_gone
+from manor.verwalter.scheduler.roles.volumes import setups_of, volume_groups, why_cannot_run
 from manor.volumes.coordinator import LEASE_MS as LEASE_MS
 from manor.volumes.pin import SavedCopy, State, VolumeLock, VolumePin
-from manor.volumes.transitions import Event, advance, begin_generation, create, next_generation
+from manor.volumes.transitions import (
+    Event,
+    advance,
+    begin_generation,
+    create,
+    hand_over,
+    next_generation,
+    with_replication,
+)
 
 ACTIONS: Final = (
     "check_volume_move",
@@ -32,6 +41,8 @@ ACTIONS: Final = (
     "note_volume_save",
     "pin_volume",
     "pin_volume_for_dump",
+    "move_replicated_volume",
+    "abandon_replicated_volume",
 )
 
 
@@ -61,6 +72,10 @@ class VolumeActions:
                 return self._note_save(key, str(action.get("place"))[:200], str(action.get("size")))
             case "forget_volume":
                 return self._forget(key)
+            case "move_replicated_volume":
+                return self._hand_over(key, host)
+            case "abandon_replicated_volume":
+                return self._abandon(key)
             case "unlock_volume":
                 return self._unlock(key, host, is_filled=bool(action.get("filled")))
             case "renew_volume_lock" if self.pins[key].lock is None:
@@ -93,6 +108,39 @@ class VolumeActions:
             pin = begin_generation(pin, Event.FILLED if is_filled else Event.MOVED, host, self.now)
         self.pins[key] = replace(pin, lock=None)
         return f"volume {key} is unlocked on {host}"
+
+    def _hand_over(self, key: str, host: str) -> str:
+        """Its node would keep it until a backup or a job ends, with the services down meanwhile."""
+        group = {other: self.pins[other] for other in self.check_move(key, host) if other in self.pins}
+        leaving = {other: pin for other, pin in group.items() if pin.host != host}
+        in_use = volumes_in_use_by_commands(self._roles(key), self.pins)
+        for other, pin in leaving.items():
+            node = self.nodes.get(pin.host)
+            if not pin.is_movable:
+                raise ActionRefused(f"{other} is not replicated")
+            if node is None or node.state == "dead":
+                continue
+            if node.mode == "maintenance":
+                raise ActionRefused(f"{pin.host} is in maintenance; run `manor node activate {pin.host}` first")
+            if pin.lock is not None or other in in_use or held_by(node, pin).is_busy:
+                raise ActionRefused(
+                    f"a backup, a load, a job or a one-off container uses {other}; repeat this when it ends"
+                )
+        self.pins.update({other: hand_over(pin, host, self.now) for other, pin in leaving.items()})
+        return f"volume {key} moves to {host}"
+
+    def _abandon(self, key: str) -> str:
+        """It becomes an ordinary volume that is lost. A copy from before its replication must not pass for it."""
+        pin = self.pins[key]
+        if (
+            pin.host in self.nodes
+            and self.nodes[pin.host].state != "dead"
+            and held_by(self.nodes[pin.host], pin).is_usable
+        ):
+            raise ActionRefused(f"{key} is intact on {pin.host}")
+        local = advance(with_replication(pin, None, self.now), Event.NODE_FAILED)
+        self.pins[key] = replace(local, oldest_copy=local.generation) if pin.is_movable else local
+        return f"the replicated data of {key} is given up"
 
     def _note_save(self, key: str, place: str, size: str) -> str:
         if not (size.isdecimal() and len(size) < 19 and place.isprintable()):
@@ -128,6 +176,8 @@ class VolumeActions:
     def _promote(self, key: str, host: str) -> str:
         """Make a stale copy the live one, which gives up all later writes."""
         pin, holders = self.pins.get(key), holders_of(key, self.nodes)
+        if pin is not None and pin.is_movable:
+            raise ActionRefused(f"{key} is replicated, and has no stale copy; see `manor storage status`")
         if host not in holders:
             raise ActionRefused(f"`{host}` has no copy of {key}, or is dead")
         if pin is not None and pin.lock is not None:
@@ -153,14 +203,16 @@ class VolumeActions:
             for user, setup in setups_of(this):
                 if together.isdisjoint(binding_volumes(this, setup)):
                     continue
-                if user in this.role.daemons and (rule := node.unmet(this.role.daemons[user].placement.require)):
-                    raise ActionRefused(f"{this.name}/{user} requires `{rule}`, which {host} does not satisfy")
-                if not this.can_run(node, setup.image):
-                    raise ActionRefused(f"{host} is {node.architecture}, and cannot run the image {setup.image}")
+                if why := why_cannot_run(this, user, setup, node):
+                    raise ActionRefused(why)
                 if not node.has_image(sandbox, setup.image):
                     raise ActionRefused(f"{host} does not have the image {setup.image} yet")
         for one in sorted(together):
-            self._refuse_stale_copy(sandbox, one, host)
+            pin = self.pins.get(f"{sandbox}/{one}")
+            if pin is None or not pin.is_movable:
+                self._refuse_stale_copy(sandbox, one, host)
+            elif not node.can_attach:
+                raise ActionRefused(f"{host} cannot attach replicated volumes; see `manor storage status`")
         return [f"{sandbox}/{one}" for one in sorted(together)]
 
     def _refuse_stale_copy(self, sandbox: str, name: str, target: str) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.volumes.pin import OffSiteBackup, State, VolumePin
+from manor.volumes.replication import HeldVolume
 from manor.volumes.transitions import Event, advance, begin_generation
 
 
@@ -22,6 +23,13 @@ def has_copy(node: Node, key: str) -> bool | None:
     sandbox, _, name = key.partition("/")
     reported = node.sandboxes.get(sandbox, {}).get("volumes")
     return None if reported is None else name in reported
+
+
+def held_by(node: Node, pin: VolumePin) -> HeldVolume:
+    """What a node reports of a replicated volume."""
+    if node.storage is None or pin.replication is None:
+        return HeldVolume()
+    return node.storage.held.get(pin.replication.image, HeldVolume())
 
 
 def holders_of(key: str, nodes: Mapping[str, Node]) -> list[str]:
@@ -58,7 +66,7 @@ def _follow(key: str, pin: VolumePin, nodes: Mapping[str, Node], now: int) -> Vo
     elif not is_alive:
         pin = advance(pin, Event.NODE_FAILED)
     gone = is_gone(key, pin, nodes)
-    if pin.state is State.CHOSEN or not (gone or pin.lock is not None):
+    if pin.state is State.CHOSEN or pin.replication is not None or not (gone or pin.lock is not None):
         return pin
     fresh = [host for host in holders_of(key, nodes) if host in pin.empty_on]
     if gone and len(fresh) == 1:

@@ -8,7 +8,7 @@ only `per-node` daemons mount exist on each node and are not pinned.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -19,7 +19,7 @@ from manor.verwalter.scheduler.roles.placement import Location, NodeUsage, tie_v
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes, hosts_of_sharers, pin_written_volumes
 from manor.verwalter.scheduler.roles.state import Setup
-from manor.verwalter.scheduler.roles.volume_copies import has_copy, holders_of, is_gone
+from manor.verwalter.scheduler.roles.volume_copies import has_copy, held_by, holders_of, is_gone
 from manor.verwalter.scheduler.roles.volume_copies import moved as moved
 from manor.verwalter.scheduler.volume_wait import VolumeCause, VolumeWait
 from manor.volumes.pin import State, VolumePin
@@ -60,6 +60,10 @@ def _unavailable(this: RoleRound, name: str) -> Location | None:
         return waiting("unpinned", f"has no node yet: {why}")
     if pin.lock is not None:
         return waiting("locked", f"is locked for {pin.lock.reason}")
+    if unattached := _why_not_attached(pin, this.nodes.get(pin.host)):
+        return waiting("locked", unattached)  # older nodes reject a new cause
+    if pin.is_movable and pin.state is State.SWAPPING:
+        return waiting("gone", "was being restored or loaded when its node failed; repeat that")
     if pin.host in this.nodes and this.nodes[pin.host].state == "dead":  # its last report may predate a move
         return waiting("node_dead", f"is on {pin.host}, which is dead; wait for it, or restore a backup elsewhere")
     if pin.host not in this.nodes:
@@ -71,6 +75,29 @@ def _unavailable(this: RoleRound, name: str) -> Location | None:
         return waiting("gone", f"waits for {pin.host} to finish a move or restore; see `manor volumes`")
     if pin.state is State.AWAITING_DUMP:
         return waiting("locked", f"is being restored from a dump on {pin.host}")
+    return None
+
+
+def _why_not_attached(pin: VolumePin, node: Node | None) -> str | None:
+    replication = pin.replication
+    if replication is None or replication.is_local:
+        return None
+    if node is None or node.state == "dead":
+        obstacle = replication.obstacle or "no other node has the images yet"
+        return f"is replicated, but cannot leave {pin.host}, which is dead: {obstacle}" if pin.is_movable else None
+    held = held_by(node, pin)
+    if replication.is_served and (held.is_usable or not node.reported):  # a new leader stops nothing
+        return None
+    error = held.error if node.can_attach or not node.reported else "its storage is off; see `manor storage status`"
+    return f"is {replication.activity} on {pin.host}" + (f": {error}" if error else "")
+
+
+def why_cannot_run(this: RoleRound, user: str, setup: Setup, node: Node) -> str | None:
+    """What keeps the user of a volume off a node, apart from its image's delivery and its resources."""
+    if user in this.role.daemons and (rule := node.unmet(this.role.daemons[user].placement.require)):
+        return f"{this.name}/{user} requires `{rule}`, which {node.host} does not satisfy"
+    if not this.can_run(node, setup.image):
+        return f"{node.host} is {node.architecture}, and cannot run the image {setup.image}"
     return None
 
 
@@ -160,6 +187,8 @@ def _choose(
         and all(this.can_run(node, setup.image) for setup in users.values())
         and (node.host in running or room.lacks(node.host, need) is None)
     ]
+    if any(options.replicated for name, options in this.role.volumes.items() if name in group):
+        suitable = [node for node in suitable if node.can_attach] or suitable
     # A running daemon may have data in an anonymous volume, which it takes along only on that node.
     suitable = [node for node in suitable if node.host in running] or suitable
     suitable = [node for node in suitable if all(node.has_image(this.sandbox, one.image) for one in users.values())]
@@ -177,13 +206,17 @@ def _choose(
 
 def volume_groups(this: RoleRound) -> list[list[str]]:
     """The role's volumes, grouped by having to share a node."""
-    groups: list[set[str]] = []
     per_node = _per_node_volumes(this)
-    for _, setup in setups_of(this):
-        if names := set(binding_volumes(this, setup)) - per_node:
-            merged = names.union(*(group for group in groups if group & names))
-            groups = [*(group for group in groups if not group & names), merged]
-    return sorted(map(sorted, groups))
+    return merge_groups(set(binding_volumes(this, setup)) - per_node for _, setup in setups_of(this))
+
+
+def merge_groups(groups: Iterable[Collection[str]]) -> list[list[str]]:
+    """Unite those that have a member in common."""
+    group_of: dict[str, frozenset[str]] = {}
+    for names in groups:
+        merged = frozenset(names).union(*(group_of.get(name, ()) for name in names))
+        group_of |= dict.fromkeys(merged, merged)
+    return sorted(map(sorted, set(group_of.values())))
 
 
 def setups_of(this: RoleRound) -> Iterator[tuple[str, Setup]]:

@@ -1,0 +1,142 @@
+"""Copy a volume between its node's disk and an image. The old copy is kept.
+
+At most one of the two can be used at any moment, whatever a leader believes, and each step can be repeated:
+
+- Into an image: hide the directory, copy the rest, mark the image `complete`, and move the directory to `.replaced/`.
+  While the directory or its hidden form exists, it has the last write.
+- Out of one: copy the rest, mark the image `retired`, and rename the copy into place. No node serves a retired image.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from manor.ceph.programs import StorageError
+from manor.kernel.file_systems import sync_file_system
+from manor.kernel.files import remove_tree, sync_directory, write_whole
+from manor.lithos.instance.data_volumes import make_volumes_dir
+from manor.verwalter.volume_files import Volume
+from manor.volumes.presence import remove_label
+from manor.volumes.replication import format_capacity
+from manor.volumes.space import Space, require_space
+
+
+def require_live(root: Path) -> None:
+    """Check that a mounted image has the volume's last write."""
+    if (root / "retired").exists():
+        node = (root / "retired").read_text()
+        raise StorageError(f"its data has moved to the disk of {node}; deploy it with `replicated: false`")
+    if not (root / "complete").exists():
+        raise StorageError("its image was never filled; delete the volume, and restore a backup")
+
+
+def unhide(local: Volume) -> None:
+    """Undo the first step of `Conversion.switch_in`."""
+    hidden = local.hidden(".replicating")
+    if hidden.exists() and local.path.exists():  # it was restored since
+        _keep(hidden, local)
+    elif hidden.exists():
+        _rename(hidden, local.path)
+
+
+def discard_copy_out(local: Volume) -> None:
+    """Only while the image is live."""
+    remove_tree(local.hidden(".unreplicating"))
+
+
+def _keep(directory: Path, local: Volume) -> None:
+    _rename(directory, Path(f"{local.hidden('.replaced')}.{time.time_ns()}"))
+
+
+def _rename(source: Path, target: Path) -> None:
+    source.rename(target)
+    sync_directory(source.parent)
+    sync_directory(target.parent)
+
+
+@dataclass(frozen=True, slots=True)
+class Conversion:
+    """Methods raise ManorError and OSError."""
+
+    node: str
+    local: Volume
+    root: Path  # of the mounted image
+    key: str
+
+    @property
+    def _in_image(self) -> Volume:
+        return Volume(self.root / self.key)
+
+    @property
+    def is_retired_here(self) -> bool:
+        marker = self.root / "retired"
+        return marker.exists() and marker.read_text() == self.node
+
+    def copy_in(self) -> None:
+        if not self.local.path.exists():
+            require_live(self.root)  # an earlier leader has had it switched
+            return
+        size = self.local.size()
+        if size > shutil.disk_usage(self.root).total * 0.9:
+            raise StorageError(f"its {format_capacity(size)} of data do not fit; set a larger `size` in its `x-manor`")
+        self._fill_image(self.local, final=False)
+
+    def switch_in(self, *, has_existed: bool) -> None:
+        with self.local.locked():
+            unhide(self.local)
+            if self.local.path.exists():
+                self._move_in()
+            elif has_existed:
+                require_live(self.root)
+            else:
+                make_volumes_dir(self._in_image.path.parent)
+                self._mark("complete")
+
+    def _move_in(self) -> None:
+        hidden = Volume(self.local.hidden(".replicating"))
+        _rename(self.local.path, hidden.path)
+        try:
+            hidden.require_unused()
+            self._fill_image(hidden, final=True)
+            self._mark("complete")
+            _keep(hidden.path, self.local)
+        finally:
+            unhide(self.local)
+
+    def _fill_image(self, source: Volume, *, final: bool) -> None:
+        for marker in ("complete", "retired"):
+            (self.root / marker).unlink(missing_ok=True)
+        make_volumes_dir(self._in_image.path.parent)
+        source.copy_to(self._in_image.path, final=final)
+        sync_file_system(self.root)
+
+    def copy_out(self, *, final: bool = False) -> None:
+        if not self._in_image.path.exists():  # nothing has used it yet
+            return
+        staged = Volume(self.local.hidden(".unreplicating"))
+        needed = self._in_image.size() - (staged.size() if staged.path.exists() else 0)
+        try:
+            require_space(self.node, [Space(needed=needed, available=self.local.available())])
+            self._in_image.copy_to(staged.path, final=final)
+        except BaseException:
+            discard_copy_out(self.local)
+            raise
+        sync_file_system(staged.path)
+
+    def switch_out(self) -> None:
+        if not self.is_retired_here:
+            require_live(self.root)
+            self.copy_out(final=True)
+            self._mark("retired")
+        staged = self.local.hidden(".unreplicating")
+        if staged.exists():
+            if self.local.path.exists():  # a stale copy from before it was replicated
+                _keep(self.local.path, self.local)
+            remove_label(self.local.path)
+            _rename(staged, self.local.path)
+
+    def _mark(self, name: str) -> None:
+        write_whole(self.root / name, self.node.encode(), durable=True)

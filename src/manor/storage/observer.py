@@ -1,0 +1,54 @@
+"""Check the pool's health on three nodes, and keep the firewall in place on all: another program may flush it."""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import Final
+
+import msgspec
+
+from manor.ceph.firewall import apply_firewall
+from manor.ceph.health import LagWatch, judge_pool
+from manor.ceph.pool import Pool
+from manor.config.errors import ManorError
+from manor.volumes.replication import PoolHealth
+
+log = logging.getLogger(__name__)
+
+_OBSERVE_EVERY_S: Final = 10.0
+_FIREWALL_EVERY_S: Final = 60.0
+
+
+class Observer:
+    def __init__(self, pool: Pool) -> None:
+        self.health: PoolHealth | None = None
+        self._pool = pool
+        self._config = pool.config
+        server = pool.config.servers.get(pool.config.node)
+        self._lag = LagWatch("" if server is None else server.id)
+
+    def run(self) -> None:
+        is_reporting = self._config.node in self._config.observers
+        while True:
+            try:
+                health = self._check_own() if self._config.servers else self._check_external()
+            except (ManorError, OSError, msgspec.ValidationError) as error:
+                health = PoolHealth(error=str(error))
+            self.health = health if is_reporting else None
+            time.sleep(_OBSERVE_EVERY_S if is_reporting else _FIREWALL_EVERY_S)
+
+    def _check_own(self) -> PoolHealth | None:
+        apply_firewall(self._config)
+        if self._config.node not in self._config.servers:
+            return None
+        seen = self._pool.observe()
+        if (osd := self._lag.stuck_osd(seen, time.monotonic())) is not None:
+            log.warning("a placement group stays laggy, so osd.%d peers again", osd)
+            self._pool.monitor("osd down", ids=[str(osd)])  # it keeps running, and rejoins at once
+        return judge_pool(self._config, seen)
+
+    def _check_external(self) -> PoolHealth:
+        seen = self._pool.observe()
+        apply_firewall(self._config, seen.addresses)
+        return judge_pool(self._config, seen)

@@ -1,0 +1,162 @@
+"""Choose the node that tries to attach each replicated volume. Ceph decides whether it may.
+
+Volumes that share a service form a group, which stays on one node:
+
+- If one of them is not replicated, the others follow it. Otherwise they follow the one that has moved last.
+- A group leaves a node that is dead, keeps failing to attach it, or is draining and has no backup or job on it.
+- It never moves back by itself, because each move restarts its services.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cached_property
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.verwalter.scheduler.roles.nodes import Node, amounts
+from manor.verwalter.scheduler.roles.placement import NodeUsage, tie_value
+from manor.verwalter.scheduler.roles.replication_round import ReplicationRound
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Setup
+from manor.verwalter.scheduler.roles.volume_copies import held_by
+from manor.verwalter.scheduler.roles.volumes import merge_groups, setups_of, volume_groups, why_cannot_run
+from manor.volumes.pin import VolumePin
+from manor.volumes.transitions import hand_over
+
+FAILING_MAX_MS: Final = 20_000
+_REPORT_OVERDUE_MS: Final = 20_000  # a node that is only idle reports at the next schedule, which this causes
+
+_User = tuple[RoleRound, str, Setup]
+
+
+class Failover(ReplicationRound):
+    def place(self) -> None:
+        shared = ([f"{this.sandbox}/{name}" for name in group] for this in self.rounds for group in volume_groups(this))
+        unused = ([key] for key, pin in self.pins.items() if pin.is_movable)
+        for group in merge_groups([*shared, *unused]):
+            pinned = [key for key in group if key in self.pins]
+            if movable := [key for key in pinned if self.pins[key].is_movable]:
+                self._place_group(movable, [key for key in pinned if key not in movable])
+
+    def _place_group(self, movable: list[str], fixed: list[str]) -> None:
+        for key in movable:
+            self._watch_attachment(key)
+        if fixed:
+            host = self.pins[fixed[0]].host
+            obstacle = f"a service also mounts {fixed[0]}, which is not replicated"
+            reason = f"{fixed[0]} is there"
+        else:
+            users = list(self._users(movable))
+            host = max((self.pins[key] for key in movable), key=_arrived_at).host
+            reason = self._reason_to_leave(movable, host)
+            if reason:
+                host = self._choose(movable[0], users, host) or host
+            obstacle = self._obstacle(users, host)
+        for key in movable:
+            if self.pins[key].host != host and key not in self.in_operation:
+                self.pins[key] = hand_over(self.pins[key], host, self.now)
+                self.say(f"volume {key} moves to {host}, because {reason or 'it shares a service with one there'}")
+            self._note(key, obstacle=obstacle)
+
+    def _note(self, key: str, **fields: object) -> None:
+        pin = self.pins[key]
+        assert pin.replication is not None
+        self.pins[key] = replace(pin, replication=replace(pin.replication, **fields))
+
+    def _watch_attachment(self, key: str) -> None:
+        pin = self.pins[key]
+        assert pin.replication is not None
+        since = (pin.replication.failing_ts or self.now) if self._is_failing(pin) else None
+        self._note(key, failing_ts=since)
+        if since is not None:
+            self.wake(since + FAILING_MAX_MS)
+
+    def _is_failing(self, pin: VolumePin) -> bool:
+        """Whether its node cannot attach it, although another node probably could."""
+        node = self.nodes.get(pin.host)
+        pools = [pool for host, pool in self.working_pools.items() if host != pin.host]
+        if node is None or pin.replication is None or not pools:
+            return False
+        if all(pin.replication.image in pool.unmapped for pool in pools):
+            overdue_at = node.reported_ts + _REPORT_OVERDUE_MS
+            if self.now >= overdue_at:  # a node that can only send counts as alive, and its last report stays
+                return True
+            self.wake(overdue_at)
+        held = held_by(node, pin)
+        if not node.reported or (node.can_attach and (held.is_usable or not held.error)):
+            return False
+        others = (other for other in self.nodes.values() if other is not node and other.state == "alive")
+        return not any(held_by(other, pin).is_mapped for other in others)  # or its users there are still stopping
+
+    def _reason_to_leave(self, keys: list[str], host: str) -> str:
+        node = self.nodes.get(host)
+        if any(key in self.in_operation for key in keys):  # it ends by itself if its node has failed
+            return ""
+        if node is None or node.state == "dead":
+            return f"{host} is dead"
+        if node.mode == "maintenance":
+            return ""
+        pins = [self.pins[key] for key in keys]
+        failing = (pin.replication.failing_ts for pin in pins if pin.replication and pin.host == host)
+        if any(since is not None and self.now >= since + FAILING_MAX_MS for since in failing):
+            return f"{host} cannot attach it"
+        is_busy = any(pin.lock or held_by(node, pin).is_busy for pin in pins) or any(key in self.in_use for key in keys)
+        if node.mode == "drain" and node.state == "alive" and node.reported and (node.leaves_at_once or not is_busy):
+            return f"{host} is draining"
+        return ""
+
+    def _users(self, keys: list[str]) -> Iterator[_User]:
+        for this in (this for this in self.rounds if keys[0].startswith(f"{this.sandbox}/")):
+            for name, setup in setups_of(this):
+                if any(f"{this.sandbox}/{volume}" in keys for volume in setup.volumes):
+                    yield this, name, setup
+
+    def _candidates(self, users: list[_User], leaving: str) -> Iterator[Node]:
+        need = _needs(users)
+        for node in self.nodes.values():
+            is_available = node.host != leaving and (node.state, node.mode) == ("alive", "active") and node.can_attach
+            if not is_available or any(why_cannot_run(*user, node) for user in users):
+                continue
+            if not need or self._usage.lacks(node.host, need) is None:
+                yield node
+
+    def _obstacle(self, users: list[_User], host: str) -> str:
+        is_unknown = any(node.state == "alive" and not node.reported for node in self.nodes.values())
+        if is_unknown or any(self._candidates(users, host)):
+            return ""
+        return "no other active node has storage, and the labels and resources for its services"
+
+    def _choose(self, key: str, users: list[_User], leaving: str) -> str | None:
+        """The node that has not had it for longest, so that each gets a try."""
+        tried = {arrival.host: arrival.generation for arrival in self.pins[key].arrivals}
+        hosts = [
+            node.host
+            for node in self._candidates(users, leaving)
+            if all(node.has_image(this.sandbox, setup.image) for this, _, setup in users)
+        ]
+        host = min(hosts, key=lambda host: (tried.get(host, 0), tie_value(key, "", host)), default=None)
+        if host is not None:
+            self._usage.take(host, _needs(users))
+        return host
+
+    @cached_property
+    def _usage(self) -> NodeUsage:
+        """As of the previous round."""
+        usage = NodeUsage(self.nodes)
+        for this in self.rounds:
+            for slot, content in this.state.slots.items():
+                for name, setup in content.daemons.items():
+                    for host, count in this.placed(name, slot).items():
+                        usage.take(host, amounts(setup.cpu, setup.memory), count)
+        return usage
+
+
+def _needs(users: list[_User]) -> dict[str, float]:
+    setups = {(this.name, name): setup for this, name, setup in users}.values()
+    return amounts(sum(setup.cpu or 0 for setup in setups), sum(setup.memory or 0 for setup in setups))
+
+
+def _arrived_at(pin: VolumePin) -> int:
+    return pin.arrivals[-1].generation if pin.arrivals else 0

@@ -1,0 +1,108 @@
+"""A conversion that is killed at any step leaves at most one usable copy, and ends with the last write."""
+
+import itertools
+import os
+
+import pytest
+
+from manor.ceph.programs import StorageError
+from manor.storage import conversion
+from manor.storage.conversion import Conversion, require_live, unhide
+from manor.verwalter.volume_files import Volume
+
+pytestmark = pytest.mark.system
+
+KILLED = 9
+
+
+@pytest.fixture(autouse=True)
+def without_flushes(monkeypatch):
+    monkeypatch.setattr(conversion, "sync_file_system", lambda path: None)
+
+
+def new_conversion(directory):
+    local = directory / "volumes/shop/data"
+    local.mkdir(parents=True)
+    (local / "rows").write_text("old")
+    (directory / "image").mkdir()
+    return Conversion("node1", Volume(local), directory / "image", "shop/data")
+
+
+def overwrite(file, text):
+    """Like a write through mmap, which changes neither size nor time."""
+    before = file.stat()
+    file.write_text(text)
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def is_killed(work, at_step):
+    if pid := os.fork():
+        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        assert status in (0, KILLED)
+        return status == KILLED
+    steps = itertools.count()
+
+    def mortal(function):
+        return lambda *words, **options: os._exit(KILLED) if next(steps) == at_step else function(*words, **options)
+
+    try:
+        for name in ("sync_directory", "sync_file_system", "write_whole", "_rename"):
+            setattr(conversion, name, mortal(getattr(conversion, name)))
+        work()
+        os._exit(0)
+    finally:
+        os._exit(1)
+
+
+@pytest.mark.parametrize("step", range(8))
+@pytest.mark.parametrize("is_given_up", [False, True])
+def test_into_an_image(tmp_path, step, is_given_up):
+    converting = new_conversion(tmp_path)
+    rows = converting.local.path / "rows"
+    converting.copy_in()
+    with pytest.raises(StorageError, match="never filled"):
+        require_live(converting.root)
+    overwrite(rows, last := "new")
+    assert is_killed(lambda: converting.switch_in(has_existed=True), step)
+    if is_given_up:  # the next leader lets the users run on the disk, if they still can
+        unhide(converting.local)
+        converting.copy_in()
+        if rows.exists():
+            overwrite(rows, last := "end")
+    converting.switch_in(has_existed=True)
+    require_live(converting.root)
+    assert (converting.root / "shop/data/rows").read_text() == last
+    assert not converting.local.path.exists()
+    assert [file.read_text() for file in tmp_path.glob("volumes/shop/.replaced/*/rows")] == [last]
+
+
+@pytest.mark.parametrize("step", range(5))
+def test_out_of_an_image(tmp_path, step):
+    converting = new_conversion(tmp_path)
+    converting.switch_in(has_existed=True)
+    converting.copy_out()
+    overwrite(converting.root / "shop/data/rows", "new")
+    assert is_killed(converting.switch_out, step)
+    assert converting.is_retired_here or not converting.local.path.exists()
+    converting.switch_out()
+    assert (converting.local.path / "rows").read_text() == "new"
+    overwrite(converting.local.path / "rows", "end")
+    converting.switch_out()
+    assert (converting.local.path / "rows").read_text() == "end"
+    with pytest.raises(StorageError, match="has moved to the disk of node1"):
+        require_live(converting.root)
+
+
+def test_a_volume_that_is_missing_does_not_become_an_empty_image(tmp_path):
+    converting = new_conversion(tmp_path)
+    converting.local.path.rename(tmp_path / "elsewhere")
+    with pytest.raises(StorageError, match="never filled"):
+        converting.switch_in(has_existed=True)
+
+
+def test_an_upload_is_noticed_while_it_runs(tmp_path):
+    volume = new_conversion(tmp_path).local
+    assert not volume.is_staging()
+    with volume.staging("upload"):
+        assert volume.is_staging()
+    assert not volume.is_staging()
