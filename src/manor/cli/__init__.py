@@ -56,6 +56,7 @@ _GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> na
         "status": ("manor.cli.status:main", "show problems, nodes and projects"),
         "alerts": ("manor.cli.alerts:main", "send alerts to mail, chat or a webhook"),
         "node": ("manor.cli.node:main", "list, drain, activate, reboot, remove and forget nodes"),
+        "storage": ("manor.cli.storage:main", "set up Ceph for volumes that survive the loss of a node"),
         "doctor": ("manor.cli.doctor:main", "check this machine or the nodes for problems"),
         "login": ("manor.cli.login:main", "use an existing cluster from this computer"),
         "token": ("manor.cli.token:main", "create, list and revoke API tokens"),

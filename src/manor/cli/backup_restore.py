@@ -43,10 +43,11 @@ from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import take_inventory
 from manor.volumes.operation import Operation, Step
 from manor.volumes.pin import read_pins
-from manor.volumes.space import Space, require_space
+from manor.volumes.space import Space, require_space, require_space_inside
 
 _END_OF_TIME_MS: Final = 2**62
 _REASON: Final = "a restore"
+SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
 
 
 def parse_time(text: str, now: datetime | None = None) -> int:
@@ -166,6 +167,7 @@ def _check_nodes(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> 
     for step in plan.steps:
         if step.volume in facts.pins and facts.pins[step.volume].host != step.node:
             together = nodes.transfer.check_move(step.volume, step.node)
+            together = [key for key in together if key not in facts.pins or not facts.pins[key].is_movable]
             if left := [key for key in together if homes.get(key, step.node) != step.node]:
                 is_lost = facts.condition(left[0]) == "lost"
                 remedy = "name the project, with --lost" if is_lost else f"use --node {homes[left[0]]}"
@@ -178,7 +180,9 @@ def _show(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> None:
     for step in plan.steps:
         space = None if step.snapshot is None else nodes.measure(step.snapshot, step.volume, step.node)
         print(describe_step(step, facts, space), flush=True)
-        if space is not None:
+        if space is not None and step.volume in facts.pins and facts.pins[step.volume].is_movable:
+            require_space_inside(step.volume, space)
+        elif space is not None:
             spaces.setdefault(step.node, []).append(space)
     for warning in plan.warnings:
         nodes.transfer.say(f"warning: {warning}")
@@ -231,7 +235,7 @@ def wait_until_ready(agent: Client, users: Sequence[str], say: Callable[[str], N
         while True:
             view, waited_s = ClusterView.fetch(agent), time.monotonic() - started_at
             service = view.services(project).get(name) if project in view.projects else None
-            if service is None or service.state in ("running", "stopped", "completed", "job"):
+            if service is None or service.state in SETTLED_STATES:
                 break
             if is_stuck(service, waited_s):
                 cause = service.error or service.state

@@ -17,6 +17,8 @@ from typing import Any
 from manor.cli.clusters import DEFAULT, Cluster
 from manor.cli.habits import PULL_POLICIES
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
+from manor.cli.replication_result import report_replication
+from manor.cli.rollback import finish_rollbacks
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.compose.parser.loader import NoComposeFile
@@ -34,7 +36,7 @@ from manor.deployment.preflight import check_native_roles, check_project, requir
 from manor.deployment.published_routes import check_routes, is_in_roles_file, routes_of
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes, differs
-from manor.deployment.rollback import dismiss_rollback, follow_rollbacks, report_abandoned_jobs, start_rollbacks
+from manor.deployment.rollback import dismiss_rollback, report_abandoned_jobs, start_rollbacks
 from manor.deployment.safeguard import Safeguard, choose_reaction
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.served_routes import describe_served
@@ -217,7 +219,7 @@ def _roll_back_all(
 ) -> int:
     targets = start_rollbacks(agent, roles, options.version, display, dry_run=options.dry_run)
     if not (options.no_follow or options.dry_run):
-        return follow_rollbacks(cluster, agent, targets, display)
+        return finish_rollbacks(cluster, agent, targets, display)
     for name, version in targets.items():
         report_abandoned_jobs(agent, name, version, display)
     return 0
@@ -268,6 +270,7 @@ def _roll_out(
                 options, cluster, agent, releases, {name: present[name]["version"] for name in names} | running, display
             )
         if status == 0 and not options.dry_run:
+            _report_replication(options, agent, releases, display)
             _report_routes(options, agent, declaring, display)
         return status
     if options.dry_run:
@@ -287,8 +290,17 @@ def _roll_out(
     _report_shipped_files(options, agent, changed, display)
     _report_verdicts(options, cluster, agent, changed, {one.name: one.version for one in changed}, display)
     if status == 0:
+        _report_replication(options, agent, releases, display)
         _report_routes(options, agent, declaring, display)
     return status
+
+
+def _report_replication(options: argparse.Namespace, agent: Client, releases: list[Release], display: Display) -> None:
+    roles = [release.name for release in releases if (release.metadata.get("role") or {}).get("volumes")]
+    if roles and options.no_follow:
+        display.say("`manor storage status` will show when the volumes are as declared")
+    elif roles:
+        report_replication(agent, roles, display.say)
 
 
 def _report_routes(options: argparse.Namespace, agent: Client, releases: list[Release], display: Display) -> None:

@@ -47,6 +47,11 @@ def _respond(name: CallName, request: bytes) -> msgspec.Struct | str:
 
             start(decode(request, type=Order))
             return ""
+        case "storage":
+            from manor.ceph import on_node as ceph
+            from manor.ceph import protocol
+
+            return ceph.respond(decode(request, type=protocol.Request))
         case "volume":
             from manor.verwalter import volume_files
             from manor.volumes.request import VolumeRequest

@@ -6,14 +6,18 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from manor.cli.backup_restore import SETTLED_STATES
 from manor.cli.node_removal import DRAINED_WITHIN_S
 from manor.deployment.drain import Resident, residents
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import wait_for
+from manor.verwalter.projects.storage import describe_storage
+from manor.verwalter.projects.volumes import users_of
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.rebalancing import STABLE_MS
+from manor.volumes.pin import read_pins
 
 _OBSTACLE_LASTS_S: Final = 15.0  # before it counts, because the move of another service may end it
 _STORED_WITHIN_S: Final = 10.0
@@ -61,9 +65,31 @@ def wait_for_moves(agent: Client, node: str, within_s: float = DRAINED_WITHIN_S)
             blocked_since = {one.name: blocked_since.get(one.name, now) for one in staying if one.obstacle}
             blocked = {name for name, since in blocked_since.items() if now - since >= _OBSTACLE_LASTS_S}
             leaving = [one.name for one in staying if one.tie is None and one.name not in blocked]
+        if not leaving and (replicated := _awaited_volume(view, node)):
+            return replicated
         return f"{', '.join(leaving)} to leave {node} (see `manor status`)" if leaving else None
 
     return list(residents(wait_for_view(agent, within_s, awaited), node))
+
+
+def _awaited_volume(view: ClusterView, node: str) -> str | None:
+    """The users of a replicated volume stop before they start elsewhere, so their leaving proves nothing."""
+    pins = read_pins(view.schedule)
+    began = found_at(view.schedule, "state", "_cluster", "modes", node, "ts")
+    for volume in describe_storage(view.schedule, view.nodes).volumes:
+        pin = pins[volume.name]
+        if pin.host == node and pin.can_fail_over:
+            return f"{volume.name} to leave {node}"
+        if not (pin.arrivals and isinstance(began, int) and pin.arrivals[-1].generation >= began):
+            continue
+        if volume.pending:
+            return f"{volume.name} to be attached on {volume.node} (see `manor storage status`)"
+        for user in users_of(view.schedule, volume.name):
+            project, _, name = user.partition("/")
+            service = view.services(project).get(name) if project in view.projects else None
+            if service is not None and service.state not in SETTLED_STATES:
+                return f"{user} to be ready on {volume.node} (see `manor status`)"
+    return None
 
 
 def rebalancing_notice(agent: Client, activated: str) -> str | None:

@@ -27,8 +27,11 @@ from manor.provision.errors import SetupFailed
 from manor.provision.joining import POLL_S, wait_for
 from manor.provision.proof import prove_nodes
 from manor.provision.remote import THIS_MACHINE, RemoteFailed
+from manor.provision.storage_nodes import observe_pool
 from manor.shell import shell_script
 from manor.verwalter.models import Status
+from manor.verwalter.projects.storage import describe_storage
+from manor.volumes.replication import PoolHealth
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _ANSWER_WITHIN_S: Final = 20.0
@@ -74,7 +77,10 @@ class RollingReboot:
         for name, pausing in pauses.items():
             self.display.say(f"pauses while {name} reboots: {describe_residents(pausing)}")
             self._announced.update(resident.name for resident in pausing)
-        if not pauses:
+        moving = [one.name for one in describe_storage(view.schedule, view.nodes).volumes if one.node in names]
+        if moving:
+            self.display.say(f"the services of {', '.join(moving)} restart each time their node is drained")
+        elif not pauses:
             self.display.say("no service pauses")
         if inactive := ", ".join(name for name in names if view.nodes[name].mode.mode != "active"):
             self.display.say(f"takes no instances now, and will be activated: {inactive}")
@@ -84,8 +90,24 @@ class RollingReboot:
 
     def _check(self, view: ClusterView, name: str) -> None:
         reboot_plan.require_rebootable(view, name)
+        self._require_other_copies(view, name)
         if not self.force:
             reboot_plan.require_harmless(view, name)
+
+    def _pool_of(self, view: ClusterView, name: str) -> PoolHealth | None:
+        """None unless the node has a copy of the replicated volumes."""
+        servers = describe_storage(view.schedule, view.nodes).servers
+        if name not in servers:
+            return None
+        return observe_pool(self.cluster.remote(host) for host in self.cluster.file.hosts if host.name in servers)
+
+    def _require_other_copies(self, view: ClusterView, name: str) -> None:
+        if (pool := self._pool_of(view, name)) is not None and (risk := pool.risk_of_losing(name)):
+            raise SetupFailed(f"replicated volumes need {name} now: {risk}; see `manor storage status`")
+
+    def _awaited_copy(self, view: ClusterView, node: str) -> str | None:
+        pool = self._pool_of(view, node)
+        return None if pool is None or pool.is_clean else "Ceph to bring its copy up to date"
 
     def _cycle(self, host: Host) -> None:
         name = host.name
@@ -122,6 +144,7 @@ class RollingReboot:
         node_action(agent, "active_node", name)
         wait_for_view(agent, self.within_s, partial(awaited_mode, node=name, mode="active"))
         self._wait(agent, host, partial(reboot_plan.awaited_services, before=before))
+        self._wait(agent, host, partial(self._awaited_copy, node=name))
         self.display.node(host.login, "rebooted, tested and active")
 
     def _empty(self, agent: Client, host: Host, mode: str) -> bool:
@@ -140,7 +163,9 @@ class RollingReboot:
             if in_maintenance := not all(resident.pauses for resident in staying):
                 node_action(agent, "maintenance_node", name)
                 wait_for_view(agent, self.within_s, partial(awaited_mode, node=name, mode="maintenance"))
-            reboot_plan.require_rebootable(wait_for_view(agent, self.within_s, reboot_plan.awaited_routes), name)
+            view = wait_for_view(agent, self.within_s, reboot_plan.awaited_routes)
+            reboot_plan.require_rebootable(view, name)
+            self._require_other_copies(view, name)
         except (ManorError, KeyboardInterrupt):
             with contextlib.suppress(ManorError):
                 node_action(agent, f"{mode}_node", name)

@@ -104,6 +104,8 @@ class NodeRemoval:
     def _leave_cluster(self, host: Host, survivors: Cluster, *, is_reachable: bool) -> None:
         agent, name = survivors.any_agent(), host.name
         view = read_view(agent) if is_reachable else _view_after_failure(agent, [name])
+        if is_reachable or name in view.running:
+            view.require_no_storage(name)
         if name not in view.nodes:  # it was forgotten earlier
             self._plan_moves(view, name, None)
             return
@@ -134,7 +136,7 @@ class NodeRemoval:
         if self.abandon_volumes:
             return {}
         view.require_no_last_backup(name)
-        volumes = view.volumes_on(name)
+        volumes = [key for key in view.volumes_on(name) if not view.pins[key].can_fail_over]  # a drain moves those
         if volumes and transfer is None:
             raise SetupFailed(
                 f"{name} is down or unreachable, and has the only current copy of volume {', '.join(volumes)}; "
@@ -162,7 +164,9 @@ class NodeRemoval:
             pin = transfer.pins()[key]
             if pin.host != host.name:  # it has moved with another one
                 continue
-            if not pin.exists and transfer.on_node(host.name, "state", key) == "absent":  # nothing has used it yet
+            if (
+                not (pin.exists or pin.is_movable) and transfer.on_node(host.name, "state", key) == "absent"
+            ):  # nothing has used it yet
                 transfer.act("unlock_volume", key, node=target)
             else:
                 transfer.move(key, target)

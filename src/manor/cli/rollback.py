@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+from manor.cli.clusters import Cluster
+from manor.cli.replication_result import report_replication
 from manor.cli.runner import Command, Context, Parser
-from manor.delivery.progress import QuietDisplay
+from manor.delivery.progress import Display, QuietDisplay
 from manor.deployment.rollback import follow_rollbacks, report_abandoned_jobs, start_rollbacks
+from manor.http.client import Client
 
 
 def _arguments(parser: Parser) -> None:
@@ -22,7 +27,15 @@ def _run(context: Context) -> int:
     if options.no_follow or options.dry_run:
         report_abandoned_jobs(context.agent, project, targets[project], display)
         return 0
-    return follow_rollbacks(context.cluster, context.agent, targets, display)
+    return finish_rollbacks(context.cluster, context.agent, targets, display)
+
+
+def finish_rollbacks(cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display) -> int:
+    """The earlier release may declare a volume's replication differently."""
+    status = follow_rollbacks(cluster, agent, targets, display)
+    if status == 0:
+        report_replication(agent, targets, display.say)
+    return status
 
 
 main = Command(

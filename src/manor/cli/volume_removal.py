@@ -12,10 +12,12 @@ from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.node_features import require_feature
+from manor.deployment.replicated_volumes import fetch_storage, wait_until_unlisted
 from manor.features import Feature
 from manor.http.client import NotAuthorised, Refused
 from manor.trust.tokens import CLUSTER, Identity
 from manor.verwalter.models import Caller
+from manor.volumes.replication import volume_of
 
 RIGHT: Final = "a token with `--delete-volumes`"
 DELETED_WITHIN_S: Final = 140.0  # longer than a node waits for a forwarded request
@@ -47,10 +49,15 @@ class VolumeRemoval:
                 self._require_root(host)
 
     def delete(self, host: str) -> None:
+        agent = self._transfer.agent
         if self._uses_api:
             self._request(host)
+        elif not self._stays_pinned and fetch_storage(agent).enabled:
+            self._transfer.on_node(host, "remove-with-images", self._key)
         else:
             self._transfer.on_node(host, "remove", self._key)
+            return
+        wait_until_unlisted(agent, lambda image: volume_of(image) == self._key)
 
     def _require_root(self, host: str) -> None:
         try:

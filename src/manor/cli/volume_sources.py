@@ -16,6 +16,7 @@ from typing import Final
 from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
 from manor.shell import shell_script
+from manor.volumes.attached import attached_path
 
 _PACK: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls", "--sparse", "-cf", "-")
 _REMEDY: Final = "nothing was loaded; check that the directory exists and is readable, and that nothing writes there"
@@ -29,7 +30,7 @@ def stage(transfer: Transfer, key: str, node: str, source: Path) -> None:
         _pipe(transfer, key, node, [*_PACK, "-C", str(source.absolute()), "."], str(source))
     elif on_node is None:
         _upload_archive(transfer, key, node, source)
-    elif on_node[1] != node:
+    elif on_node[1] != node and not Path(on_node[2]).is_relative_to(attached_path(key).parent):  # that moves with it
         pack = transfer.remote(on_node[1]).command(shlex.join([*_PACK, "-C", on_node[2], "."]))
         _pipe(transfer, key, node, pack, str(source))
     else:  # the data need not pass through this machine

@@ -26,6 +26,7 @@ from manor.cli.volume_operations import Operations
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.node_features import nodes_without
+from manor.deployment.replicated_volumes import wait_for_volumes
 from manor.features import Feature
 from manor.http.client import Client
 from manor.provision.calls import Call
@@ -226,13 +227,22 @@ class Transfer:
         if self.operations.resume(request) is not None:
             return
         together, pins = self.check_move(key, target), self.pins()
-        sources = {one: pins[one].host for one in together if one in pins and self._must_copy(one, pins[one], target)}
-        if not sources:
-            return
+        replicated = [one for one in together if one in pins and pins[one].is_movable]
+        local = [one for one in together if one in pins and one not in replicated]
+        if sources := {one: pins[one].host for one in local if self._must_copy(one, pins[one], target)}:
+            self._copy_volumes(sources, pins, target, request)  # the scheduler lets the replicated ones follow
+        elif replicated:
+            self.act("move_replicated_volume", key, node=target)
+        if replicated:
+            wait_for_volumes(self.agent, replicated, self.say, target=target)
+
+    def _copy_volumes(
+        self, sources: Mapping[str, str], pins: Mapping[str, VolumePin], target: str, request: str
+    ) -> None:
         if not self.operations.are_available():
             self._move_through_here(sources, target)
             return
-        available = int(self.on_node(target, "available", key))
+        available = int(self.on_node(target, "available", min(sources)))
         sizes = [int(self.on_node(source, "size", volume)) for volume, source in sources.items()]
         require_space(target, [Space(needed=size, available=available) for size in sizes])
         steps = [

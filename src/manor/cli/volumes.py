@@ -35,7 +35,7 @@ from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.projects.volumes import take_inventory
 from manor.volumes.operation import Operation, Phase, read_operations
-from manor.volumes.space import format_size
+from manor.volumes.space import Space, format_size, require_space_inside
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
 UNLISTED_WITHIN_S: Final = 30.0
@@ -64,6 +64,8 @@ class Volumes:
     def _live_node(self, volume: VolumeInfo) -> str:
         if volume.node is None:
             raise ManorError(f"{volume.name} is not pinned to one node; it exists on {', '.join(volume.copies)}")
+        if volume.node not in self._alive and volume.replicated:
+            raise ManorError(f"{volume.name} has yet to leave {volume.node}, which is dead; see `manor storage status`")
         if volume.node not in self._alive:
             raise ManorError(
                 f"{volume.name} is on {volume.node}, which is dead; use `manor backup restore --lost`, or `load --node`"
@@ -130,7 +132,8 @@ class Volumes:
         nodes = []
         if volume.node is not None:
             loss = "missing" if volume.node in self._alive else "dead"
-            nodes.append(f"{volume.node} ({loss})" if volume.lost else volume.node)
+            note = loss if volume.lost else "replicated" if volume.replicated else ""
+            nodes.append(f"{volume.node} ({note})" if note else volume.node)
         nodes += [host if volume.node is None else f"{host} (stale)" for host in volume.copies]
         users = ", ".join(volume.users) or "-"
         return [volume.name, ", ".join(nodes), format_size(volume.size), users, _last_backups(volume)]
@@ -192,10 +195,15 @@ class Volumes:
         volume, transfer = self._find(options.name), self._transfer
         transfer.operations.require_idle([volume.name])
         node = options.node or self._live_node(volume)
+        if node != volume.node and volume.replicated:
+            raise ManorError(f"{volume.name} is replicated; leave out --node")
         if node != volume.node:
             if volume.node and not volume.lost and transfer.on_node(volume.node, "state", volume.name) == "present":
                 raise ManorError(f"{volume.name} is on {volume.node}, which is alive; leave out --node, or use `move`")
             transfer.act("check_volume_move", volume.name, node=node)
+        if volume.replicated and options.file.is_file():  # unpacked, it is hardly smaller
+            available = int(transfer.on_node(node, "available", volume.name))
+            require_space_inside(volume.name, Space(needed=options.file.stat().st_size, available=available))
         stage(transfer, volume.name, node, options.file)
         surprise = ""
         with contextlib.suppress(ManorError):  # an older node
@@ -234,6 +242,10 @@ class Volumes:
         holders = [*volume.copies, *filter(None, [volume.node])]
         if options.node not in (None, *holders):
             raise ManorError(f"{options.node} does not have {volume.name}")
+        if options.node and volume.replicated:
+            raise ManorError(f"{volume.name} is replicated, and has no stale copy; see `manor storage status`")
+        if volume.replicated:
+            self._live_node(volume)
         hosts = [options.node] if options.node else holders
         if volume.users and options.node in (None, volume.node):
             raise ManorError(

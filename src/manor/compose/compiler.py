@@ -24,6 +24,7 @@ from manor.compose.service import Service, Target
 from manor.compose.support import check_keys, check_usage
 from manor.compose.traefik.labels import has_routers
 from manor.compose.update_options import add_update_options
+from manor.compose.volume_options import declare_replication
 from manor.compose.yaml_output import Tagged, dump, given
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError, Position, Problem
@@ -120,6 +121,7 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     networks = sorted({network for service in services.values() for network in shared_networks(service)})
     backups = hide_in_backups(project, scheduling.declare_backups(project, target, diagnostics))
     role |= given({"networks": networks, "backups": backups, "no-backup": scheduling.volumes_without_backup(project)})
+    role |= given({"volumes": declare_replication(project, diagnostics)})
     for problem in _schema_problems(role, Role):
         diagnostics.error(role_position(project, problem.path), problem.text)
     diagnostics.raise_errors()
@@ -128,7 +130,7 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
 
 def role_position(project: Project, path: tuple[str | int, ...]) -> Position:
     """Return the place in the Compose file that an option of the role comes from."""
-    if path[:1] == ("backups",):
+    if path[:1] in (("backups",), ("volumes",)):
         return project.at("volumes", *path[1:2], "x-manor")
     return project.at("services", *path[1:2], *_source_key(path[2:]))
 

@@ -47,8 +47,10 @@ class _Backup(_Keys, frozen=True, kw_only=True):
     restore: Annotated[_Command, "Loads that dump from its input."] = ""
 
 
-class _VolumeExtension(_Keys, frozen=True, kw_only=True):
-    backup: Annotated[bool | _Backup, "false leaves the volume out of off-site backups."]
+class VolumeExtension(_Keys, frozen=True, kw_only=True):
+    backup: Annotated[bool | _Backup, "false leaves the volume out of off-site backups."] = True
+    replicated: Annotated[bool, "Keeps the volume on three nodes, so that it survives the loss of one."] = False
+    size: Annotated[str | int, "Of a replicated volume, such as 20g."] = "5g"
 
 
 class CanaryStep(_Keys, frozen=True, kw_only=True):
@@ -82,6 +84,6 @@ def compose_schema() -> dict[str, Any]:
         "properties": {
             "x-manor": schema_of(ProjectExtension | None),
             "services": of_each(ServiceExtension | None),
-            "volumes": of_each(_VolumeExtension | None),
+            "volumes": of_each(VolumeExtension | None),
         },
     }

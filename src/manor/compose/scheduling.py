@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from manor.compose import ports
 from manor.compose.container import extension_command
+from manor.compose.extension import VolumeExtension, keys_of
 from manor.compose.hooks import pre_stop_timeout_s
 from manor.compose.mounts import volume_name
 from manor.compose.network_mode import is_on_host_network, network_owner, shares_network
@@ -129,9 +130,15 @@ def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) 
             match volume.extension:
                 case None:
                     pass
-                case {"backup": bool() | str() as switch, **others} if not others:
+                case dict(options) if unknown := sorted(map(str, options.keys() - keys_of(VolumeExtension))):
+                    raise ValueError(
+                        f"invalid `x-manor`: unknown key `{unknown[0]}`; write `backup`, `replicated` or `size`"
+                    )
+                case dict(options) if "backup" not in options:
+                    pass
+                case {"backup": bool() | str() as switch}:
                     parse_boolean(str(switch))
-                case {"backup": dict(backup), **others} if not others:
+                case {"backup": dict(backup)}:
                     backups[name] = {"daemon" if option == "service" else option: backup[option] for option in backup}
                     for option in backup.keys() & {"command", "restore"}:
                         backups[name][option] = extension_command(backup[option])

@@ -106,7 +106,7 @@ def _tie(
         return None  # it is stopping
     for setup in _setups(view, project, service):
         pins = (view.volume_pin(project, volume) for volume in (*setup.volumes, *setup.shipped_volumes))
-        if any(pin is not None and pin.host == node for pin in pins):
+        if any(pin is not None and pin.host == node and not pin.can_fail_over for pin in pins):
             return Tie.VOLUME
     daemon = declared_daemons(view, project).get(service, Daemon())
     per_node = msgspec.convert(found_at(view.schedule, "roles", project, "per_node") or [], list[str])

@@ -7,6 +7,7 @@ rest. Functions raise ManorError.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,6 +25,7 @@ from manor.deployment.release import (
     refuse_sandbox_errors,
     require_declarable,
 )
+from manor.deployment.replicated_volumes import check_replication
 from manor.deployment.safeguard import require_known_options
 from manor.deployment.services import manual_counts, schedule_of
 from manor.http.client import Refused
@@ -38,6 +40,9 @@ _COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("dep
 def check_project(reads: CachedReads, project: Project, native: NativeProject) -> list[str]:
     """Returns a line for each service that cannot be placed."""
     require_known_options(reads, native.release["role"])
+    check_replication(
+        reads, native.name, native.release["role"], lambda name: str(project.at("volumes", name, "x-manor"))
+    )
     present = reads.get("/v1/roles").get(native.name) or {}
     if is_in_roles_file(present):
         return []
@@ -60,6 +65,7 @@ def check_native_roles(reads: CachedReads, directory: Path, roles: Mapping[str, 
     lines = []
     for draft in (draft for draft in drafts if draft.metadata):
         require_known_options(reads, draft.metadata["role"])
+        check_replication(reads, draft.name, draft.metadata["role"], partial("{}: {}".format, draft.role.release))
         if require_declarable(reads, draft, present.get(draft.name) or {}):
             obstacles = _obstacles(reads, draft.name, draft.metadata["role"], {})
             lines += [f"{draft.role.release}: {daemon}: {obstacle.text}" for daemon, obstacle in obstacles]

@@ -18,7 +18,7 @@ from manor.shell import shell_script
 _Request = TypeVar("_Request")
 _Response = TypeVar("_Response")
 
-CallName = Literal["backup", "configure", "install-record", "node-key", "start-transfer", "volume"]
+CallName = Literal["backup", "configure", "install-record", "node-key", "start-transfer", "storage", "volume"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

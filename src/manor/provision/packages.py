@@ -34,6 +34,8 @@ INSTALL: Final = shell_script("apt_install")
 REPAIR: Final = shell_script("apt_repair")
 REACHES: Final = shell_script("apt_reaches")
 INGRESS_PACKAGES: Final = ("nginx", "libnginx-mod-stream")
+CEPH_CLIENT_PACKAGES: Final = ("ceph-common", "e2fsprogs")
+CEPH_DAEMON_PACKAGES: Final = ("ceph-mon", "ceph-osd")
 PREPARE_INGRESS: Final = shell_script("apt_prepare_ingress")
 PREPARE_RESTIC: Final = shell_script("apt_prepare_restic")
 PREPARE_MISSING: Final = shell_script("apt_prepare_missing")
@@ -136,9 +138,22 @@ def install_restic(remote: Remote, display: Display) -> bool:
     if not (architecture := _run_step(remote, PREPARE_RESTIC).strip()):
         return False
     display.node(remote.login, "installing restic")
-    can_download = shutil.which("apt-get") is not None and architecture == local_target().architecture
-    _install_by_name(remote, ["restic"], can_download=can_download)
+    _install_by_name(remote, ["restic"], can_download=_can_download_to(architecture))
     return True
+
+
+def install_ceph(remote: Remote, display: Display, *, with_daemons: bool) -> None:
+    """Raises RemoteFailed."""
+    wanted = (*CEPH_CLIENT_PACKAGES, *(CEPH_DAEMON_PACKAGES if with_daemons else ()))
+    if missing := _run_step(remote, PREPARE_MISSING, *wanted).split():
+        display.node(remote.login, "installing Ceph")
+        _install_by_name(
+            remote, missing, can_download=_can_download_to(remote.run("dpkg --print-architecture").strip())
+        )
+
+
+def _can_download_to(architecture: str) -> bool:
+    return shutil.which("apt-get") is not None and architecture == local_target().architecture
 
 
 def install_build_tools(remote: Remote, package: Package, display: Display) -> bool:

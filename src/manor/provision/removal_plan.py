@@ -33,6 +33,19 @@ class ClusterView:
     def has_majority(self) -> bool:
         return 2 * len(self.running) > len(self.nodes)
 
+    @property
+    def storage_nodes(self) -> set[str]:
+        reports = (self.nodes[name].report for name in self.running)
+        return {name for report in reports if report and report.storage for name in report.storage.servers}
+
+    def require_no_storage(self, name: str) -> None:
+        if name in self.storage_nodes:
+            others = " ".join(f"--node {other}" for other in sorted(self.storage_nodes - {name}))
+            raise SetupFailed(
+                f"{name} has a copy of the replicated volumes; first give that to another node with "
+                f"`manor storage enable {others} --node NEW --device DEVICE`, or run `manor storage disable`"
+            )
+
     def volumes_on(self, name: str) -> list[str]:
         return sorted(key for key, pin in self.pins.items() if pin.host == name)
 
@@ -101,7 +114,11 @@ class ClusterView:
             )
             for name in names
             for key in self.volumes_on(name)
+            if not self.pins[key].is_movable
         ]
+        for name in sorted(self.storage_nodes.intersection(names)):
+            text = f"{name} has a copy of the replicated volumes; replace it with `manor storage enable` afterwards"
+            risks.append(Risk(text, needs_consent=False))
         if not self.has_majority:
             lost, could_lead = ", ".join(names), 2 * (len(self.nodes) - len(self.running)) > len(self.nodes)
             text = (

@@ -1,0 +1,119 @@
+"""The part of a deployment that concerns replicated volumes: refuse what cannot work, and see the result."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final
+
+from manor.config.errors import ManorError
+from manor.delivery.retry import retrying
+from manor.deployment.cached_reads import CachedReads
+from manor.deployment.node_features import nodes_without
+from manor.deployment.release import DeployFailed
+from manor.deployment.services import schedule_of
+from manor.features import Feature
+from manor.http.client import Client, Refused
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.projects.storage import ReplicatedVolume, StorageOverview, describe_storage
+from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.verwalter.views import ScheduleData
+from manor.volumes.pin import read_pins
+from manor.volumes.replication import SIZE_DEFAULT, describe_earlier_image, format_capacity, volume_of
+
+_NODES: Final = "/v1/nodes?brief=1"
+_POLL_S: Final = 0.5
+_REPORTED_WITHIN_S: Final = 60.0
+_ERROR_LASTS_S: Final = 30.0
+_TAKEOVER_WITHIN_S: Final = 360.0  # the previous node may take that long to stop the users
+
+
+def check_replication(reads: CachedReads, role: str, declaration: Mapping[str, Any], at: Callable[[str], str]) -> None:
+    """`at` gives the place where a volume is declared. Raises DeployFailed."""
+    if not declaration.get("volumes"):
+        return
+    declared = declared_role(declaration, (), ()).volumes
+    if old := nodes_without(reads, Feature.STORAGE):
+        problem = f"manor on {', '.join(old[:5])} is too old for `replicated`"
+        raise DeployFailed(f"{at(min(declared))}: {problem}; run `manor setup`")
+    nodes = reads.get(_NODES, dict[str, NodeInfo])
+    schedule = _fetch_schedule(reads)
+    storage = describe_storage(schedule, nodes)
+    pool = storage.pool
+    images = {volume.name: volume.image for volume in storage.volumes}
+    needed = 0
+    for name in (name for name, options in declared.items() if options.replicated):
+        if not storage.enabled:
+            raise DeployFailed(f"{at(name)}: this cluster has no replicated storage; run `manor storage enable` first")
+        if pool is None or pool.error:  # that must not keep a fix from the other services
+            return
+        key = f"{role}/{name}"
+        earlier = [image for image in storage.unused_images if volume_of(image) == key]
+        if earlier and key not in read_pins(schedule):
+            raise DeployFailed(f"{at(name)}: {describe_earlier_image(earlier[0])}")
+        present = pool.images.get(images.get(key, ""), 0)
+        size = declared[name].size or present or SIZE_DEFAULT
+        if size < present:
+            raise DeployFailed(
+                f"{at(name)}: a replicated volume cannot shrink; write `size: {present >> 20}MiB` or more"
+            )
+        if size - present > pool.unallocated - needed:
+            raise DeployFailed(
+                f"{at(name)}: `{name}` needs {format_capacity(size - present)} more, and the pool has "
+                f"{format_capacity(pool.unallocated - needed)} left; set a smaller `size` in its `x-manor`"
+            )
+        needed += size - present
+
+
+def fetch_storage(agent: Client) -> StorageOverview:
+    return describe_storage(_fetch_schedule(agent), retrying(lambda: agent.get(_NODES, dict[str, NodeInfo])))
+
+
+def _fetch_schedule(agent: Client | CachedReads) -> ScheduleData:
+    """A node has none for a moment after its setup, and during an election."""
+    deadline = time.monotonic() + _REPORTED_WITHIN_S
+    while True:
+        try:
+            return schedule_of(retrying(lambda: agent.get("/v1/schedule")))
+        except Refused as error:
+            if error.status != 404 or time.monotonic() > deadline:
+                raise
+        time.sleep(_POLL_S)
+
+
+def wait_until_unlisted(agent: Client, is_deleted: Callable[[str], bool]) -> None:
+    """The next deployment reads the pool's images from the nodes' reports, which lag behind a deletion."""
+    deadline = time.monotonic() + _REPORTED_WITHIN_S
+    while time.monotonic() < deadline:
+        pool = fetch_storage(agent).pool
+        if pool is None or not any(map(is_deleted, pool.images)):
+            return
+        time.sleep(_POLL_S)
+
+
+def wait_for_volumes(
+    agent: Client, keys: Collection[str], say: Callable[[str], None], *, target: str | None = None
+) -> list[ReplicatedVolume]:
+    """Wait until those that are replicated are attached, as declared, and on `target`. Raises ManorError.
+
+    A copy takes as long as it takes, so only a lasting error ends the wait.
+    """
+    said = set[str]()
+    failing_s = 0.0
+    while True:
+        polled_at = time.monotonic()
+        volumes = [volume for volume in fetch_storage(agent).volumes if volume.name in keys]
+        waiting = [volume for volume in volumes if volume.pending or target not in (None, volume.node)]
+        if not waiting:
+            return volumes
+        for text in sorted({f"{one.name} is {one.pending} on {one.node}" for one in waiting if one.pending} - said):
+            said.add(text)
+            say(text)
+        failing = next((volume for volume in waiting if volume.error or not volume.pending), None)
+        time.sleep(_POLL_S)
+        if failing is None:
+            continue
+        failing_s += time.monotonic() - polled_at  # each node that gets a try starts without an error
+        if failing_s > (_TAKEOVER_WITHIN_S if failing.node == target else _ERROR_LASTS_S):
+            cause = failing.error or f"{target} could not attach it; see `manor storage status`"
+            raise ManorError(f"{failing.name} is still {failing.pending or 'in use'} on {failing.node}: {cause}")
