@@ -5,7 +5,7 @@ SEEDS ?= full
 # Without byte code, every pytest process would compile the source and the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo deb test test-quick test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-benchmarks test-examples test-soaks nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
+.PHONY: setup demo deb test test-quick test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage chaos-storage test-benchmarks test-examples test-soaks nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
 setup:
 	@scripts/setup demo
 
@@ -47,7 +47,7 @@ test-benchmarks:
 	.venv/bin/python -m pytest -m benchmark $(ARGS)
 
 # What takes too long for .ci/run. Every target runs, also after a failure.
-NIGHTLY = test-chaos test-soaks test-examples test-benchmarks simulate fuzz test-install test-targets test-backups test-machines sequences chaos bench
+NIGHTLY = test-chaos test-soaks test-examples test-benchmarks simulate fuzz test-install test-targets test-backups test-storage test-machines sequences chaos chaos-storage bench
 nightly:
 	@scripts/run-stages $(NIGHTLY:%="make %")
 
@@ -80,6 +80,15 @@ test-backups:
 	@scripts/install-backup-servers $(SERVERS)
 	MANOR_TEST_DATABASE_BACKUPS=1 MANOR_TEST_SERVERS=$(SERVERS) MANOR_TEST_WEED=$(SERVERS)/s3/bin/weed \
 		.venv/bin/python -m pytest -v -rP tests/backup $(ARGS)
+
+# Replicated volumes on real Ceph daemons, and random faults under them: SEED=, FAULTS=. See docs/internals/storage.md.
+test-storage:
+	@scripts/setup demo test slow
+	MANOR_STORAGE=1 .venv/bin/python -m pytest -v -n 2 --whole-files tests/storage/nightly $(ARGS)
+
+chaos-storage:
+	@scripts/setup demo test
+	.venv/bin/python -m tests.storage $(SEED:%=--seed %) $(FAULTS:%=--faults %)
 
 # Random faults on real nodes: SEED=, MINUTES=, or REPLAY=FILE. See docs/internals/chaos.md.
 chaos:

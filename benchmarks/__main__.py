@@ -31,6 +31,7 @@ BENCHMARKS = (
     "verwalter_round",
     "cluster_scale",
     "volume_move",
+    "replicated_volume",
     "backup",
     "service_network",
     "ingress",

@@ -20,6 +20,7 @@ NAMES = sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py") if "def 
 MARKS = {
     "against_docker": pytest.mark.skipif(not os.environ.get("MANOR_TARGETS"), reason="boots Docker: MANOR_TARGETS=1"),
     "bad_release": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
+    "replicated_volume": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "compose_deploy": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
 }
 

@@ -62,6 +62,16 @@ def form(**fields):
     return [word for name, value in fields.items() for word in ("--data-urlencode", f"{name}={value}")]
 
 
+def install_wordpress(request, site):
+    """Also logs in, and returns the nonce for its API."""
+    account = form(user_name="ann", admin_email="ann@example.com", admin_password="secret", admin_password2="secret")
+    assert "Success!" in request(f"{site}/wp-admin/install.php?step=2", *form(weblog_title="Notes"), *account)
+    return request(
+        f"{site}/wp-login.php",
+        *form(log="ann", pwd="secret", redirect_to=f"{site}/wp-admin/admin-ajax.php?action=rest-nonce"),
+    )
+
+
 def test_wordpress_keeps_its_posts_and_uploads(user, tmp_path):
     project, site = checkout("blog", tmp_path), "http://localhost:8080"
     manor = partial(user.manor, project)
@@ -71,12 +81,7 @@ def test_wordpress_keeps_its_posts_and_uploads(user, tmp_path):
     wait_until("the installer", lambda: "Installation" in request(site), within_s=WAIT_S)
     assert manor("exec", "db", "mariadb", "-Ne", "select part from blog.imported").split() == ["first", "last"]
 
-    account = form(user_name="ann", admin_email="ann@example.com", admin_password="secret", admin_password2="secret")
-    assert "Success!" in request(f"{site}/wp-admin/install.php?step=2", *form(weblog_title="Notes"), *account)
-    nonce = request(
-        f"{site}/wp-login.php",
-        *form(log="ann", pwd="secret", redirect_to=f"{site}/wp-admin/admin-ajax.php?action=rest-nonce"),
-    )
+    nonce = install_wordpress(request, site)
 
     def create(kind, *options):
         return json.loads(request(f"{site}/?rest_route=/wp/v2/{kind}", "-H", f"X-WP-Nonce: {nonce}", *options))

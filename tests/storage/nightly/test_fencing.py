@@ -1,0 +1,126 @@
+"""The ways in which Ceph's defaults lose data or hide a fault, and a planted defect for each invariant."""
+
+import contextlib
+import json
+import time
+
+import pytest
+
+from manor.demo.wait import wait_until
+from tests.storage.testbed import WAIT_S, open_testbed
+from tests.storage.traffic import request
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+AGENTS_ONLY = "meta l4proto { tcp, udp } th dport { 8379, 22682 }"
+
+
+@pytest.fixture(scope="module")
+def deployed(tmp_path_factory):
+    with open_testbed(tmp_path_factory.mktemp("user")) as bed:
+        bed.enable()
+        bed.deploy()
+        yield bed
+
+
+@pytest.fixture
+def bed(deployed):
+    deployed.wait_until_healthy()
+    with deployed.traffic.running():
+        deployed.check()
+        yield deployed
+
+
+@contextlib.contextmanager
+def planted(bed, module, old, new):
+    """Change the nodes' code, and attach the volume again."""
+
+    def edit(before, after):
+        for node in bed.cluster.names:
+            (file,) = (bed.cluster.spec(node).disk / "usr/lib/manor").glob(f"lib/**/manor/{module}.py")
+            assert before in file.read_text()
+            file.write_text(file.read_text().replace(before, after))
+            for cached in file.parent.glob(f"__pycache__/{file.stem}.*"):
+                cached.unlink()
+            bed.cluster.run(node, "systemctl", "restart", "manor-storage")
+
+    edit(old, new)
+    bed.manor("volumes", "move", "files", bed.others(bed.holder())[0])
+    yield
+    edit(new, old)
+
+
+def test_a_node_that_is_cut_off_stops_serving_and_stays_fenced(bed):
+    old = bed.holder()
+    other = bed.others(old)[0]
+    with bed.partitioned(old):
+        wait_until("the end of the old container", lambda: not bed.runs_app(old), within_s=WAIT_S)
+        with pytest.raises(OSError):
+            request(bed.cluster.address(old), "GET", "/")
+        bed.check(other)
+        fences = json.loads(bed.ceph(other, "osd", "dump", "--format=json"))["blocklist"]
+        years = [
+            int(until[:4]) for client, until in fences.items() if client.startswith(f"{bed.cluster.address(old)}:")
+        ]
+        assert years and min(years) >= time.gmtime().tm_year + 9
+    bed.check(old)
+
+
+def test_a_wrong_schedule_makes_no_second_writer(bed):
+    old = bed.holder()
+    other = bed.others(old)[0]
+    with bed.partitioned(old, only=AGENTS_ONLY):
+        wait_until("a refused mapping", lambda: "map failed" in bed.storage(other).volumes[0].error, within_s=WAIT_S)
+        assert list(filter(bed.runs_app, bed.cluster.names)) == [old]
+        bed.check(old)
+    bed.wait_until_healthy()
+    bed.check()
+
+
+def test_a_node_without_its_mount_starts_no_empty_service(bed):
+    """Two nodes are lost, and the third boots with the service in its configuration."""
+    node = bed.holder()
+    with bed.powered_off(*bed.others(node)):
+        with bed.powered_off(node):
+            pass
+        status = bed.cluster.file(node, "/run/lithos/status.json")
+        wait_until("the refusal", lambda: "is not attached now" in status.read_text(), within_s=WAIT_S)
+        assert not bed.runs_app(node)
+        assert not bed.cluster.file(node, "/var/lib/manor/volumes/ledger/files").exists()
+    bed.check()
+
+
+def test_daemons_that_serve_data_but_grant_no_lock_are_a_problem(bed):
+    def restart_with(old, new):
+        for node in bed.cluster.names:
+            (file,) = bed.cluster.file(node, "/usr/lib").glob(f"*/rados-classes/{old}")
+            file.rename(file.with_name(new))
+            bed.cluster.run(node, "systemctl", "restart", "manor-ceph-osd")
+
+    restart_with("libcls_lock.so", "hidden")
+    message = "replicated storage is unavailable: no lock can be taken in the pool: Operation not supported"
+    bed.wait_for_problem("storage_unavailable", message=message)
+    restart_with("hidden", "libcls_lock.so")
+    bed.check()
+
+
+def test_a_full_pool_is_a_problem_and_loses_nothing(bed):
+    with bed.full_pool("node1"):
+        bed.wait_for_problem("storage_full", severity="critical")
+        bed.wait_for_problem("storage_unavailable", message="replicated storage is unavailable: the pool is full")
+    bed.check()
+
+
+def test_without_sync_the_invariant_finds_lost_writes(bed):
+    with planted(bed, "storage/attachment", "remount,sync", "remount,async"):
+        node = bed.holder()
+        bed.traffic.write(bed.cluster.address(node), "uploads", 60)
+        with bed.powered_off(node):
+            lost = bed.traffic.lost(bed.cluster.address(bed.others(node)[0]))
+    bed.traffic.acknowledged.clear()
+    assert "uploads" in {write.store for write in lost}
+
+
+def test_without_an_exclusive_mapping_the_invariant_finds_two_writers(bed):
+    with planted(bed, "ceph/pool", '"exclusive,noshare', '"noshare'), bed.partitioned(bed.holder(), only=AGENTS_ONLY):
+        assert wait_until("two writers", bed.traffic.forks, within_s=WAIT_S)

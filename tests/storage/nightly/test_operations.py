@@ -1,0 +1,177 @@
+"""What an operator does with a replicated volume, in order, on one cluster whose ledger is being written to."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from manor.demo.wait import wait_until
+from manor.volumes.attached import attached_path
+from tests.demo.machines import rebooting
+from tests.storage.testbed import SMALL, WAIT_S, open_testbed
+from tests.storage.traffic import request
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+
+@pytest.fixture(scope="module")
+def deployed(tmp_path_factory):
+    with open_testbed(tmp_path_factory.mktemp("user")) as bed:
+        bed.enable()
+        bed.deploy()
+        yield bed
+
+
+@pytest.fixture
+def bed(deployed):
+    with deployed.traffic.running():
+        deployed.check()
+        yield deployed
+        deployed.check()
+
+
+def uploads(bed):
+    return set(request(bed.cluster.address("node1"), "GET", "/uploads", 60))
+
+
+def test_enabling_again_and_restarting_the_agent_restart_no_container(bed):
+    node = bed.holder()
+    before = bed.runs_app(node)
+    assert "is ready" in bed.manor("storage", "enable")
+    bed.cluster.run(node, "systemctl", "restart", "manor-storage")
+    bed.check()
+    assert bed.runs_app(node) == before != []
+
+
+def test_containers_and_outsiders_reach_no_port_of_ceph(bed):
+    addresses = list(map(bed.cluster.address, bed.cluster.names))
+    targets = [(address, port) for address in addresses for port in (3300, 6800)]
+    count = f"import socket; print(sum(socket.socket().connect_ex(target) == 0 for target in {targets}))"
+    assert int(bed.cluster.run("node1", "python3", "-c", count)) == len(targets)
+    assert int(bed.manor("exec", "app", "python", "-c", count)) == 0
+    assert int(bed.cluster.run("node1", "setpriv", "--reuid=100000", "python3", "-c", count)) == 0
+    assert int(subprocess.check_output([sys.executable, "-c", count])) == 0
+    assert bed.cluster.file("node1", "/etc/manor/ceph/keyring").stat().st_mode & 0o077 == 0
+
+
+def test_it_moves_and_drains_without_a_copy(bed):
+    target = bed.others(bed.holder())[0]
+    bed.manor("volumes", "move", "files", target)
+    assert bed.runs_app(target)
+    assert f"{target} is drained" in bed.manor("node", "drain", target)
+    assert bed.holder() != target and bed.runs_app(bed.holder())
+    bed.manor("node", "activate", target)
+
+
+def test_it_warns_when_nearly_full_and_grows_only_within_the_pool(bed):
+    bed.manor("exec", "app", "python", "-c", "import os; os.posix_fallocate(os.open('/data/big', 66), 0, 200 << 20)")
+    assert "ledger/files is at least" in bed.wait_for_problem("storage_full")["message"]
+    assert "the pool has" in bed.deploy(SMALL | {"size": "2g"}, status=1)
+    assert "cannot shrink" in bed.deploy(SMALL | {"size": "128m"}, status=1)
+    assert "is replicated (512 MiB)" in bed.deploy(SMALL | {"size": "512m"})
+    total = bed.manor("exec", "app", "python", "-c", "import shutil; print(shutil.disk_usage('/data').total >> 20)")
+    assert 400 < int(total) <= 512
+    bed.manor("exec", "app", "rm", "/data/big")
+
+
+def test_backups_drills_restores_saves_and_loads(deployed, tmp_path):
+    bed = deployed
+    bed.manor("backup", "enable", "/backups/repository")
+    bed.manor("backup", "now")
+    assert "restored" in bed.manor("backup", "drill")
+    backed_up = uploads(bed)
+    bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
+    latest = uploads(bed)
+    bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz")
+    bed.manor("volumes", "move", "files", bed.others(bed.holder())[0])
+
+    bed.manor("backup", "restore", "ledger", "--yes")
+    assert uploads(bed) == backed_up != latest
+    bed.manor("volumes", "load", "files", tmp_path / "files.tar.gz")
+    assert uploads(bed) == latest
+    node = bed.holder()
+    kept = bed.cluster.run(node, "sh", "-c", f"ls -d {attached_path('ledger/files').parent}/.replaced/*").split()
+    bed.manor("volumes", "move", "files", bed.others(node)[0])
+    for directory, expected in zip(reversed(kept), (backed_up, latest), strict=True):
+        bed.manor("volumes", "load", "files", f"{node}:{directory}")
+        assert uploads(bed) == expected
+    os.truncate(tmp_path / "files.tar.gz", 1 << 30)
+    assert "with a larger `size`" in bed.manor("volumes", "load", "files", tmp_path / "files.tar.gz", status=1)
+    assert json.loads(bed.manor("volumes", "--json"))[0]["replicated"]
+
+
+def test_no_command_takes_down_a_second_copy(bed):
+    assert "has a copy of the replicated volumes" in bed.manor("node", "remove", "node2", "--yes", status=1)
+    bed.cluster.run("node1", "systemctl", "stop", "manor-ceph-osd")
+    bed.wait_for_problem("storage_degraded", nodes=["node1"])
+    assert "the copy on node1 is missing" in bed.manor("node", "reboot", "node2", "--yes", "--force", status=1)
+    rebuild = ("storage", "enable", "--file=2g", "--yes", "--rebuild=node2")
+    assert "the copy on node1 is missing" in bed.manor(*rebuild, status=1)
+    assert "still replicated" in bed.manor("storage", "disable", "--yes", "--abandon-volumes", status=1)
+    bed.cluster.run("node1", "systemctl", "start", "manor-ceph-osd")
+    bed.wait_until_healthy()
+
+
+def test_a_rolling_reboot(bed):
+    with rebooting(bed.cluster):
+        assert bed.manor("node", "reboot", "--all", "--yes").count("rebooted, tested and active") == 3
+
+
+def test_it_stays_replicated_without_the_line_and_converts_both_ways(bed):
+    bed.deploy(None)
+    (volume,) = bed.storage().volumes
+    bed.deploy({"replicated": False})
+    bed.check()
+    assert bed.cluster.file(volume.node, "/var/lib/manor/volumes/ledger/files/ledger.db").exists()
+    assert (bed.storage().volumes, list(bed.storage().unused_images)) == ([], [volume.image])
+
+    bed.manor("exec", "app", "busybox", "dd", "if=/dev/urandom", "of=/data/big", "bs=1M", "count=120")
+    assert "do not fit" in bed.deploy(SMALL | {"size": "128m"}, status=1)
+    bed.check()
+    bed.manor("exec", "app", "rm", "/data/big")
+    bed.deploy()
+    assert "is not an unused image" in bed.manor("storage", "remove", bed.storage().volumes[0].image, "--yes", status=1)
+    bed.manor("storage", "remove", volume.image, "--yes")
+    assert bed.storage().unused_images == {}
+
+
+def test_a_rollback_waits_for_the_conversion_that_it_causes(bed):
+    bed.deploy({"replicated": False})
+    assert "ledger/files is replicated" in bed.manor("rollback")
+    assert [volume.pending for volume in bed.storage().volumes] == [""]
+
+
+def test_a_deleted_volume_frees_its_image_and_its_successor_is_empty(deployed):
+    deployed.manor("down", "-v", "--yes")
+    assert deployed.cluster.run("node1", "rbd", "--conf=/etc/manor/ceph/ceph.conf", "ls") == ""
+    assert deployed.storage().unused_images == {}
+    leftover = "ledger+files+00000000"
+    deployed.cluster.run("node1", "rbd", "--conf=/etc/manor/ceph/ceph.conf", "create", "--size=8M", leftover)
+    wait_until("its report", lambda: deployed.storage().unused_images, within_s=WAIT_S)
+    assert f"manor storage remove {leftover}" in deployed.deploy(status=1)
+    deployed.manor("storage", "remove", leftover, "--yes")
+    deployed.deploy()
+    assert uploads(deployed) == set()
+
+
+def test_a_backup_brings_it_back_after_the_loss_of_ceph(deployed):
+    bed = deployed
+    bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
+    expected = uploads(bed)
+    bed.manor("backup", "enable", "/backups/repository")
+    bed.manor("backup", "now")
+    for node in ("node1", "node2"):
+        bed.cluster.run(node, "sh", "-c", "systemctl stop manor-ceph-osd manor-ceph-mon; rm -r /var/lib/manor-ceph")
+    bed.wait_for_problem("storage_unavailable", severity="critical")
+    assert "fewer than two would be left" in bed.manor("storage", "enable", "--file=2g", "--yes", status=1)
+
+    bed.manor("storage", "disable", "--abandon-volumes", "--yes")
+    assert not any(map(bed.runs_app, bed.cluster.names))
+    bed.manor("backup", "restore", "ledger", "--lost", "--yes")
+    assert uploads(bed) == expected
+    bed.enable()
+    bed.wait_until_healthy()
+    assert wait_until("the service", lambda: uploads(bed), within_s=WAIT_S)[0] == expected
+    assert bed.storage().volumes[0].image

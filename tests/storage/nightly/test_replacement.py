@@ -1,0 +1,82 @@
+"""Storage on block devices, the replacement of a disk and of a dead node, and a second cluster as a client."""
+
+import contextlib
+import subprocess
+
+import pytest
+
+from tests.storage.nodes import loop_device, plug_in
+from tests.storage.testbed import StorageBed, open_testbed
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+ENABLE = ("storage", "enable", "--device=/dev/sdb")
+
+
+@pytest.fixture(scope="module")
+def bed(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("user")
+    with contextlib.ExitStack() as stack:
+        devices = [stack.enter_context(loop_device(directory / "disk", 3 << 30)) for _ in range(5)]
+        bed = stack.enter_context(open_testbed(directory, count=4))
+        for name in bed.cluster.names:
+            plug_in(bed.cluster, name, devices.pop(), "/dev/sdb")
+        plug_in(bed.cluster, "node2", devices.pop(), "/dev/sdc")
+        yield bed
+
+
+def test_it_takes_no_device_with_data_and_asks_first(bed):
+    device = bed.cluster.file("node3", "/dev/sdb")
+    subprocess.run(["mkfs.ext4", "-q", device], check=True)
+    assert "/dev/sdb has data (ext4)" in bed.manor(*ENABLE, "--yes", status=1)
+    subprocess.run(["e2fsck", "-fn", device], check=True, capture_output=True)
+    bed.cluster.run("node3", "blkdiscard", "--zeroout", "--force", "/dev/sdb")
+    assert "accept this plan with --yes" in bed.manor(*ENABLE, status=1)
+    assert not bed.cluster.file("node1", "/etc/manor/ceph").exists()
+    bed.manor(*ENABLE, "--yes")
+    bed.deploy()
+
+
+def test_another_cluster_connects_only_with_a_lasting_fence(bed, tmp_path):
+    """The guide's commands, with the first three nodes as the existing Ceph cluster."""
+    cluster = bed.cluster
+    with bed.as_external_ceph("node1"):
+        bed.ceph("node1", "osd", "pool", "create", "other", "8")
+        rights = ("mon", "profile rbd", "osd", "profile rbd pool=other")
+        (tmp_path / "keyring").write_text(bed.ceph("node1", "auth", "get-or-create", "client.other", *rights))
+        other = StorageBed(cluster, tmp_path, with_databases=False)
+        other.manor("setup", "node4")
+        connect = ["storage", "connect", cluster.address("node1"), "--pool=other", "--user=other", "--yes"]
+        connect.append(f"--key-file={tmp_path}/keyring")
+
+        bed.ceph("node1", "tell", "mon.*", "config", "set", "mon_osd_blocklist_default_expire", "3600")
+        assert "for only 60 minutes" in other.manor(*connect, status=1)
+        assert not cluster.file("node4", "/etc/manor/ceph").exists()
+        bed.ceph("node1", "tell", "mon.*", "config", "set", "mon_osd_blocklist_default_expire", "315360000")
+        other.manor(*connect)
+        assert "cannot fail over" in other.deploy()
+        other.traffic.write(cluster.address("node4"), "uploads", 60)
+        assert other.traffic.lost(cluster.address("node4")) == []
+        assert "ledger+files+" in cluster.run("node1", "rbd", "--conf=/etc/manor/ceph/ceph.conf", "ls", "other")
+        other.manor("down", "-v", "--yes")
+        other.manor("storage", "disable", "--yes")
+        other.manor("node", "remove", "node4", "--yes")
+    bed.wait_until_healthy()
+
+
+def test_the_data_survives_on_a_new_disk_and_a_new_node_alone(bed):
+    with bed.traffic.running():
+        bed.check()
+        assert "--rebuild node2" in bed.manor("storage", "enable", "--device=node2:/dev/sdc", "--yes", status=1)
+        bed.manor("storage", "enable", "--rebuild=node2", "--device=/dev/sdc", "--yes")
+        bed.check()
+
+        bed.cluster.kill_node("node3")
+        bed.check()
+        bed.manor("node", "forget", "node3")
+        bed.manor("setup", "node4")
+        assert "node3: its copy is given up" in bed.manor(*ENABLE, "--yes")
+        bed.wait_until_healthy()
+
+        bed.cluster.kill_node("node1")
+        bed.check()
