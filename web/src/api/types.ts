@@ -544,6 +544,7 @@ export type PoolHealth = {
   is_nearly_full?: boolean
   capacity?: number
   images?: Record<string, number>
+  unmapped?: Array<string>
 }
 
 export type Problem = {
