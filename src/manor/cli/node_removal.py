@@ -164,9 +164,8 @@ class NodeRemoval:
             pin = transfer.pins()[key]
             if pin.host != host.name:  # it has moved with another one
                 continue
-            if (
-                not (pin.exists or pin.is_movable) and transfer.on_node(host.name, "state", key) == "absent"
-            ):  # nothing has used it yet
+            may_be_unused = not (pin.exists or pin.is_movable)
+            if may_be_unused and transfer.on_node(host.name, "state", key) == "absent":
                 transfer.act("unlock_volume", key, node=target)
             else:
                 transfer.move(key, target)

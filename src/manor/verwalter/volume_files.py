@@ -104,8 +104,10 @@ class Volume:
         try:
             with locked_directory(staging, fcntl.LOCK_SH | fcntl.LOCK_NB):
                 return False
-        except (BlockingIOError, FileNotFoundError) as error:
-            return isinstance(error, BlockingIOError)
+        except FileNotFoundError:
+            return False
+        except BlockingIOError:
+            return True
 
     def is_mounted_by(self, pid: int | str) -> bool:
         """Whether a process has the volume or a part of it mounted. A backup's read-only view does not count."""
