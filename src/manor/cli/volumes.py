@@ -28,6 +28,7 @@ from manor.cli.volume_removal import VolumeRemoval
 from manor.cli.volume_sources import stage
 from manor.cli.volume_transfer import POLL_S, LocalWriteFailed, Transfer, run_on
 from manor.config.errors import ManorError
+from manor.deployment.replicated_volumes import fetch_storage
 from manor.deployment.services import ClusterView
 from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.ctl.tables import ago
@@ -35,6 +36,7 @@ from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.projects.volumes import take_inventory
 from manor.volumes.operation import Operation, Phase, read_operations
+from manor.volumes.replication import volume_of
 from manor.volumes.space import Space, format_size, require_space_inside
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
@@ -270,9 +272,19 @@ class Volumes:
         """Raise ManorError unless this user may delete the volume, or its copy on one node."""
         volume = self._find(name)
         hosts = {node} if node else {*volume.copies, *filter(None, [volume.node])}
-        removal = VolumeRemoval(self._transfer, volume.name, stays_pinned=volume.node not in (None, *hosts))
+        stays_pinned = volume.node not in (None, *hosts)
+        if node and not stays_pinned:
+            self._require_no_image(volume.name)
+        removal = VolumeRemoval(self._transfer, volume.name, stays_pinned=stays_pinned)
         removal.check(sorted(hosts & self._alive), forgets=volume.node in hosts)
         return removal
+
+    def _require_no_image(self, key: str) -> None:
+        """A node deletes an unpinned volume with its images, which `--node` has not asked for."""
+        for image in fetch_storage(self._transfer.agent).unused_images:
+            if volume_of(image) == key:
+                remedy = f"copy its data out if you need it, and run `manor storage remove {image}` first"
+                raise ManorError(f"nothing was changed, because this would also delete the image {image}; {remedy}")
 
     def _wait_until_unlisted(self, name: str, hosts: set[str]) -> None:
         """A node reports its volumes every few seconds."""
