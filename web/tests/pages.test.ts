@@ -224,6 +224,25 @@ test("names of metrics, labels and values are completed by keyboard", async (t) 
   await page.getByRole("alert").getByText("parse error: unclosed left parenthesis").waitFor()
 })
 
+test("keys that come before the next frame land after a completed name", async (t) => {
+  const { page } = await visit(t, "/explore")
+  const field = page.getByRole("combobox", { name: "Query in PromQL" })
+  await field.pressSequentially("node_l")
+  await page.getByRole("option", { name: "node_load1" }).waitFor()
+  const frames = await page.evaluateHandle(() => {
+    const held: FrameRequestCallback[] = []
+    window.requestAnimationFrame = (callback) => held.push(callback)
+    return held
+  })
+  await field.press("o")
+  await field.press("ArrowDown")
+  await field.press("Tab")
+  await field.press(">")
+  await frames.evaluate((held) => held.splice(0).forEach((callback) => callback(0)))
+  await field.press("2")
+  assert.equal(await field.inputValue(), "node_load1>2")
+})
+
 test("a past decision shows its changes, what was seen and said, and what would be decided today", async (t) => {
   const { page } = await visit(t, "/history")
   await page.getByRole("link", { name: "site: update v1.1 -> v1.2" }).click()

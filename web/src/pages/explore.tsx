@@ -1,5 +1,5 @@
 /** The Explore page: a PromQL query over the whole cluster, as a graph and a table. */
-import { useEffect, useRef, useState } from "preact/hooks"
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks"
 import { instant, isStandalone, metadata, names, type Metadata } from "../api/cantal.ts"
 import { useData, useLive } from "../api/polling.ts"
 import { decisions } from "../api/verwalter.ts"
@@ -116,33 +116,20 @@ function QueryField({ query }: { query: string }) {
   const field = useRef<HTMLInputElement>(null)
   const [text, setText] = useState(query)
   const [place, setPlace] = useState<Place>(null)
-  const [found, setFound] = useState<string[]>([])
   const [chosen, setChosen] = useState(-1)
+  const found = useCompletions(place)
   const help = useHelp()
-  useEffect(() => setText(query), [query])
-
-  useEffect(() => {
-    if (place === null) return setFound([])
-    let current = true
-    void candidates(place).then(
-      (all) => current && (setFound(completions(all, place.word, SUGGESTED)), setChosen(-1)),
-      () => current && setFound([]),
-    )
-    return () => void (current = false)
-  }, [place?.is, place?.from, place?.word])
+  useLayoutEffect(() => setText(query), [query])
 
   const run = () => (setPlace(null), setParams({ query: text.trim() || null }))
   const take = (name: string) => {
-    const end = place!.from + place!.word.length
+    const input = field.current!
     const tail = place!.is === "metric" && FUNCTIONS.includes(name) ? "(" : ""
-    const next = text.slice(0, place!.from) + name + tail + text.slice(end)
-    setText(next)
+    // Text and cursor change together, because the next key may come before the next frame.
+    input.setRangeText(name + tail, place!.from, place!.from + place!.word.length, "end")
+    input.focus()
+    setText(input.value)
     setPlace(null)
-    requestAnimationFrame(() => {
-      const cursor = place!.from + name.length + tail.length
-      field.current?.focus()
-      field.current?.setSelectionRange(cursor, cursor)
-    })
   }
   const key = (event: KeyboardEvent) => {
     const open = found.length > 0 && place !== null
@@ -176,6 +163,7 @@ function QueryField({ query }: { query: string }) {
         onBlur={() => setTimeout(() => setPlace(null), 200)}
         onInput={(event) => (
           setText(event.currentTarget.value),
+          setChosen(-1),
           setPlace(placeAt(event.currentTarget.value, event.currentTarget.selectionStart ?? 0))
         )}
         onPaste={pasteInOneLine}
@@ -207,11 +195,30 @@ function pasteInOneLine(event: ClipboardEvent): void {
   document.execCommand("insertText", false, pasted.trim().replace(/\s*\n\s*/g, " "))
 }
 
+/** Filtered while rendering, so that the list always belongs to the text. */
+function useCompletions(place: Place): string[] {
+  const key = place && keyOf(place)
+  const [loaded, setLoaded] = useState<{ key: string; all: string[] }>()
+  useEffect(() => {
+    if (place === null) return
+    let current = true
+    void candidates(place).then(
+      (all) => current && setLoaded({ key: keyOf(place), all }),
+      () => {}, // the next key tries again
+    )
+    return () => void (current = false)
+  }, [key, place?.word])
+  return place !== null && loaded?.key === key ? completions(loaded.all, place.word, SUGGESTED) : []
+}
+
+const keyOf = (place: NonNullable<Place>): string =>
+  place.is === "metric" ? "" : `${place.is} ${place.metric} ${place.is === "value" ? place.label : ""}`
+
 const cache = new Map<string, Promise<string[]>>()
 
 /** Cached until the page is reloaded. */
 function candidates(place: NonNullable<Place>): Promise<string[]> {
-  const key = place.is === "metric" ? "" : `${place.is} ${place.metric} ${place.is === "value" ? place.label : ""}`
+  const key = keyOf(place)
   let found = cache.get(key)
   if (found === undefined) {
     const metric = place.is === "metric" || place.metric === "" ? undefined : place.metric
