@@ -2,12 +2,16 @@
 
 import itertools
 import os
+import subprocess
+from functools import partial
 
 import pytest
 
 from manor.ceph.programs import StorageError
+from manor.config.errors import ManorError
 from manor.storage import conversion
 from manor.storage.conversion import Conversion, require_live, unhide
+from manor.verwalter import volume_files
 from manor.verwalter.volume_files import Volume
 
 pytestmark = pytest.mark.system
@@ -18,6 +22,7 @@ KILLED = 9
 @pytest.fixture(autouse=True)
 def without_flushes(monkeypatch):
     monkeypatch.setattr(conversion, "sync_file_system", lambda path: None)
+    monkeypatch.setattr(volume_files, "sync_file_system", lambda path: None)
 
 
 def new_conversion(directory):
@@ -106,3 +111,22 @@ def test_an_upload_is_noticed_while_it_runs(tmp_path):
     with volume.staging("upload"):
         assert volume.is_staging()
     assert not volume.is_staging()
+
+
+@pytest.mark.parametrize("gzip", [False, True])
+@pytest.mark.parametrize("length", [100_000, 4 << 20, 5_000_000])
+def test_an_upload_that_ends_early_leaves_nothing(tmp_path, monkeypatch, gzip, length):
+    """The lengths are around tar's record size."""
+    volume = new_conversion(tmp_path).local
+    (tmp_path / "rows").write_bytes(content := os.urandom(5 << 20))
+    subprocess.run(["tar", "-czf" if gzip else "-cf", "archive", "rows"], cwd=tmp_path, check=True)
+    staged = volume.hidden(".incoming") / "data/rows"
+    with open(tmp_path / "archive", "r+b", buffering=0) as archive:
+        monkeypatch.setattr(volume_files, "unpack", partial(volume_files.unpack, source=archive))
+        volume.extract("whole", gzip=gzip)
+        assert staged.read_bytes() == content
+        archive.truncate(length)
+        archive.seek(0)
+        with pytest.raises(ManorError):
+            volume.extract("cut", gzip=gzip)
+    assert not staged.exists()

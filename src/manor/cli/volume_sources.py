@@ -2,34 +2,33 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import subprocess
-import tarfile
 import tempfile
-import zlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from manor.cli.volume_archives import check_archive
 from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
 from manor.shell import shell_script
 from manor.volumes.attached import attached_path
+from manor.volumes.space import Space, require_space_inside
 
 _PACK: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls", "--sparse", "-cf", "-")
 _REMEDY: Final = "nothing was loaded; check that the directory exists and is readable, and that nothing writes there"
 
 
-def stage(transfer: Transfer, key: str, node: str, source: Path) -> None:
+def stage(transfer: Transfer, key: str, node: str, source: Path, *, is_replicated: bool = False) -> None:
     """Upload a volume's new content to its node, for `Transfer.activate`. Raises ManorError, OSError."""
     transfer.say(f"uploading to {node}")
     on_node = None if source.exists() else re.fullmatch("([^/:]+):(/.*)", str(source), re.DOTALL)
     if on_node is None and source.is_dir():
         _pipe(transfer, key, node, [*_PACK, "-C", str(source.absolute()), "."], str(source))
     elif on_node is None:
-        _upload_archive(transfer, key, node, source)
+        _upload_archive(transfer, key, node, source, is_replicated=is_replicated)
     elif on_node[1] != node and not Path(on_node[2]).is_relative_to(attached_path(key).parent):  # that moves with it
         pack = transfer.remote(on_node[1]).command(shlex.join([*_PACK, "-C", on_node[2], "."]))
         _pipe(transfer, key, node, pack, str(source))
@@ -42,28 +41,15 @@ def stage(transfer: Transfer, key: str, node: str, source: Path) -> None:
             raise ManorError(f"cannot copy {source}: {error}; {_REMEDY}") from error
 
 
-def _upload_archive(transfer: Transfer, key: str, node: str, file: Path) -> None:
-    with file.open("rb") as archive:
-        gzip = os.pread(archive.fileno(), 2, 0) == b"\x1f\x8b"
-        if not _is_tar(file, gzip=gzip):
-            raise ManorError(f"{file} is not a tar or tar.gz; restore a dump with the database's own client")
+def _upload_archive(transfer: Transfer, key: str, node: str, file: Path, *, is_replicated: bool) -> None:
+    archive = check_archive(file)
+    if is_replicated:
+        require_space_inside(key, Space(needed=archive.size, available=int(transfer.on_node(node, "available", key))))
+    with file.open("rb") as content:
         try:
-            transfer.on_node(node, "extract-gzip" if gzip else "extract", key, stdin=archive)
+            transfer.on_node(node, "extract-gzip" if archive.is_gzip else "extract", key, stdin=content)
         except ManorError as error:
             raise ManorError(f"cannot unpack {file}: {error}; nothing was loaded") from error
-
-
-def _is_tar(file: Path, *, gzip: bool) -> bool:
-    """tar itself takes a file that is shorter than a header, or begins with zeros, for an empty archive."""
-    try:
-        with tarfile.open(file, "r:gz" if gzip else "r:") as archive:
-            if next(iter(archive), None) is not None:
-                return True
-            assert archive.fileobj is not None
-            rest = archive.fileobj.read(tarfile.RECORDSIZE)
-    except (tarfile.TarError, EOFError, zlib.error):
-        return False
-    return gzip and len(rest) < tarfile.RECORDSIZE and not any(rest)
 
 
 def _pipe(transfer: Transfer, key: str, node: str, pack: Sequence[str], shown: str) -> None:

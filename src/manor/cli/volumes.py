@@ -37,7 +37,7 @@ from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.projects.volumes import take_inventory
 from manor.volumes.operation import Operation, Phase, read_operations
 from manor.volumes.replication import volume_of
-from manor.volumes.space import Space, format_size, require_space_inside
+from manor.volumes.space import format_size
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
 UNLISTED_WITHIN_S: Final = 30.0
@@ -203,10 +203,7 @@ class Volumes:
             if volume.node and not volume.lost and transfer.on_node(volume.node, "state", volume.name) == "present":
                 raise ManorError(f"{volume.name} is on {volume.node}, which is alive; leave out --node, or use `move`")
             transfer.act("check_volume_move", volume.name, node=node)
-        if volume.replicated and options.file.is_file():  # unpacked, it is hardly smaller
-            available = int(transfer.on_node(node, "available", volume.name))
-            require_space_inside(volume.name, Space(needed=options.file.stat().st_size, available=available))
-        stage(transfer, volume.name, node, options.file)
+        stage(transfer, volume.name, node, options.file, is_replicated=volume.replicated)
         surprise = ""
         with contextlib.suppress(ManorError):  # an older node
             surprise = transfer.on_node(node, "staged-surprise", volume.name)

@@ -1,7 +1,6 @@
 """What an operator does with a replicated volume, in order, on one cluster whose ledger is being written to."""
 
 import json
-import os
 import subprocess
 import sys
 
@@ -97,7 +96,7 @@ def test_backups_drills_restores_saves_and_loads(deployed, tmp_path):
     for directory, expected in zip(reversed(kept), (backed_up, latest), strict=True):
         bed.manor("volumes", "load", "files", f"{node}:{directory}")
         assert uploads(bed) == expected
-    os.truncate(tmp_path / "files.tar.gz", 1 << 30)
+    subprocess.run("truncate -s 600M zeros && tar -czf files.tar.gz zeros", shell=True, cwd=tmp_path, check=True)
     assert "with a larger `size`" in bed.manor("volumes", "load", "files", tmp_path / "files.tar.gz", status=1)
     assert json.loads(bed.manor("volumes", "--json"))[0]["replicated"]
 
