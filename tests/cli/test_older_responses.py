@@ -50,6 +50,7 @@ def test_a_refused_certificate_request(report, status, blames_age):
 @refusals
 def test_a_refused_volume_removal(monkeypatch, report, status, blames_age):
     monkeypatch.setattr("manor.trust.tokens.Identity.deletes_volumes", True)
+    monkeypatch.setattr("manor.cli.volume_removal.fetch_storage", lambda agent: SimpleNamespace(pool=None))
     removal = VolumeRemoval(SimpleNamespace(agent=Agent(report, status)), "shop/data", stays_pinned=False)
     with pytest.raises(ManorError, match="manor on a is too old to delete" if blames_age else "^a: the cause$"):
         removal.delete("a")

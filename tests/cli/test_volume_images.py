@@ -1,11 +1,13 @@
-"""Deleting one node's copy of a volume deletes nothing in the pool."""
+"""When the deletion of a volume leaves the pool alone."""
 
 from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import volumes
+from manor.cli import volume_removal, volumes
 from manor.config.errors import ManorError
+from manor.verwalter.projects.storage import ReplicatedVolume
+from manor.volumes.replication import PoolHealth
 
 
 @pytest.mark.parametrize("pinned_to", [None, "a"])
@@ -16,3 +18,19 @@ def test_the_last_copy_on_a_node_does_not_take_an_image_along(monkeypatch, pinne
     command._all["shop/data"] = volumes.VolumeInfo("shop/data", pinned_to, copies=[] if pinned_to else ["a"])
     with pytest.raises(ManorError, match=r"would also delete the image shop\+data\+11111111"):
         command.check_removal("shop/data", "a")
+
+
+def test_without_ceph_only_an_ordinary_volume_is_deleted(monkeypatch):
+    replicated = ReplicatedVolume(name="shop/data", node="a", image="shop+data+11111111")
+    storage = SimpleNamespace(enabled=True, pool=PoolHealth(error="no monitor responds"), volumes=[replicated])
+    monkeypatch.setattr(volume_removal, "fetch_storage", lambda agent: storage)
+    calls = []
+    agent = SimpleNamespace(get=lambda *_: SimpleNamespace(name="me", role="admin", acts_on=[]))
+    transfer = SimpleNamespace(agent=agent, on_node=lambda *call: calls.append(call))
+
+    with pytest.raises(ManorError, match=r"nothing was changed.*no monitor responds"):
+        volume_removal.VolumeRemoval(transfer, "shop/data", stays_pinned=False).check([], forgets=True)
+    ordinary = volume_removal.VolumeRemoval(transfer, "shop/cache", stays_pinned=False)
+    ordinary.check([], forgets=True)
+    ordinary.delete("a")
+    assert calls == [("a", "remove", "shop/cache")]

@@ -29,16 +29,23 @@ class VolumeRemoval:
     """Methods raise ManorError."""
 
     def __init__(self, transfer: Transfer, key: str, *, stays_pinned: bool) -> None:
-        """With `stays_pinned`, only a stale copy is deleted, which always needs root."""
+        """With `stays_pinned`, or while Ceph is down, only the copy on a disk is deleted, which always needs root."""
         caller = retrying(lambda: transfer.agent.get("/v1/whoami", Caller))
         self._transfer = transfer
         self._key = key
         self._token = Identity(caller.name or "", caller.role or "viewer", tuple(caller.acts_on))
-        self._stays_pinned = stays_pinned
-        self._uses_api = self._token.deletes_volumes and not stays_pinned
+        self._storage = fetch_storage(transfer.agent)
+        self._outage = "" if stays_pinned or self._storage.pool is None else self._storage.pool.error
+        self._keeps_images = stays_pinned or bool(self._outage)
+        self._uses_api = self._token.deletes_volumes and not self._keeps_images
 
     def check(self, hosts: Iterable[str], *, forgets: bool) -> None:
-        """Refuse what would fail for lack of a right, before anything is changed."""
+        """Refuse what would fail for lack of a right or of Ceph, before anything is changed."""
+        if self._outage and any(volume.name == self._key and volume.image for volume in self._storage.volumes):
+            raise ManorError(
+                f"nothing was changed, because {self._key} is replicated, and {self._outage}; "
+                "see `manor storage status`"
+            )
         token = self._token
         if forgets and not self._uses_api and token.projects and not token.covers(CLUSTER):
             raise NotAuthorised(f"nothing was changed, because deleting {self._key} needs {RIGHT}")
@@ -49,21 +56,20 @@ class VolumeRemoval:
                 self._require_root(host)
 
     def delete(self, host: str) -> None:
-        agent = self._transfer.agent
         if self._uses_api:
             self._request(host)
-        elif not self._stays_pinned and fetch_storage(agent).enabled:
+        elif self._storage.enabled and not self._keeps_images:
             self._transfer.on_node(host, "remove-with-images", self._key)
         else:
             self._transfer.on_node(host, "remove", self._key)
             return
-        wait_until_unlisted(agent, lambda image: volume_of(image) == self._key)
+        wait_until_unlisted(self._transfer.agent, lambda image: volume_of(image) == self._key)
 
     def _require_root(self, host: str) -> None:
         try:
             run_on(host, self._transfer.remote(host).command("true"))
         except ManorError as error:
-            needed = f"root on {host}" if self._stays_pinned else f"root on {host}, or {RIGHT}"
+            needed = f"root on {host}" if self._keeps_images else f"root on {host}, or {RIGHT}"
             raise ManorError(f"nothing was changed, because deleting {self._key} needs {needed}: {error}") from error
 
     def _request(self, host: str, **query: str) -> None:
