@@ -151,6 +151,7 @@ def remove_during_move(removal, monkeypatch):
         return drained[0]
 
     monkeypatch.setattr("manor.cli.node_removal.read_view", lambda _: view(pins, a="alive", b="alive", c="alive"))
+    monkeypatch.setattr("manor.cli.node_removal.stores_copy", lambda _: False)
     monkeypatch.setattr(Transfer, "act", refuse)
     monkeypatch.setattr(Operations, "read", lambda _: {"1": move})
     monkeypatch.setattr(Operations, "follow", lambda *_: pins.update(pinned("b")))
@@ -162,6 +163,12 @@ def remove_during_move(removal, monkeypatch):
 @pytest.mark.parametrize(("removed", "holder"), [("a", "b"), ("c", "a")])
 def test_a_removal_waits_only_for_moves_off_its_node(remove_during_move, removed, holder):
     assert remove_during_move(removed) == holder
+
+
+def test_a_storage_node_that_no_report_names_is_not_removed(remove_during_move, monkeypatch):
+    monkeypatch.setattr("manor.cli.node_removal.stores_copy", lambda _: True)
+    with pytest.raises(ManorError, match="c has data of Ceph"):
+        remove_during_move("c")
 
 
 def test_a_node_that_is_receiving_a_volume_is_not_removed(remove_during_move):

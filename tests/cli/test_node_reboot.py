@@ -14,6 +14,7 @@ from manor.provision import joining
 from manor.provision.clusters import Host
 from manor.provision.remote import RemoteFailed
 from manor.verwalter.views import describe_nodes
+from manor.volumes.replication import PoolHealth
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input, running, settle, simulate
 
 BOOT_MS = 40_000
@@ -97,6 +98,7 @@ def cluster(monkeypatch):
         world = World(daemons, count)
         for module in (node_reboot, node_drain, joining):
             monkeypatch.setattr(module, "time", world)
+        monkeypatch.setattr(node_reboot, "stores_copy", lambda remote: False)
         monkeypatch.setattr(node_reboot, "prove_nodes", world.prove)
         return world
 
@@ -229,3 +231,12 @@ def test_an_interruption_needs_no_leader_while_one_of_two_nodes_is_down(cluster,
     with pytest.raises(KeyboardInterrupt):
         world.reboot("n2")
     assert world.modes()["n2"] == "drain"
+
+
+def test_a_storage_node_that_no_report_names_is_not_taken_down_as_the_second(cluster, monkeypatch):
+    world = cluster(WEB)
+    monkeypatch.setattr(node_reboot, "stores_copy", lambda remote: True)
+    monkeypatch.setattr(node_reboot, "observe_pool", lambda remotes: PoolHealth(down=["n1"]))
+    with pytest.raises(ManorError, match="the copy on n1 is missing"):
+        world.reboot("n2", force=True)
+    assert world.interrupted == {}

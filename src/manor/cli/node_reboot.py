@@ -27,7 +27,7 @@ from manor.provision.errors import SetupFailed
 from manor.provision.joining import POLL_S, wait_for
 from manor.provision.proof import prove_nodes
 from manor.provision.remote import THIS_MACHINE, RemoteFailed
-from manor.provision.storage_nodes import observe_pool
+from manor.provision.storage_nodes import observe_pool, stores_copy
 from manor.shell import shell_script
 from manor.verwalter.models import Status
 from manor.verwalter.projects.storage import describe_storage
@@ -97,9 +97,10 @@ class RollingReboot:
     def _pool_of(self, view: ClusterView, name: str) -> PoolHealth | None:
         """None unless the node has a copy of the replicated volumes."""
         servers = describe_storage(view.schedule, view.nodes).servers
-        if name not in servers:
-            return None
-        return observe_pool(self.cluster.remote(host) for host in self.cluster.file.hosts if host.name in servers)
+        hosts = (host for host in self.cluster.file.hosts if host.name in (name, *servers))
+        remotes = {host.name: self.cluster.remote(host) for host in hosts}
+        is_server = name in servers if servers else stores_copy(remotes[name])
+        return observe_pool(remotes.values()) if is_server else None
 
     def _require_other_copies(self, view: ClusterView, name: str) -> None:
         if (pool := self._pool_of(view, name)) is not None and (risk := pool.risk_of_losing(name)):

@@ -28,6 +28,7 @@ from manor.provision.forgetting import FORGOTTEN_WITHIN_S, forget_in_gossip, for
 from manor.provision.joining import FAILURE_DETECTED_WITHIN_S, POLL_S, wait_for
 from manor.provision.members import record_removal
 from manor.provision.removal_plan import ClusterView, Risk
+from manor.provision.storage_nodes import stores_copy
 from manor.shell import shell_script
 
 DRAINED_WITHIN_S: Final = 600.0
@@ -104,6 +105,8 @@ class NodeRemoval:
     def _leave_cluster(self, host: Host, survivors: Cluster, *, is_reachable: bool) -> None:
         agent, name = survivors.any_agent(), host.name
         view = read_view(agent) if is_reachable else _view_after_failure(agent, [name])
+        if is_reachable and name in view.nodes and not view.storage_nodes and stores_copy(self.cluster.remote(host)):
+            raise SetupFailed(f"{name} has data of Ceph, on which no node has reported; see `manor storage status`")
         if is_reachable or name in view.running:
             view.require_no_storage(name)
         if name not in view.nodes:  # it was forgotten earlier

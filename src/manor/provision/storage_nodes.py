@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.ceph.config import MONITOR_PORT, OSD_PORTS, StorageConfig
+from manor.ceph.config import CONFIG_FILE, DATA_DIRECTORY, MONITOR_PORT, OSD_PORTS, StorageConfig
 from manor.ceph.protocol import NodeFacts, Operation, Request, Response
 from manor.delivery.progress import Display
 from manor.features import Feature
@@ -44,6 +44,11 @@ def observe_pool(remotes: Iterable[Remote]) -> PoolHealth:
             if not health.error:
                 break
     return health
+
+
+def stores_copy(remote: Remote) -> bool:
+    """Whether a node is a storage node. Just after an election, no report says so. Raises RemoteFailed."""
+    return bool(remote.run('[ ! -e "$1" ] || [ ! -e "$2" ] || echo yes', str(CONFIG_FILE), str(DATA_DIRECTORY)))
 
 
 @contextlib.contextmanager
