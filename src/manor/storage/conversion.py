@@ -33,6 +33,15 @@ def require_live(root: Path) -> None:
         raise StorageError("its image was never filled; delete the volume, and restore a backup")
 
 
+def is_new(root: Path) -> bool:
+    """Whether an image has never promised to keep unflushed writes. A returning node's schedule may be older."""
+    return (root / "new").exists()
+
+
+def end_first_start(root: Path) -> None:
+    (root / "new").unlink(missing_ok=True)
+
+
 def unhide(local: Volume) -> None:
     """Undo the first step of `Conversion.switch_in`."""
     hidden = local.hidden(".replicating")
@@ -91,8 +100,9 @@ class Conversion:
                 self._move_in()
             elif has_existed:
                 require_live(self.root)
-            else:
+            elif not (self.root / "complete").exists():
                 make_volumes_dir(self._in_image.path.parent)
+                self._mark("new")
                 self._mark("complete")
 
     def _move_in(self) -> None:

@@ -15,7 +15,7 @@ from manor.ceph.pool import Pool
 from manor.ceph.programs import StorageError
 from manor.config.errors import ManorError
 from manor.storage.attachment import Attachment
-from manor.storage.conversion import Conversion, discard_copy_out, require_live, unhide
+from manor.storage.conversion import Conversion, discard_copy_out, end_first_start, is_new, require_live, unhide
 from manor.verwalter.volume_files import Volume
 from manor.volumes.attached import attached_path
 from manor.volumes.coordinator import STOP_WITHIN_MS
@@ -105,7 +105,7 @@ class Holder:
                 self._when_unused(conversion.local.require_unused)
                 conversion.switch_in(has_existed=assignment.has_existed)
             case Stage.INITIALIZING:
-                self._serve(sync=False)
+                self._serve(is_first_start=True)
             case Stage.LIVE:
                 self._serve()
                 with contextlib.suppress(ManorError, OSError):  # the node's own disk does not matter now
@@ -128,9 +128,12 @@ class Holder:
         self._places = self._places | {local}
         return Conversion(self._pool.config.node, local, attachment.root, self._key)
 
-    def _serve(self, *, sync: bool = True) -> None:
+    def _serve(self, *, is_first_start: bool = False) -> None:
         attachment = self._attach()
         require_live(attachment.root)
+        if not is_first_start:
+            end_first_start(attachment.root)
+        sync = not is_new(attachment.root)
         attachment.publish(sync=sync)
         log.info("%s: attached%s", self._key, "" if sync else ", without `sync` for its first start")
 

@@ -1,0 +1,61 @@
+"""A holder's decisions, with a directory in place of a mapped image."""
+
+import contextlib
+import threading
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from manor.ceph.programs import StorageError
+from manor.demo.wait import wait_until
+from manor.storage import holder
+from manor.storage.attachment import Attachment
+from manor.verwalter.volume_files import Volume
+from manor.volumes.replication import Assignment, Replication, Stage
+
+pytestmark = pytest.mark.system
+
+IMAGE = "shop+data+00000000"
+
+
+@pytest.fixture
+def image(tmp_path, monkeypatch):
+    for directory in ("image", "volumes/shop"):
+        (tmp_path / directory).mkdir(parents=True)
+    facts = {"is_mounted": True, "is_published": False, "is_staging": True, "size": 1, "used_percent": 0}
+    attachment = mock.Mock(Attachment, root=tmp_path / "image", loss="", **facts)
+    monkeypatch.setattr(holder, "Attachment", lambda *_: attachment)
+    monkeypatch.setattr(holder, "_RETRY_S", 0)
+    return attachment
+
+
+@contextlib.contextmanager
+def holding(image, stage, mappings=("/dev/rbd0",)):
+    pool = mock.Mock(config=SimpleNamespace(node="a"), mapped=dict, images=dict)
+    pool.map.side_effect = mappings
+    node = holder.Holder(pool, IMAGE, lambda key: Volume(image.root.parent / "volumes" / key))
+    node.assignment = Assignment(
+        replication=Replication(image=IMAGE, size=1, stage=stage), generation=1, has_existed=False
+    )
+    thread = threading.Thread(target=node.run, daemon=True)
+    thread.start()
+    try:
+        wait_until("the stage", lambda: node.report().is_done, within_s=60)
+        yield node
+    finally:
+        node.assignment = None
+        thread.join(60)
+
+
+def test_an_outdated_schedule_does_not_take_sync_away(image):
+    for stage in (Stage.SWITCHING_IN, Stage.INITIALIZING, Stage.LIVE, Stage.SWITCHING_IN, Stage.INITIALIZING):
+        with holding(image, stage):
+            pass
+    assert [call.kwargs["sync"] for call in image.publish.mock_calls] == [False, True, True]
+
+
+def test_a_failed_mapping_is_tried_again(image):
+    (image.root / "complete").touch()
+    with holding(image, Stage.LIVE, mappings=[StorageError("map failed"), "/dev/rbd0"]) as node:
+        assert (node.report().is_mapped, node.report().error) == (True, "")
