@@ -38,6 +38,7 @@ def judge(**seen):
         ({"monitors": "ab", "state": "active+undersized+degraded"}, ""),
         ({"state": "active+undersized+degraded"}, ""),
         ({"state": "active+clean+inconsistent"}, ""),
+        ({"osds": "ab", "state": "active+undersized+degraded+inconsistent"}, "c"),
         ({"state": "active+clean+laggy"}, ""),
         ({"state": "unknown"}, ""),
         ({"error": "Operation not supported"}, ""),

@@ -5,10 +5,12 @@ import os
 import stat
 import subprocess
 from pathlib import Path
+from unittest import mock
 
+from manor.demo import base_image
 from manor.demo.base_image import base_tree
 from manor.demo.main import CACHE
-from manor.provision.packages import install_ceph
+from manor.provision.packages import CEPH_CLIENT_PACKAGES, CEPH_DAEMON_PACKAGES, INGRESS_PACKAGES, install_ceph
 from tests.demo.machines import machines
 from tests.demo.snapshot import derived_tree, installed_tree
 
@@ -29,7 +31,18 @@ def add_stand_ins(cluster):
     return cluster
 
 
+def debian_13_tree():
+    """It has Ceph from the start, because only this machine's release can be installed later."""
+    packages = (*base_image.PACKAGES, *CEPH_CLIENT_PACKAGES, *CEPH_DAEMON_PACKAGES, *INGRESS_PACKAGES, "restic")
+    masked = [*base_image.MASKED, "nginx.service"]
+    with mock.patch.multiple(base_image, RELEASE="trixie", PACKAGES=packages, MASKED=masked):
+        return base_tree(Path("/var/cache/manor-tests/ceph-13"), lambda line: None)
+
+
 def ceph_tree():
+    if os.environ.get("MANOR_STORAGE_DEBIAN") == "13":
+        return debian_13_tree()
+
     def install(remote, display):
         install_ceph(remote, display, with_daemons=True)
 

@@ -14,7 +14,8 @@ _METADATA_BYTES: Final = 512 << 20
 _CAPACITY_STEP: Final = 64 << 20  # each change of a report starts a scheduling round
 _LAGGY_MAX_S: Final = 30.0  # longer than Ceph takes to notice a silent replica
 _FAULTS: Final = frozenset({"inconsistent", "laggy", "stale"})
-_SETTLED: Final = frozenset({"active", "clean", "undersized", "degraded", "scrubbing", "deep", "remapped"})
+_DAMAGED: Final = frozenset({"inconsistent", "failed_repair"})  # a dying disk leaves these until it is replaced
+_SETTLED: Final = _DAMAGED | {"active", "clean", "undersized", "degraded", "scrubbing", "deep", "remapped"}
 
 
 class Osd(Struct):
@@ -74,6 +75,7 @@ class _Usage(Struct):
 
 class _PlacementGroup(Struct):
     state: str  # such as `active+clean`
+    id: str = ""
     acting: list[int] = []  # its OSDs, the primary first
 
     @property
@@ -90,6 +92,16 @@ class Observation(Struct):
     groups: list[_PlacementGroup] = []
     disks: list[_OsdDisk] = []
     usage: _Usage | None = None
+
+    def osd_number(self, server_id: str) -> int | None:
+        return next((osd.osd for osd in self.osd_map.osds if osd.uuid == server_id), None)
+
+    def repairable_groups(self, server_id: str) -> set[str]:
+        """The placement groups of a primary OSD that have all their copies, but had a damaged one at the last scrub."""
+        own = self.osd_number(server_id)
+        return {
+            group.id for group in self.groups if {"clean", "inconsistent"} <= group.flags and own in group.acting[:1]
+        }
 
     @property
     def addresses(self) -> set[str]:
@@ -111,7 +123,7 @@ class LagWatch:
         self._laggy_since: dict[int, float] = {}
 
     def stuck_osd(self, seen: Observation, now: float) -> int | None:
-        own = next((osd.osd for osd in seen.osd_map.osds if osd.uuid == self._server_id), None)
+        own = seen.osd_number(self._server_id)
         laggy = (number for number, one in enumerate(seen.groups) if "laggy" in one.flags and own in one.acting[:1])
         self._laggy_since = {number: self._laggy_since.get(number, now) for number in laggy}
         if now - min(self._laggy_since.values(), default=now) < _LAGGY_MAX_S:

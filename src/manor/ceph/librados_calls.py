@@ -80,13 +80,20 @@ class _Calls:
     def _groups(self, pool: int, count: int) -> Iterator[dict[str, Any]]:
         """From their primary OSDs, so they are current and need no manager. One timeout is enough."""
         for group in (f"{pool}.{number:x}" for number in range(count)):
-            query = json.dumps({"prefix": "query", "pgid": group, "format": "json"})
-            status, output, _ = self._cluster.pg_command(group, query, b"")
+            status, output, _ = self._tell_group(group, "query")
             if status:
                 yield {"state": "unknown"}
                 return
             found = json.loads(output)
-            yield {"state": found["state"], "acting": found["acting"]}
+            yield {"id": group, "state": found["state"], "acting": found["acting"]}
+
+    def scrub(self, group: str) -> None:
+        """Make the periodic deep scrub due, which also repairs. Later releases have renamed the command."""
+        if all(self._tell_group(group, name)[0] for name in ("schedule-deep-scrub", "deep_scrub")):
+            sys.exit(f"Ceph refuses to scrub placement group {group}")
+
+    def _tell_group(self, group: str, prefix: str) -> Any:
+        return self._cluster.pg_command(group, json.dumps({"prefix": prefix, "pgid": group, "format": "json"}), b"")
 
     def allocate(self, name: str, size: int, capacity: int) -> int:
         """Create or enlarge an image. Returns how many bytes the pool lacks for that."""

@@ -71,6 +71,9 @@ class Pool:
                 f"volume; run `ceph config set mon mon_osd_blocklist_default_expire {10 * YEAR_S}` there"
             )
 
+    def scrub(self, group: str) -> None:
+        self._call("scrub", group=group)
+
     def images(self) -> dict[str, int]:
         return dict(self._call("images"))
 

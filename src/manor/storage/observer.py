@@ -11,12 +11,14 @@ import msgspec
 from manor.ceph.firewall import apply_firewall
 from manor.ceph.health import LagWatch, judge_pool
 from manor.ceph.pool import Pool
+from manor.ceph.programs import StorageError
 from manor.config.errors import ManorError
 from manor.volumes.replication import PoolHealth
 
 log = logging.getLogger(__name__)
 
 _OBSERVE_EVERY_S: Final = 10.0
+_OBSERVE_DEGRADED_EVERY_S: Final = 4.0  # a failover may be waiting for it
 _FIREWALL_EVERY_S: Final = 60.0
 
 
@@ -26,7 +28,9 @@ class Observer:
         self._pool = pool
         self._config = pool.config
         server = pool.config.servers.get(pool.config.node)
-        self._lag = LagWatch("" if server is None else server.id)
+        self._server_id = "" if server is None else server.id
+        self._lag = LagWatch(self._server_id)
+        self._scrubbed: set[str] = set()
 
     def run(self) -> None:
         is_reporting = self._config.node in self._config.observers
@@ -36,7 +40,12 @@ class Observer:
             except (ManorError, OSError, msgspec.ValidationError) as error:
                 health = PoolHealth(error=str(error))
             self.health = health if is_reporting else None
-            time.sleep(_OBSERVE_EVERY_S if is_reporting else _FIREWALL_EVERY_S)
+            time.sleep(self._pause_s())
+
+    def _pause_s(self) -> float:
+        if self.health is None:
+            return _FIREWALL_EVERY_S
+        return _OBSERVE_EVERY_S if self.health.is_clean else _OBSERVE_DEGRADED_EVERY_S
 
     def _check_own(self) -> PoolHealth | None:
         apply_firewall(self._config)
@@ -46,7 +55,18 @@ class Observer:
         if (osd := self._lag.stuck_osd(seen, time.monotonic())) is not None:
             log.warning("a placement group stays laggy, so osd.%d peers again", osd)
             self._pool.monitor("osd down", ids=[str(osd)])  # it keeps running, and rejoins at once
+        self._scrub_once(seen.repairable_groups(self._server_id))
         return judge_pool(self._config, seen)
+
+    def _scrub_once(self, groups: set[str]) -> None:
+        """After a bad disk was replaced, they would count as damaged until Ceph's next scrub, days later."""
+        for group in sorted(groups - self._scrubbed):
+            log.warning("placement group %s had a damaged copy, so it is scrubbed again", group)
+            try:
+                self._pool.scrub(group)
+            except StorageError as error:
+                log.error("%s", error)
+        self._scrubbed = groups
 
     def _check_external(self) -> PoolHealth:
         seen = self._pool.observe()

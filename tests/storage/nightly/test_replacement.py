@@ -1,12 +1,14 @@
 """Storage on block devices, the replacement of a disk and of a dead node, and a second cluster as a client."""
 
 import contextlib
+import json
 import subprocess
 
 import pytest
 
+from manor.demo.wait import wait_until
 from tests.storage.nodes import loop_device, plug_in
-from tests.storage.testbed import StorageBed, open_testbed
+from tests.storage.testbed import WAIT_S, StorageBed, open_testbed
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -64,10 +66,31 @@ def test_another_cluster_connects_only_with_a_lasting_fence(bed, tmp_path):
     bed.wait_until_healthy()
 
 
+def damage_copy(bed, node):
+    """With read errors in one placement group, which Ceph may not repair by itself, as when they are many."""
+    osd = "osd." + bed.cluster.file(node, "/var/lib/manor-ceph/osd.env").read_text().strip().removeprefix("ID=")
+    bed.cluster.run(node, "rados", "--conf=/etc/manor/ceph/ceph.conf", "--pool=manor", "put", "bad", "/etc/passwd")
+    bed.ceph(node, "tell", "osd.*", "config", "set", "osd_scrub_auto_repair_num_errors", "0")
+    bed.ceph(node, "tell", osd, "config", "set", "bluestore_debug_inject_read_err", "true")
+    bed.ceph(node, "tell", osd, "injectdataerr", "manor", "bad")
+    group = json.loads(bed.ceph(node, "osd", "map", "manor", "bad", "--format=json"))["pgid"]
+    scrub = f"from manor.ceph import config, pool; pool.Pool(config.read_config()).scrub({group!r})"
+    bed.cluster.run(node, "/usr/lib/manor/bin/python3", "-c", scrub)
+
+    def is_damaged():
+        return "inconsistent" in json.loads(bed.ceph(node, "tell", group, "query"))["state"]
+
+    wait_until("the scrub", is_damaged, within_s=WAIT_S)
+
+
 def test_the_data_survives_on_a_new_disk_and_a_new_node_alone(bed):
     with bed.traffic.running():
         bed.check()
         assert "--rebuild node2" in bed.manor("storage", "enable", "--device=node2:/dev/sdc", "--yes", status=1)
+        damage_copy(bed, "node2")
+        bed.wait_for_problem("storage_degraded")
+        bed.cluster.run("node2", "systemctl", "stop", "manor-ceph-osd")
+        bed.wait_for_problem("storage_degraded", nodes=["node2"])
         bed.manor("storage", "enable", "--rebuild=node2", "--device=/dev/sdc", "--yes")
         bed.check()
 

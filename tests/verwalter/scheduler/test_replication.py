@@ -136,6 +136,24 @@ def test_it_leaves_a_node_that_seems_alive_only_if_ceph_has_lost_it_too(
     assert (agents.pin.host != before.host) == moves
 
 
+def test_a_holder_that_has_lost_ceph_gets_less_time_than_one_that_is_taking_over(play, agents):
+    agents.deploy(data=REPLICATED)
+    before = agents.pin
+
+    def edit(document):
+        for node in document["nodes"].values():
+            node["report"]["storage"]["pool"]["unmapped"] = [before.replication.image]
+
+    edit_input(play, edit)
+    agents.failing = dict.fromkeys(play.machines, "Ceph has not responded")
+    play.round()
+    failed_at = play.now
+    after(play, 1)
+    first, second, *_ = (arrival.generation for arrival in agents.pin.arrivals if arrival.generation > failed_at)
+    assert first - failed_at < 10_000
+    assert second - first >= 20_000
+
+
 def test_a_minority_moves_nothing(play, agents):
     agents.deploy(data=REPLICATED)
     host = agents.pin.host

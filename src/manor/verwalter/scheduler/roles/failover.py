@@ -26,6 +26,8 @@ from manor.volumes.pin import VolumePin
 from manor.volumes.transitions import hand_over
 
 FAILING_MAX_MS: Final = 20_000
+_LOST_MAX_MS: Final = 5_000  # if Ceph has lost its client too, which has taken long already
+_TAKEOVER_MS: Final = 40_000  # so long after a move, it is no surprise that Ceph has no client
 _REPORT_OVERDUE_MS: Final = 20_000  # a node that is only idle reports at the next schedule, which this causes
 
 _User = tuple[RoleRound, str, Setup]
@@ -70,16 +72,28 @@ class Failover(ReplicationRound):
         assert pin.replication is not None
         since = (pin.replication.failing_ts or self.now) if self._is_failing(pin) else None
         self._note(key, failing_ts=since)
-        if since is not None:
-            self.wake(since + FAILING_MAX_MS)
+        if (give_up_at := self._give_up_at(self.pins[key])) is not None:
+            self.wake(give_up_at)
+
+    def _give_up_at(self, pin: VolumePin) -> int | None:
+        if pin.replication is None or (since := pin.replication.failing_ts) is None:
+            return None
+        is_lost = self.now >= pin.ts + _TAKEOVER_MS and self._is_unmapped(pin)
+        return since + (_LOST_MAX_MS if is_lost else FAILING_MAX_MS)
+
+    def _is_unmapped(self, pin: VolumePin) -> bool:
+        """As the other nodes see it."""
+        assert pin.replication is not None
+        return all(
+            pin.replication.image in pool.unmapped for host, pool in self.working_pools.items() if host != pin.host
+        )
 
     def _is_failing(self, pin: VolumePin) -> bool:
         """Whether its node cannot attach it, although another node probably could."""
         node = self.nodes.get(pin.host)
-        pools = [pool for host, pool in self.working_pools.items() if host != pin.host]
-        if node is None or pin.replication is None or not pools:
+        if node is None or not self.working_pools.keys() - {pin.host}:
             return False
-        if all(pin.replication.image in pool.unmapped for pool in pools):
+        if self._is_unmapped(pin):
             overdue_at = node.reported_ts + _REPORT_OVERDUE_MS
             if self.now >= overdue_at:  # a node that can only send counts as alive, and its last report stays
                 return True
@@ -99,8 +113,8 @@ class Failover(ReplicationRound):
         if node.mode == "maintenance":
             return ""
         pins = [self.pins[key] for key in keys]
-        failing = (pin.replication.failing_ts for pin in pins if pin.replication and pin.host == host)
-        if any(since is not None and self.now >= since + FAILING_MAX_MS for since in failing):
+        deadlines = (self._give_up_at(pin) for pin in pins if pin.host == host)
+        if any(deadline is not None and self.now >= deadline for deadline in deadlines):
             return f"{host} cannot attach it"
         is_busy = any(pin.lock or held_by(node, pin).is_busy for pin in pins) or any(key in self.in_use for key in keys)
         if node.mode == "drain" and node.state == "alive" and node.reported and (node.leaves_at_once or not is_busy):
