@@ -98,6 +98,17 @@ def test_out_of_an_image(tmp_path, step):
         require_live(converting.root)
 
 
+def test_only_the_loss_of_the_node_that_retired_an_image_revives_it(tmp_path):
+    converting = new_conversion(tmp_path)
+    converting.switch_in(has_existed=True)
+    converting.switch_out()
+    for lost_on in ("", "node2", "node1"):
+        with pytest.raises(StorageError, match="manor node forget node1"):
+            require_live(converting.root)
+        converting.revive(lost_on)
+    require_live(converting.root)
+
+
 def test_a_volume_that_is_missing_does_not_become_an_empty_image(tmp_path):
     converting = new_conversion(tmp_path)
     converting.local.path.rename(tmp_path / "elsewhere")

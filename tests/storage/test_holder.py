@@ -8,9 +8,11 @@ from unittest import mock
 import pytest
 
 from manor.ceph.programs import StorageError
+from manor.config.errors import ManorError
 from manor.demo.wait import wait_until
 from manor.storage import holder
 from manor.storage.attachment import Attachment
+from manor.transfer.sealed_copy import SealedCopy
 from manor.verwalter.volume_files import Volume
 from manor.volumes.replication import Assignment, Replication, Stage
 
@@ -31,12 +33,12 @@ def image(tmp_path, monkeypatch):
 
 
 @contextlib.contextmanager
-def holding(image, stage, mappings=("/dev/rbd0",)):
+def holding(image, stage, mappings=("/dev/rbd0",), swap=""):
     pool = mock.Mock(config=SimpleNamespace(node="a"), mapped=dict, images=dict)
     pool.map.side_effect = mappings
     node = holder.Holder(pool, IMAGE, lambda key: Volume(image.root.parent / "volumes" / key))
     node.assignment = Assignment(
-        replication=Replication(image=IMAGE, size=1, stage=stage), generation=1, has_existed=False
+        replication=Replication(image=IMAGE, size=1, stage=stage), generation=1, has_existed=False, swap=swap
     )
     thread = threading.Thread(target=node.run, daemon=True)
     thread.start()
@@ -59,3 +61,39 @@ def test_a_failed_mapping_is_tried_again(image):
     (image.root / "complete").touch()
     with holding(image, Stage.LIVE, mappings=[StorageError("map failed"), "/dev/rbd0"]) as node:
         assert (node.report().is_mapped, node.report().error) == (True, "")
+
+
+@pytest.fixture
+def volume(image, monkeypatch):
+    (image.root / "complete").touch()
+    (path := image.root / "shop/data").mkdir(parents=True)
+    (path / "rows").write_text("old")
+    monkeypatch.setattr(holder, "attached_path", lambda key: path)
+    monkeypatch.setattr("manor.verwalter.volume_files.sync_file_system", lambda path: None)
+    return Volume(path)
+
+
+def seal(volume, operation):
+    with volume.staging("transfer") as data:
+        (data / "rows").write_text(operation)
+    return SealedCopy(volume, operation).seal("transfer")
+
+
+@pytest.mark.parametrize("was_exchanged", [False, True])
+def test_it_finishes_the_swap_of_a_node_that_has_died(image, volume, was_exchanged):
+    inode = seal(volume, "restore")
+    if was_exchanged:
+        SealedCopy(volume, "restore")._exchange(inode)
+    for _ in range(2):
+        with holding(image, Stage.LIVE, swap="restore") as node:
+            wait_until("the swap", lambda: node.report().swapped == "restore", within_s=60)
+        assert (volume.path / "rows").read_text() == "restore"
+        assert [file.read_text() for file in image.root.glob("shop/.replaced/*/rows")] == ["old"]
+
+
+def test_no_swap_is_resumed_over_a_later_one(volume):
+    seal(volume, "first")
+    seal(volume, "second")
+    with pytest.raises(ManorError, match="a later restore"):
+        SealedCopy(volume, "first").resume_swap()
+    assert (volume.path / "rows").read_text() == "old"

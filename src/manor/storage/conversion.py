@@ -28,7 +28,10 @@ def require_live(root: Path) -> None:
     """Check that a mounted image has the volume's last write."""
     if (root / "retired").exists():
         node = (root / "retired").read_text()
-        raise StorageError(f"its data has moved to the disk of {node}; deploy it with `replicated: false`")
+        raise StorageError(
+            f"its data has moved to the disk of {node}; deploy it with `replicated: false`, "
+            f"and start {node} or give it up with `manor node forget {node}`"
+        )
     if not (root / "complete").exists():
         raise StorageError("its image was never filled; delete the volume, and restore a backup")
 
@@ -81,8 +84,16 @@ class Conversion:
 
     @property
     def is_retired_here(self) -> bool:
+        return self._is_retired_by(self.node)
+
+    def _is_retired_by(self, node: str) -> bool:
         marker = self.root / "retired"
-        return marker.exists() and marker.read_text() == self.node
+        return marker.exists() and marker.read_text() == node
+
+    def revive(self, lost_on: str) -> None:
+        """Serve the image again if the node that has retired it is gone for good."""
+        if self._is_retired_by(lost_on):
+            (self.root / "retired").unlink()
 
     def copy_in(self) -> None:
         if not self.local.path.exists():

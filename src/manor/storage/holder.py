@@ -16,6 +16,7 @@ from manor.ceph.programs import StorageError
 from manor.config.errors import ManorError
 from manor.storage.attachment import Attachment
 from manor.storage.conversion import Conversion, discard_copy_out, end_first_start, is_new, require_live, unhide
+from manor.transfer.sealed_copy import SealedCopy
 from manor.verwalter.volume_files import Volume
 from manor.volumes.attached import attached_path
 from manor.volumes.coordinator import STOP_WITHIN_MS
@@ -84,6 +85,8 @@ class Holder:
                 if not self._progress.is_done and time.monotonic() >= self._retry_at:
                     self._carry_out(assignment)
                     self._progress = HeldVolume(generation=generation, is_done=True)
+                if self._progress.is_done and assignment.swap not in ("", self._progress.swapped):
+                    self._resume_swap(assignment.swap)
             except (ManorError, OSError) as error:
                 self._fail(str(error))
                 time.sleep(_RETRY_S)
@@ -116,12 +119,24 @@ class Holder:
                 self._allocate(assignment.replication.size)
                 self._attach().fill_device()
             case Stage.COPYING_OUT:
-                self._copy_out()
+                self._copy_out(assignment.replication.lost_on)
             case Stage.SWITCHING_OUT:
                 self._release()  # the kernel refuses that until every user has gone
                 self._conversion(self._attach()).switch_out()
             case _:
                 raise StorageError("manor on this node is too old; run `manor setup`")
+
+    def _resume_swap(self, operation: str) -> None:
+        """A failure leaves the volume attached, so that the operator can repeat the restore."""
+        volume = Volume(attached_path(self._key))
+        try:
+            with volume.locked(wait=False):
+                kept = SealedCopy(volume, operation).resume_swap()
+        except (ManorError, OSError) as error:
+            log.error("%s: cannot finish its restore or load: %s", self._key, error)
+            time.sleep(_RETRY_S)
+        else:
+            self._progress = replace(self._progress, swapped=operation, kept=str(kept or ""))
 
     def _conversion(self, attachment: Attachment) -> Conversion:
         local = self._find_local(self._key)
@@ -137,8 +152,9 @@ class Holder:
         attachment.publish(sync=sync)
         log.info("%s: attached%s", self._key, "" if sync else ", without `sync` for its first start")
 
-    def _copy_out(self) -> None:
+    def _copy_out(self, lost_on: str) -> None:
         conversion = self._conversion(self._attach())
+        conversion.revive(lost_on)
         if not conversion.is_retired_here:
             self._serve()
             self._retry_at = time.monotonic() + _RETRY_COPY_S

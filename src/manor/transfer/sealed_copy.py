@@ -1,7 +1,8 @@
 """Staged content that an operation has promised to swap in. Each step can be repeated after a power loss.
 
 It is in `.incoming/NAME/sealed.ID`, where no other command overwrites it. The swap exchanges two directories, so
-the inode in the worker's journal tells whether that has happened.
+the inode in the worker's journal tells whether that has happened. A record beside it has the inode too, for the next
+node of a replicated volume.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pathlib import Path
 
 from manor.config.errors import ManorError
 from manor.kernel.file_systems import exchange
-from manor.kernel.files import locked_directory, remove_tree, sync_directory
+from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
 from manor.verwalter.volume_files import Volume
 from manor.volumes.presence import Label, remove_label, write_label
 
@@ -33,6 +34,11 @@ class SealedCopy:
     def _path(self) -> Path:
         return self._staging / f"sealed.{self.operation}"
 
+    @property
+    def _record(self) -> Path:
+        """One for all operations, so that none is resumed over a later one."""
+        return self._staging / "last-sealed"
+
     def seal(self, transfer: str) -> int:
         """Take over what a transfer has staged, and return its inode."""
         self.volume.require_unused()
@@ -43,8 +49,10 @@ class SealedCopy:
                 self._rehearse()
             (self._staging / "complete").unlink()
             (self._staging / "data").rename(self._path)
+            inode = self._path.stat().st_ino
+            write_whole(self._record, f"{self.operation} {inode}".encode(), durable=True)
             sync_directory(self._staging)
-        return self._path.stat().st_ino
+        return inode
 
     def _rehearse(self) -> None:
         """Fail now if the swap would, as on NFS, which cannot exchange directories."""
@@ -58,6 +66,19 @@ class SealedCopy:
 
     def swap(self, inode: int, label: Label) -> Path | None:
         """Make it the volume. Returns where the previous content is now, if there was any."""
+        self._exchange(inode)
+        write_label(self.volume.path, label)
+        return self._keep_previous()
+
+    def resume_swap(self) -> Path | None:
+        """Like `swap`, without the worker's journal."""
+        operation, _, inode = self._record.read_text().partition(" ")
+        if operation != self.operation:
+            raise ManorError("a later restore or load has begun")
+        self._exchange(int(inode))
+        return self._keep_previous()
+
+    def _exchange(self, inode: int) -> None:
         live = self.volume.path
         if _inode(self._path) == inode:
             self.volume.require_unused()
@@ -66,8 +87,6 @@ class SealedCopy:
             sync_directory(live.parent)
         elif _inode(live) != inode:
             raise ManorError(f"the new content of {live} is gone; mount its disk, or restore it again")
-        write_label(live, label)
-        return self._keep_previous()
 
     def discard(self, inode: int | None) -> None:
         """Delete what was not swapped in. Without `inode`, no swap can have begun."""

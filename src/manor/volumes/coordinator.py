@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
@@ -39,6 +39,7 @@ class Coordinator:
     up_to_date: Collection[str]  # the nodes that have stored the previous schedule
     members: int
     is_lost: Callable[[str], bool]
+    resumed: Mapping[str, Progress] = field(default_factory=dict)  # by replicated volume: swaps without a worker
 
     def submit(self, id: str, operation: Operation) -> None:
         fresh = Operation(reason=operation.reason[:100], steps=operation.steps, request=operation.request)
@@ -195,7 +196,8 @@ class Coordinator:
 
     def _note_swaps(self) -> None:
         for key, pin in self.pins.items():
-            if not pin.swap or (progress := self._progress_of(pin.host, pin.swap)).stage < Stage.SWAPPED:
+            progress = self.resumed.get(key) or self._progress_of(pin.host, pin.swap)
+            if not pin.swap or progress.stage < Stage.SWAPPED:
                 continue
             self.pins[key] = advance(pin, Event.SWAPPED)
             if (operation := self.operations.get(pin.swap)) is not None:

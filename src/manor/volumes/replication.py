@@ -52,6 +52,8 @@ class Replication(_Record, frozen=True, kw_only=True):
     error: str = ""  # why the last stage was given up
     obstacle: str = ""  # why no other node could take over
     failing_ts: int | None = None  # since when its node fails to attach it
+    copied_to: str = ""  # the last node that began to switch it to its disk, and may have retired the image
+    lost_on: str = ""  # that node, once it is forgotten: the image is then the newest copy after all
 
     @property
     def is_local(self) -> bool:
@@ -79,6 +81,7 @@ class Assignment(_Record, frozen=True, kw_only=True):
     replication: Replication
     generation: int
     has_existed: bool
+    swap: str = ""  # a committed restore or load whose worker has not finished it
 
 
 class HeldVolume(_Record, frozen=True, kw_only=True):
@@ -93,6 +96,8 @@ class HeldVolume(_Record, frozen=True, kw_only=True):
     is_busy: bool = False  # with a backup or an upload
     size: int = 0
     used_percent: int = 0  # of its space or inodes, rounded down to a multiple of 5
+    swapped: str = ""  # `Assignment.swap`, once that is done
+    kept: str = ""  # the directory with the content from before that
 
 
 class PoolHealth(_Record, frozen=True, kw_only=True):

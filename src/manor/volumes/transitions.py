@@ -83,13 +83,13 @@ def begin_generation(pin: VolumePin, event: Event, host: str, now: int) -> Volum
     if host != pin.host:
         arrivals = [*arrivals, Arrival(host=host, generation=generation)][-_ARRIVALS_MAX:]
         # A conversion ends with its node's copy.
-        kept = replace(pin.replication, failing_ts=None) if pin.replication and pin.is_movable else None
+        kept = replace(pin.replication, failing_ts=None, error="") if pin.replication and pin.is_movable else None
         pin = replace(pin, replication=kept)
     return replace(advance(pin, event), host=host, ts=generation, arrivals=arrivals, empty_on=[], oldest_copy=0)
 
 
 def hand_over(pin: VolumePin, host: str, now: int) -> VolumePin:
-    """Give a replicated volume to another node. If its swap is unfinished, its users wait for another restore."""
+    """Give a replicated volume to another node, which also finishes a swap."""
     moved = begin_generation(pin, Event.MOVED, host, now)
     return advance(moved, Event.COMMITTED, pin.swap) if pin.swap else moved
 

@@ -3,6 +3,8 @@
 import contextlib
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -31,17 +33,21 @@ def bed(deployed):
         yield deployed
 
 
+def edit_code(bed, node, module, before, after):
+    (file,) = (bed.cluster.spec(node).disk / "usr/lib/manor").glob(f"lib/**/manor/{module}.py")
+    assert before in file.read_text()
+    file.write_text(file.read_text().replace(before, after))
+    for cached in file.parent.glob(f"__pycache__/{file.stem}.*"):
+        cached.unlink()
+
+
 @contextlib.contextmanager
 def planted(bed, module, old, new):
     """Change the nodes' code, and attach the volume again."""
 
     def edit(before, after):
         for node in bed.cluster.names:
-            (file,) = (bed.cluster.spec(node).disk / "usr/lib/manor").glob(f"lib/**/manor/{module}.py")
-            assert before in file.read_text()
-            file.write_text(file.read_text().replace(before, after))
-            for cached in file.parent.glob(f"__pycache__/{file.stem}.*"):
-                cached.unlink()
+            edit_code(bed, node, module, before, after)
             bed.cluster.run(node, "systemctl", "restart", "manor-storage")
 
     edit(old, new)
@@ -109,6 +115,45 @@ def test_a_full_pool_is_a_problem_and_loses_nothing(bed):
         bed.wait_for_problem("storage_full", severity="critical")
         bed.wait_for_problem("storage_unavailable", message="replicated storage is unavailable: the pool is full")
     bed.check()
+
+
+@contextlib.contextmanager
+def dying_before(bed, module, line, command):
+    """The holder loses power when a command has brought it to a line of a method."""
+    stall = f'open("/run/stalled", "w"); __import__("time").sleep(600); {line}'
+    with ThreadPoolExecutor(1) as pool:
+        node = bed.holder()
+        edit_code(bed, node, module, line, stall)
+        bed.cluster.run(node, "systemctl", "restart", "manor-storage")
+        pool.submit(command)  # its result depends on the node that it talks to
+        wait_until("that line", bed.cluster.file(node, "/run/stalled").exists, within_s=WAIT_S)
+        with bed.powered_off(node):
+            edit_code(bed, node, module, stall, line)
+            yield node
+
+
+def test_the_next_node_finishes_a_committed_load(deployed, tmp_path):
+    bed = deployed
+    bed.wait_until_healthy()
+    bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz")
+    bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
+    load = partial(bed.manor, "volumes", "load", "files", tmp_path / "files.tar.gz")
+    with dying_before(bed, "transfer/sealed_copy", "remove_label(live)", load) as node:
+        assert bed.traffic.lost(bed.cluster.address(bed.others(node)[0])) == [bed.traffic.acknowledged.pop()]
+        assert "to go back" in bed.manor("volumes", "wait", "files")
+
+
+@pytest.mark.parametrize(("line", "fails_over"), [("self.copy_out(final=True)", True), ("remove_label(self", False)])
+def test_a_node_dies_while_the_volume_switches_to_its_disk(bed, line, fails_over):
+    with dying_before(bed, "storage/conversion", line, partial(bed.deploy, {"replicated": False})) as node:
+        if fails_over:
+            bed.check()
+        else:
+            wait_until("the refusal", lambda: f"the disk of {node}" in bed.storage().volumes[0].error, within_s=WAIT_S)
+    wait_until("the conversion", lambda: not bed.storage().volumes, within_s=WAIT_S)
+    bed.check()
+    bed.wait_until_healthy()
+    bed.deploy()
 
 
 def test_without_sync_the_invariant_finds_lost_writes(bed):

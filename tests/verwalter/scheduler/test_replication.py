@@ -18,6 +18,8 @@ class Agents:
         self.play = play
         self.failing = {}  # a host or a stage -> its error
         self.is_busy = False
+        self.slow_stage = None
+        self.swapped = ""
         self.disks = {host: set() for host in play.machines}
         self.images = {}
         self._releases = 0
@@ -63,6 +65,8 @@ class Agents:
         wanted = pin.replication
         if error := self.failing.get(host) or self.failing.get(wanted.stage):
             return HeldVolume(generation=pin.generation, error=error)
+        if wanted.stage == self.slow_stage:
+            return HeldVolume(generation=pin.generation)
         if wanted.stage in (Stage.SWITCHING_IN, Stage.SWITCHING_OUT, Stage.GROWING):
             assert not self.hosts(), "its users still run"
             (self.disks[host].add if wanted.stage == Stage.SWITCHING_OUT else self.disks[host].discard)(name)
@@ -75,6 +79,7 @@ class Agents:
             exists=wanted.is_served,
             is_busy=self.is_busy,
             size=wanted.size,
+            swapped=self.swapped,
         )
 
 
@@ -259,6 +264,47 @@ def test_a_half_copied_image_is_not_taken_over(play, agents):
     agents.kill(host)
     assert role(after(play, 3))["volume_waits"]["db"]["cause"] == "node_dead"
     assert (agents.pin.host, agents.hosts()) == (host, [])
+
+
+def kill_while_switching_out(agents):
+    agents.deploy(data=REPLICATED)
+    agents.slow_stage = Stage.SWITCHING_OUT
+    agents.deploy(data={"replicated": False})
+    host = agents.pin.host
+    agents.kill(host)
+    return host
+
+
+def test_it_fails_over_while_it_switches_to_a_disk(play, agents):
+    host = kill_while_switching_out(agents)
+    after(play, 1)
+    agents.slow_stage = None
+    after(play, 2)
+    assert agents.hosts() == [agents.pin.host] != [host]
+    assert (agents.pin.replication, agents.disks[agents.pin.host]) == (None, {"data"})
+
+
+def test_a_retired_image_is_revived_only_once_its_node_is_forgotten(play, agents):
+    host = kill_while_switching_out(agents)
+    agents.failing[Stage.COPYING_OUT] = "it is retired"
+    after(play, 2)
+    assert (agents.pin.replication.lost_on, agents.hosts()) == ("", [])
+    assert answer_to(play, role="_cluster", action="forget_node", node=host)["ok"]
+    after(play, 1)
+    assert agents.pin.replication.lost_on == host
+
+
+def test_its_users_wait_until_the_next_node_has_finished_a_swap(play, agents):
+    agents.deploy(data=REPLICATED)
+    host = agents.pin.host
+    play.schedule["state"]["_cluster"]["volumes"]["site/data"] |= {"swap": "a" * 16, "exists": False, "arriving": True}
+    agents.kill(host)
+    agents.swapped = "b" * 16
+    after(play, 2)
+    assert agents.hosts() == []
+    agents.swapped = "a" * 16
+    after(play, 1)
+    assert agents.hosts() == [agents.pin.host] != [host]
 
 
 def test_an_abandoned_volume_is_lost_and_not_created_again(play, agents):

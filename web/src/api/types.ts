@@ -317,6 +317,8 @@ export type HeldVolume = {
   is_busy?: boolean
   size?: number
   used_percent?: number
+  swapped?: string
+  kept?: string
 }
 
 export type ImageSource = {

@@ -92,10 +92,14 @@ def _describe(
     if current is None:
         return ReplicatedVolume(name=key, node=pin.host, pending="waiting to be replicated", error=node_error)
     held = HeldVolume() if report is None else report.held.get(current.image, HeldVolume())
-    error = (held.error if held.generation == pin.generation else "") or current.error or node_error
+    given_up = current.error and f"{current.error}; it is tried again within five minutes"
+    error = (held.error if held.generation == pin.generation else "") or given_up or node_error
     pending = ""
     if current.stage != Stage.LIVE or not (held.is_usable and held.is_done and held.generation == pin.generation):
         pending = current.activity
+    elif pin.swap and pin.lock is None:
+        pending = "waiting for the end of a restore or a load"
+        error = "its node failed during that; if this lasts, repeat it"
     elif not wanted.replicated:
         pending = "waiting to be copied to its node's disk"
     elif (growth := (wanted.size or 0) - current.size) > 0:

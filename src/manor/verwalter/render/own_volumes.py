@@ -43,7 +43,12 @@ class OwnVolumesWriter:
             oldest_copies={key: pin.oldest_copy for key, pin in pins.items()},
             replicated=replicated,
             assignments=[
-                Assignment(replication=pin.replication, generation=pin.generation, has_existed=pin.has_existed)
+                Assignment(
+                    replication=pin.replication,
+                    generation=pin.generation,
+                    has_existed=pin.has_existed,
+                    swap=pin.swap if pin.lock is None else "",
+                )
                 for pin in pins.values()
                 if pin.replication is not None
             ],

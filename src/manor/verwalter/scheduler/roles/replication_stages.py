@@ -29,18 +29,22 @@ class ReplicationStages(ReplicationRound):
             f"{one.sandbox}/{name}": options for one in self.rounds for name, options in one.role.volumes.items()
         }
         for key, pin in self.pins.items():
-            node = self.nodes.get(pin.host)
-            if node is None or node.state != "alive" or not node.reported or key in self.in_operation:
-                continue
-            if pin.lock is not None or pin.state in (State.CHOSEN, State.SWAPPING, State.AWAITING_DUMP):
-                continue
-            if pin.replication is None:
-                following = self._begin(key, pin, declared.get(key))
-            else:
-                following = self._continue(key, pin, pin.replication, declared.get(key))
+            following = self._following(key, pin, declared.get(key))
             if following != pin.replication:
                 self.pins[key] = with_replication(pin, following, self.now)
                 self.say(f"volume {key} is {_describe(following)}")
+
+    def _following(self, key: str, pin: VolumePin, wanted: VolumeOptions | None) -> Replication | None:
+        current = pin.replication
+        node = self.nodes.get(pin.host)
+        is_unsettled = pin.state in (State.CHOSEN, State.SWAPPING, State.AWAITING_DUMP)
+        if is_unsettled or pin.lock is not None or key in self.in_operation:
+            return current
+        if current is not None and current.stage == Stage.SWITCHING_OUT and (node is None or node.state == "dead"):
+            return _enter(current, Stage.COPYING_OUT)  # it fails over, unless the image says that it is too late
+        if node is None or node.state != "alive" or not node.reported:
+            return current
+        return self._begin(key, pin, wanted) if current is None else self._continue(key, pin, current, wanted)
 
     def _begin(self, key: str, pin: VolumePin, wanted: VolumeOptions | None) -> Replication | None:
         if wanted is None or not wanted.replicated:
@@ -94,10 +98,12 @@ class ReplicationStages(ReplicationRound):
                 return _enter(current, Stage.COPYING_OUT)
             case Stage.LIVE if held.is_usable and self._can_grow(current, size) and self._may_stop(key, pin, held):
                 return replace(_enter(current, Stage.GROWING), size=size, previous_size=current.size)
+            case Stage.COPYING_OUT if current.copied_to not in self.nodes and current.copied_to != current.lost_on:
+                return replace(current, lost_on=current.copied_to)
             case Stage.COPYING_OUT if not wants_out and held.is_usable:
                 return _enter(current, Stage.LIVE)
             case Stage.COPYING_OUT if held.is_done and self._may_switch(key, pin, held):
-                return _enter(current, Stage.SWITCHING_OUT)
+                return replace(_enter(current, Stage.SWITCHING_OUT), copied_to=pin.host, lost_on="")
             case Stage.SWITCHING_OUT if held.error:
                 return _enter(current, Stage.COPYING_OUT, held.error)
             case Stage.SWITCHING_OUT if held.is_done:

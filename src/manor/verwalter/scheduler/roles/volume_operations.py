@@ -13,10 +13,10 @@ import msgspec
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
 from manor.verwalter.scheduler.roles.state import ClusterState
-from manor.verwalter.scheduler.roles.volume_copies import has_copy
+from manor.verwalter.scheduler.roles.volume_copies import has_copy, held_by
 from manor.volumes.coordinator import Coordinator
-from manor.volumes.operation import Operation, OperationId, Phase, Progress, running_on
-from manor.volumes.pin import State
+from manor.volumes.operation import Operation, OperationId, Phase, Progress, Stage, running_on
+from manor.volumes.pin import State, VolumePin
 
 ACTIONS: Final = ("start_volume_operation", "cancel_volume_operation")
 _WHILE_COPYING_MS: Final = 10_000  # a node's report starts a round earlier
@@ -46,7 +46,17 @@ def make_coordinator(
         up_to_date=up_to_date,
         members=members,
         is_lost=is_lost,
+        resumed=_resumed_swaps(cluster.volumes, nodes),
     )
+
+
+def _resumed_swaps(pins: Mapping[str, VolumePin], nodes: Mapping[str, Node]) -> dict[str, Progress]:
+    reports = {key: held_by(nodes[pin.host], pin) for key, pin in pins.items() if pin.swap and pin.host in nodes}
+    return {
+        key: Progress(stage=Stage.SWAPPED, kept={key: held.kept} if held.kept else {})
+        for key, held in reports.items()
+        if held.swapped == pins[key].swap
+    }
 
 
 def require_idle(volumes: Collection[str], operations: Mapping[str, Operation]) -> None:

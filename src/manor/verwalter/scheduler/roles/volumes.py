@@ -63,7 +63,7 @@ def _unavailable(this: RoleRound, name: str) -> Location | None:
     if unattached := _why_not_attached(pin, this.nodes.get(pin.host)):
         return waiting("locked", unattached)  # older nodes reject a new cause
     if pin.is_movable and pin.state is State.SWAPPING:
-        return waiting("gone", "was being restored or loaded when its node failed; repeat that")
+        return waiting("gone", "was being restored or loaded when its node failed; if this lasts, repeat that")
     if pin.host in this.nodes and this.nodes[pin.host].state == "dead":  # its last report may predate a move
         return waiting("node_dead", f"is on {pin.host}, which is dead; wait for it, or restore a backup elsewhere")
     if pin.host not in this.nodes:
