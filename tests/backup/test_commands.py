@@ -74,3 +74,8 @@ def test_a_stored_backup_travels_from_the_node_that_has_it(tmp_path, monkeypatch
     Volume(target.target(KEY).path).activate(transfer.id)
     assert (target.target(KEY).path / "note").read_text() == "saved"
     assert not any((target.uploads / KEY).iterdir())
+
+
+def test_a_volume_that_was_deleted_meanwhile_is_an_error_of_its_own():
+    with pytest.raises(ManorError, match="deleted meanwhile"):
+        BackupNodes(SimpleNamespace(pins=dict)).back_up(KEY)

@@ -125,5 +125,7 @@ class BackupNodes:
 
     def back_up(self, key: str) -> Snapshot | None:
         """None if the volume is excluded."""
-        response = self.call(self.transfer.pins()[key].host, Request(operation="back-up", volume=key))
+        if (pin := self.transfer.pins().get(key)) is None:
+            raise ManorError("it was deleted meanwhile")
+        response = self.call(pin.host, Request(operation="back-up", volume=key))
         return next(iter(response.snapshots), None)
