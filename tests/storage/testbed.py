@@ -5,7 +5,7 @@ import json
 import subprocess
 from pathlib import Path
 
-from manor.demo.wait import wait_until
+from manor.demo.wait import WaitTimeout, wait_until
 from manor.deployment.replicated_volumes import fetch_storage
 from manor.kernel import cgroups
 from manor.ports import VERWALTER_PORT
@@ -23,6 +23,9 @@ LEDGER = Path(__file__).with_name("ledger")
 WAIT_S = 300
 SMALL = {"replicated": True, "size": "256m"}
 
+_OSD_STATE = """for query in status dump_blocked_ops dump_pgstate_history; do
+    timeout 10 ceph --format=json --admin-daemon /run/ceph/ceph-osd.*.asok $query 2>&1 || true
+done"""
 _APP = {"image": "oci:images/app", "command": "python /app.py", "init": True, "ports": ["8000:8000"]}
 _CHECK = {"start_period": "5m", "start_interval": "2s"}
 _DATABASES = {
@@ -116,7 +119,12 @@ class StorageBed:
             remotes = [Remote(node, self.cluster.ssh) for node in storage.servers]
             return observe_pool(remotes).is_clean  # the reports may be from before a fault
 
-        wait_until("healthy storage", is_healthy, within_s=WAIT_S)
+        try:
+            wait_until("healthy storage", is_healthy, within_s=WAIT_S)
+        except WaitTimeout:
+            for node in self.cluster.record.running:
+                print(node, self.cluster.run(node, "sh", "-c", _OSD_STATE))
+            raise
 
     def runs_app(self, node):
         """The ids of its processes."""

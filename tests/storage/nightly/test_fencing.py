@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from manor.demo.wait import wait_until
+from manor.volumes.operation import read_operations
 from tests.storage.testbed import WAIT_S, open_testbed
 from tests.storage.traffic import request
 
@@ -139,8 +140,12 @@ def test_the_next_node_finishes_a_committed_load(deployed, tmp_path):
     bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
     load = partial(bed.manor, "volumes", "load", "files", tmp_path / "files.tar.gz")
     with dying_before(bed, "transfer/sealed_copy", "remove_label(live)", load) as node:
-        assert bed.traffic.lost(bed.cluster.address(bed.others(node)[0])) == [bed.traffic.acknowledged.pop()]
-        assert "to go back" in bed.manor("volumes", "wait", "files")
+        survivor = bed.cluster.address(bed.others(node)[0])
+        assert bed.traffic.lost(survivor) == bed.traffic.acknowledged[-1:]
+        assert "a load is complete" in bed.manor("volumes", "wait", "files")
+        (operation,) = read_operations(bed.agent().get("/v1/schedule")["data"]).values()
+        bed.manor("volumes", "load", "files", f"{node}:{operation.kept['ledger/files']}")
+        assert bed.traffic.lost(survivor) == []
 
 
 @pytest.mark.parametrize(("line", "fails_over"), [("self.copy_out(final=True)", True), ("remove_label(self", False)])
