@@ -18,19 +18,19 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # each step has a 
 
 
 def test_what_the_pages_compute() -> None:
-    run("--test", "web/tests/lib.test.ts")
+    run("--test", "web/tests/lib.test.ts", isolated=True)
 
 
 @pytest.mark.alone("browser")
 @pytest.mark.slow
 def test_the_pages_in_a_browser() -> None:
-    run("--test", "web/tests/pages.test.ts")
+    run("--test", "web/tests/pages.test.ts", isolated=True)
 
 
 @pytest.mark.alone("browser")
 @pytest.mark.slow
 def test_the_page_of_a_compose_project() -> None:
-    run("--test", "web/tests/project.test.ts")
+    run("--test", "web/tests/project.test.ts", isolated=True)
 
 
 @pytest.mark.alone("browser")
@@ -72,7 +72,7 @@ def test_the_pages_of_a_cluster_without_verwalter(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.alone("browser")
 def test_the_web_ui_during_an_incident() -> None:
-    run("--test", "web/tests/incident.test.ts")
+    run("--test", "web/tests/incident.test.ts", isolated=True)
 
 
 @pytest.mark.system
