@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from manor.ceph.config import Disk, Server, StorageConfig
-from manor.ceph.health import LagWatch, Observation, judge_pool
+from manor.ceph.health import StallWatch, Observation, judge_pool
 
 CONFIG = StorageConfig(key="", servers={name: Server(address="", id=name, disk=Disk()) for name in "abc"})
 GIB = 1 << 30
@@ -55,9 +55,18 @@ def test_the_smallest_disk_decides_the_capacity():
     assert (health.capacity, health.unallocated) == (79.5 * GIB, 74.5 * GIB)
 
 
-@pytest.mark.parametrize(("node", "expected"), [("a", {}), ("b", {60: 1})])
-def test_only_the_primary_of_a_group_that_stays_laggy_peers_again(node, expected):
-    watch = LagWatch(node)
-    states = {now: "active+clean" if now == 20 else "active+clean+laggy" for now in range(0, 90, 10)}
+@pytest.mark.parametrize(
+    ("node", "state", "expected"),
+    [
+        ("a", "active+clean+laggy", {}),
+        ("b", "active+clean+laggy", {60: 1, 100: 1}),
+        ("b", "peering", {90: 1}),
+        ("b", "activating+degraded", {90: 1}),
+        ("b", "undersized+degraded+peered", {}),  # it waits for a second copy
+    ],
+)
+def test_only_the_primary_of_a_group_that_stays_stuck_peers_again(node, state, expected):
+    watch = StallWatch(node)
+    states = {now: "active+clean" if now == 20 else state for now in range(0, 110, 10)}
     found = {now: watch.stuck_osd(observe(state), now) for now, state in states.items()}
     assert {now: osd for now, osd in found.items() if osd is not None} == expected

@@ -12,7 +12,9 @@ from manor.volumes.replication import COPIES, PoolHealth
 _USABLE_SHARE: Final = 0.8  # Ceph calls an OSD nearly full at 85 %, and stops writes at 95 %
 _METADATA_BYTES: Final = 512 << 20
 _CAPACITY_STEP: Final = 64 << 20  # each change of a report starts a scheduling round
-_LAGGY_MAX_S: Final = 30.0  # longer than Ceph takes to notice a silent replica
+# The states in which a placement group holds its requests, and for how many seconds it may. Ceph notices a silent
+# replica sooner.
+_STALLED_MAX_S: Final = {"laggy": 30.0, "peering": 60.0, "activating": 60.0}
 _FAULTS: Final = frozenset({"inconsistent", "laggy", "stale"})
 _DAMAGED: Final = frozenset({"inconsistent", "failed_repair"})  # a dying disk leaves these until it is replaced
 _SETTLED: Final = _DAMAGED | {"active", "clean", "undersized", "degraded", "scrubbing", "deep", "remapped"}
@@ -96,12 +98,13 @@ class Observation(Struct):
     def osd_number(self, server_id: str) -> int | None:
         return next((osd.osd for osd in self.osd_map.osds if osd.uuid == server_id), None)
 
+    def primary_groups(self, server_id: str) -> list[_PlacementGroup]:
+        own = self.osd_number(server_id)
+        return [group for group in self.groups if own in group.acting[:1]]
+
     def repairable_groups(self, server_id: str) -> set[str]:
         """The placement groups of a primary OSD that have all their copies, but had a damaged one at the last scrub."""
-        own = self.osd_number(server_id)
-        return {
-            group.id for group in self.groups if {"clean", "inconsistent"} <= group.flags and own in group.acting[:1]
-        }
+        return {group.id for group in self.primary_groups(server_id) if {"clean", "inconsistent"} <= group.flags}
 
     @property
     def addresses(self) -> set[str]:
@@ -111,25 +114,30 @@ class Observation(Struct):
         return {endpoint.rpartition(":")[0].strip("[]") for endpoint in endpoints}
 
 
-class LagWatch:
-    """Tells when this node's OSD must peer again.
+class StallWatch:
+    """Tells when this node's OSD must peer again, because a placement group holds its requests for too long.
 
-    After a stall, as under memory pressure, a placement group can stay `laggy` and hold its requests for ever, although
-    all daemons are up (https://github.com/ceph/ceph/pull/71663).
+    That can last for ever while all daemons are up: after memory pressure (https://github.com/ceph/ceph/pull/71663),
+    or if the monitors have missed an OSD's restart.
     """
 
     def __init__(self, server_id: str) -> None:
         self._server_id = server_id
-        self._laggy_since: dict[int, float] = {}
+        self._deadlines: dict[str, float] = {}
+
+    def reset(self) -> None:
+        self._deadlines = {}
 
     def stuck_osd(self, seen: Observation, now: float) -> int | None:
-        own = seen.osd_number(self._server_id)
-        laggy = (number for number, one in enumerate(seen.groups) if "laggy" in one.flags and own in one.acting[:1])
-        self._laggy_since = {number: self._laggy_since.get(number, now) for number in laggy}
-        if now - min(self._laggy_since.values(), default=now) < _LAGGY_MAX_S:
+        deadlines = {}
+        for group in seen.primary_groups(self._server_id):
+            if limits := [limit for state, limit in _STALLED_MAX_S.items() if state in group.flags]:
+                deadlines[group.id] = self._deadlines.get(group.id, now + max(limits))
+        self._deadlines = deadlines
+        if all(now < deadline for deadline in deadlines.values()):
             return None
-        self._laggy_since = {}
-        return own
+        self.reset()
+        return seen.osd_number(self._server_id)
 
 
 def usable_bytes(disk_size: int) -> int:

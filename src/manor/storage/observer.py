@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from manor.ceph.firewall import apply_firewall
-from manor.ceph.health import LagWatch, judge_pool
+from manor.ceph.health import StallWatch, judge_pool
 from manor.ceph.pool import Pool
 from manor.ceph.programs import StorageError
 from manor.config.errors import ManorError
@@ -29,7 +29,7 @@ class Observer:
         self._config = pool.config
         server = pool.config.servers.get(pool.config.node)
         self._server_id = "" if server is None else server.id
-        self._lag = LagWatch(self._server_id)
+        self._stalls = StallWatch(self._server_id)
         self._scrubbed: set[str] = set()
 
     def run(self) -> None:
@@ -39,6 +39,7 @@ class Observer:
                 health = self._check_own() if self._config.servers else self._check_external()
             except (ManorError, OSError, msgspec.ValidationError) as error:
                 health = PoolHealth(error=str(error))
+                self._stalls.reset()  # no group can peer without the monitors
             self.health = health if is_reporting else None
             time.sleep(self._pause_s())
 
@@ -52,8 +53,8 @@ class Observer:
         if self._config.node not in self._config.servers:
             return None
         seen = self._pool.observe()
-        if (osd := self._lag.stuck_osd(seen, time.monotonic())) is not None:
-            log.warning("a placement group stays laggy, so osd.%d peers again", osd)
+        if (osd := self._stalls.stuck_osd(seen, time.monotonic())) is not None:
+            log.warning("a placement group is stuck, so osd.%d peers again", osd)
             self._pool.monitor("osd down", ids=[str(osd)])  # it keeps running, and rejoins at once
         self._scrub_once(seen.repairable_groups(self._server_id))
         return judge_pool(self._config, seen)
