@@ -19,7 +19,7 @@ from manor.backup.databases import Server, shell
 from manor.backup.dumps import listening_addresses
 from manor.backup.model import BackupFailed, Target
 from manor.backup.paused_copy import find_sqlite_files
-from manor.backup.script_prelude import NO_SHELL, UNAVAILABLE
+from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.config.errors import ManorError
 from manor.lithos.formats.state import Record
 

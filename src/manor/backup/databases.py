@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.backup import mongodb_scripts, mysql_scripts, postgres_scripts
 from manor.backup.inside import Ended
 from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed
 from manor.kernel import cgroups
 from manor.lithos.formats.state import Record
+from manor.shell import shell_script
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,20 +32,20 @@ POSTGRES: Final = Server(
     "PostgreSQL",
     "pg_control",
     ("postgres",),
-    dump=postgres_scripts.DUMP,
-    load=postgres_scripts.LOAD,
-    ping=postgres_scripts.PING,
-    check=postgres_scripts.CHECK,
+    dump=shell_script("postgres_dump"),
+    load=shell_script("postgres_load"),
+    ping=shell_script("postgres_ping"),
+    check=shell_script("postgres_check"),
 )
 MYSQL: Final = Server(
     "MariaDB or MySQL",
     "ibdata1",
     ("mariadbd", "mysqld"),
-    dump=mysql_scripts.DUMP,
-    load=mysql_scripts.LOAD,
-    check=mysql_scripts.CHECK,
+    dump=shell_script("mysql_dump"),
+    load=shell_script("mysql_load"),
+    check=shell_script("mysql_check"),
 )
-MONGODB: Final = Server("MongoDB", "WiredTiger", ("mongod",), check=mongodb_scripts.CHECK)
+MONGODB: Final = Server("MongoDB", "WiredTiger", ("mongod",), check=shell_script("mongodb_check"))
 SERVERS: Final = {server.marker: server for server in (POSTGRES, MYSQL, MONGODB)}
 
 

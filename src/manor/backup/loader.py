@@ -11,12 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Final
 
-from manor.backup import dump_files, inside, mysql_scripts, postgres_scripts
+from manor.backup import dump_files, inside
 from manor.backup.databases import MYSQL, POSTGRES, Server, dump_form, shell
 from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed, Target
-from manor.backup.script_prelude import NO_SHELL, UNAVAILABLE
+from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.lithos.formats.state import Record
+from manor.shell import shell_script
 
 _LINE_BYTES_MAX: Final = 1 << 16
 
@@ -33,15 +34,15 @@ class Loader:
 
     def load(self, command: Sequence[str]) -> None:
         """Use the volume's `restore` command, or the database's client if that is empty."""
-        has_changed_settings = self.server is POSTGRES and self._run_script(postgres_scripts.BEFORE_LOAD)
+        has_changed_settings = self.server is POSTGRES and self._run_script(shell_script("postgres_before_load"))
         if command:
             self._load_with_command(command)
         else:
             self._load_with_client()
         if has_changed_settings:
-            self._run_script(postgres_scripts.AFTER_LOAD)
+            self._run_script(shell_script("postgres_after_load"))
         if self.server is MYSQL:
-            self._run_script(mysql_scripts.AFTER_LOAD)
+            self._run_script(shell_script("mysql_after_load"))
 
     def _load_with_client(self) -> None:
         if self.server is None or self.server.load is None:
@@ -77,7 +78,7 @@ class Loader:
 
     def _empty_databases(self, *, drop: str, create: str) -> bool:
         """False if manor cannot log in."""
-        return self._run_script(postgres_scripts.EMPTY, drop, create) is not None
+        return self._run_script(shell_script("postgres_empty"), drop, create) is not None
 
     def _run_script(self, script: str, *arguments: str) -> bytes | None:
         """Return its output, or None if the container lacks what it needs."""

@@ -25,8 +25,9 @@ from manor.container.launch import create_user_namespace
 from manor.delivery.build_protocol import CACHES, CONFIG, ENABLED_FILE, PACKAGES, Reply, receive, send_reply
 from manor.delivery.names import check_sandbox_name
 from manor.kernel import mounts, namespaces
+from manor.shell import shell_script
 
-INSTALL: Final = 'apt-get update -q; apt-get install -qy --no-install-recommends -o DPkg::Lock::Timeout=600 "$@"'
+INSTALL: Final = shell_script("apt_install_builder")
 FREE_BYTES_MIN: Final = 1 << 30  # a cache is sparse, so its own limit does not protect the node
 POLL_S: Final = 0.5
 

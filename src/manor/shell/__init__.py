@@ -1,4 +1,4 @@
-"""The shell scripts that clients run on nodes, where manor may be missing or of any release.
+"""The shell scripts that manor runs in containers, and on nodes, where it may be missing or of any release.
 
 A script's text is sent with each command, and values are its arguments. Its first line only informs shellcheck.
 """

@@ -19,6 +19,7 @@ from manor.config.errors import ManorError
 from manor.container.launch import INIT, LaunchOptions
 from manor.container.plan import Plan
 from manor.kernel.files import remove_tree
+from manor.shell import shell_script
 from manor.vagga.errors import PreparationError
 from manor.vagga.id_ranges import Maps
 from manor.vagga.project.config import Command
@@ -31,19 +32,7 @@ BLOCK_BYTES: Final = 65536
 ANSWERS_BYTES: Final = 1 << 20  # more than a pipe holds
 TOOLS: Final = "/run/vagga"  # in bridge commands
 OWN_HOST: Final = "127.0.0.1 localhost\n"
-
-SCRIPT: Final = f"""\
-#!/bin/sh
-# asks the vagga that supervises this command
-[ "$1" = _network ] || {{ echo 'vagga: in a bridge command only `vagga _network` works' >&2; exit 2; }}
-shift
-echo "$*" > {TOOLS}/question
-{{
-    read -r status lines
-    while [ "$lines" -gt 0 ]; do read -r line; echo "$line"; lines=$((lines - 1)); done
-}} < {TOOLS}/answer
-exit "$status"
-"""
+SCRIPT: Final = "#!/bin/sh" + shell_script("vagga_network")
 
 Pairs = set[tuple[str, str]]
 

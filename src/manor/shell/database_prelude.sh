@@ -1,0 +1,11 @@
+#!/bin/sh -e
+# Functions for the scripts that run in a database's container, with the image's own programs.
+# The status 69 is UNAVAILABLE in backup/script_statuses.py.
+setting() {  # the first of these variables that is set, or the content of its NAME_FILE
+    for name; do
+        eval "value=\${$name:-} file=\${${name}_FILE:-}"
+        if [ -n "$value" ]; then printf %s "$value"; return; fi
+        if [ -n "$file" ]; then cat "$file"; return; fi
+    done
+}
+unavailable() { exit 69; }
