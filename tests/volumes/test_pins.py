@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from manor.volumes.merge import merge_pins, record_epoch
-from manor.volumes.pin import State, VolumePin
+from manor.volumes.pin import State, VolumeLock, VolumePin
 from manor.volumes.transitions import Event, advance, begin_generation, create
 
 KEY = "shop/data"
@@ -62,3 +62,9 @@ def test_a_volume_that_is_created_again_is_another_one_even_if_the_clock_went_ba
     again = create(KEY, "z", 5, deleted_at=1001)
     assert again.id != PRESENT.id
     assert merged(PRESENT, again, deleted=1001) == again
+
+
+def test_a_swap_is_abandoned_once_its_lock_is_gone():
+    swapping = replace(PRESENT, swap="op1", lock=VolumeLock(id="op1", reason="a restore", until_ts=2000))
+    assert PRESENT.abandoned_swap == swapping.abandoned_swap == ""
+    assert replace(swapping, lock=None).abandoned_swap == "op1"

@@ -118,6 +118,11 @@ class VolumePin(_Record, frozen=True, kw_only=True):
         return self.state in (State.SWAPPING, State.ARRIVING, State.PRESENT)
 
     @property
+    def abandoned_swap(self) -> str:
+        """The id of an operation that has released the lock before its swap was done; otherwise empty."""
+        return self.swap if self.lock is None else ""
+
+    @property
     def is_movable(self) -> bool:
         """Whether it is replicated, so that another node can take it over without a copy."""
         return self.replication is not None and self.replication.is_movable

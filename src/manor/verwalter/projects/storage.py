@@ -97,7 +97,7 @@ def _describe(
     pending = ""
     if current.stage != Stage.LIVE or not (held.is_usable and held.is_done and held.generation == pin.generation):
         pending = current.activity
-    elif pin.swap and pin.lock is None:
+    elif pin.abandoned_swap:
         pending = "waiting for the end of a restore or a load"
         error = "its node failed during that; if this lasts, repeat it"
     elif not wanted.replicated:

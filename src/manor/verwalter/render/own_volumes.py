@@ -47,7 +47,7 @@ class OwnVolumesWriter:
                     replication=pin.replication,
                     generation=pin.generation,
                     has_existed=pin.has_existed,
-                    swap=pin.swap if pin.lock is None else "",
+                    swap=pin.abandoned_swap,
                 )
                 for pin in pins.values()
                 if pin.replication is not None
