@@ -113,8 +113,7 @@ def _pin_shipped_directories(nodes: BackupNodes, plan: RestorePlan, facts: Clust
     pins = dict(facts.pins)
     for step in plan.steps:
         if step.volume in facts.inventory.unwritten:
-            nodes.transfer.pin_shipped(step.volume, step.node)
-            pins[step.volume] = nodes.transfer.pins()[step.volume]
+            pins[step.volume] = nodes.transfer.pin_shipped(step.volume, step.node)
     return dataclasses.replace(facts, pins=pins)
 
 

@@ -164,8 +164,8 @@ class NodeRemoval:
         node_action(transfer.agent, "drain_node", host.name)
         for key, target in moves.items():
             self.display.node(host.login, f"moving volume {key} to {target}")
-            pin = transfer.pins()[key]
-            if pin.host != host.name:  # it has moved with another one
+            pin = transfer.pins().get(key)
+            if pin is None or pin.host != host.name:  # it was deleted, or has moved with another one
                 continue
             may_be_unused = not (pin.exists or pin.is_movable)
             if may_be_unused and transfer.on_node(host.name, "state", key) == "absent":

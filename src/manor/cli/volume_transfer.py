@@ -202,7 +202,8 @@ class Transfer:
     def activate(self, key: str, node: str) -> None:
         """Replace a volume's content with what this transfer has uploaded."""
         if self.operations.are_available():
-            pin = self.pins()[key]
+            if (pin := self.pins().get(key)) is None:
+                raise ManorError(f"{key} was deleted during the upload, so nothing was loaded")
             step = Step(volume=key, target=node, generation=pin.generation, lost=pin.host != node)
             self.operations.run(Operation(reason="a load", steps=[step]), {key: Content(upload=self.id)})
             return
@@ -212,14 +213,15 @@ class Transfer:
         if replaced:
             self.say(f"the previous content is kept in {node}:{replaced}")
 
-    def pin_shipped(self, key: str, node: str) -> None:
-        """Give a node to a volume with shipped files that nothing has written to yet."""
+    def pin_shipped(self, key: str, node: str) -> VolumePin:
+        """Give a node to a volume with shipped files that nothing has written to yet, and return its pin."""
         self.on_node(node, "keep-shipped", key)
         deadline = time.monotonic() + STOP_WITHIN_S
-        while key not in self.pins():
+        while (pin := self.pins().get(key)) is None:
             if time.monotonic() > deadline:
                 raise ManorError(f"{node} has not reported {key}; see `manor status`")
             time.sleep(POLL_S)
+        return pin
 
     def move(self, key: str, target: str) -> None:
         """Also moves the volumes that share a daemon with it, and completes a move that was interrupted."""

@@ -189,8 +189,8 @@ class Volumes:
         """A project directory becomes a volume only when something is written there. Loading it counts."""
         for key, hosts in self._unwritten.items():
             if name in (key, key.partition("/")[2]) and (node := node or min(hosts & self._alive or self._alive)):
-                self._transfer.pin_shipped(key, node)
-                self._all[key] = VolumeInfo(key, self._transfer.pins()[key].host)
+                pin = self._transfer.pin_shipped(key, node)
+                self._all[key] = VolumeInfo(key, pin.host)
 
     def load(self, options: argparse.Namespace) -> None:
         self._pin_if_unwritten(options.name, options.node)

@@ -1,0 +1,62 @@
+"""Commands whose volume somebody else deletes while they run."""
+
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+
+from manor.cli import backup_restore, node_removal
+from manor.cli.volume_operations import Operations
+from manor.cli.volume_transfer import Transfer
+from manor.cli.volumes import Volumes
+from manor.config.errors import ManorError
+from manor.delivery.progress import LinesDisplay
+from manor.provision.clusters import Cluster, ClusterFile, Host
+from manor.volumes.pin import VolumePin
+
+KEY = "shop/data"
+PIN = VolumePin(host="a", ts=1, exists=True)
+
+
+def transfer_reading(*pins):
+    """Each read of the pins gets the next of these, and then none."""
+    reads = iter(pins)
+    transfer = Transfer(None, None, print)
+    transfer.pins = lambda: next(reads, {})
+    transfer.on_node = lambda *_: ""
+    return transfer
+
+
+def test_a_node_removal_goes_on_with_the_other_volumes(tmp_path, monkeypatch):
+    monkeypatch.setattr(node_removal, "node_action", lambda *_: None)
+    monkeypatch.setattr(node_removal, "wait_until_drained", lambda *_: None)
+    moved = []
+    transfer = transfer_reading({"shop/files": PIN}, {"shop/files": PIN})
+    transfer.move = lambda *move: moved.append(move)
+    removal = node_removal.NodeRemoval(Cluster("c", tmp_path, ClusterFile()), LinesDisplay())
+    removal._evacuate(Host(login="a", name="a", address="192.0.2.1"), transfer, {KEY: "b", "shop/files": "b"})
+    assert moved == [("shop/files", "b")]
+
+
+def test_a_load_says_that_nothing_was_loaded(monkeypatch):
+    monkeypatch.setattr(Operations, "are_available", lambda _: True)
+    with pytest.raises(ManorError, match="shop/data was deleted during the upload, so nothing was loaded"):
+        transfer_reading().activate(KEY, "a")
+
+
+def test_a_load_into_a_shipped_directory_uses_the_pin_that_it_waited_for():
+    volumes = SimpleNamespace(_unwritten={KEY: {"a"}}, _alive={"a"}, _all={}, _transfer=transfer_reading({KEY: PIN}))
+    Volumes._pin_if_unwritten(volumes, "data", None)
+    assert volumes._all[KEY].node == "a"
+
+
+def test_a_restore_into_a_shipped_directory_uses_the_pin_that_it_waited_for():
+    @dataclass
+    class Facts:
+        pins: dict
+        inventory: SimpleNamespace
+
+    nodes = SimpleNamespace(transfer=transfer_reading({KEY: PIN}))
+    plan = SimpleNamespace(steps=[SimpleNamespace(volume=KEY, node="a")])
+    facts = Facts({}, SimpleNamespace(unwritten={KEY: {"a"}}))
+    assert backup_restore._pin_shipped_directories(nodes, plan, facts).pins == {KEY: PIN}
