@@ -213,6 +213,7 @@ NAMES: Final[dict[str, str]] = {
     "cli.setup:side_by_side": "provision.joining:in_parallel",
     "cli.setup:tell": "provision.node_config:run_on_node",
     "cli.setup:wait_well": "provision.joining:wait_until_joined",
+    "demo.example_site:ACTION_TIMEOUT_S": "http.client:ACTION_WITHIN_S",
     "demo.example_site:CHECKOUT": "packaging.sources:SHARE",
     "cantal.addresses:announced": "advertised_addresses",
     "cantal.addresses:of_interfaces": "interface_addresses",

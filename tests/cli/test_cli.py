@@ -92,7 +92,7 @@ def test_an_action_that_a_leader_has_lost_is_sent_again(monkeypatch: pytest.Monk
     answers: list[Any] = [Refused("lost", 503, {}), Refused("no leader is known", 503, {}), {"ok": True}]
 
     class Agent:
-        def send(self, *_: object) -> Any:
+        def send_action(self, *_: object) -> Any:
             answer = answers.pop(0)
             if isinstance(answer, Exception):
                 raise answer

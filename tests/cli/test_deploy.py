@@ -254,7 +254,7 @@ class BusyCluster:
         self.states = self.states[1:] or self.states
         return {"site": self.states[0]}
 
-    def send(self, _method, _path, action):
+    def send_action(self, action):
         if "update" in self.states[0]:
             return {"ok": False, "error": "busy"}
         self.started.append((self.states[0]["version"], action["version"]))
@@ -308,7 +308,7 @@ def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action():
     updates = iter([None, {"from": "v1", "to": "v2", "direction": "backward"}, None])
     responses = [{"ok": False, "error": "a rollback is running"}] * 2 + [{"ok": True}]
     agent = SimpleNamespace(
-        get=lambda _: {"site": {"version": "v1", "update": next(updates)}}, send=lambda *_: responses.pop(0)
+        get=lambda _: {"site": {"version": "v1", "update": next(updates)}}, send_action=lambda _: responses.pop(0)
     )
     deploy.begin(agent, deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v3"), LinesDisplay())
     assert responses == []
@@ -365,7 +365,7 @@ def test_a_build_ends_when_its_output_cannot_be_shown(tmp_path, monkeypatch):
 def test_a_rollback_goes_to_the_named_version_or_nowhere():
     role = {"version": "v3", "versions": ["v3", "v2", "v1"], "rollback_to": "v2"}
     sent = []
-    agent = SimpleNamespace(get=lambda _: {"site": role}, send=lambda *request: sent.append(request[2]))
+    agent = SimpleNamespace(get=lambda _: {"site": role}, send_action=sent.append)
     with pytest.raises(DeployFailed, match="do not keep a release v0; they keep v3, v2, v1"):
         start_rollbacks(agent, ["site"], "v0", LinesDisplay())
     assert start_rollbacks(agent, ["site"], "v1", LinesDisplay()) == {"site": "v1"}

@@ -61,7 +61,7 @@ class World:
         nodes = describe_nodes(self.play._input()["nodes"], self.play.schedule)
         return nodes if shape else msgspec.to_builtins(nodes)
 
-    def send(self, method, path, action):
+    def send_action(self, action):
         return answer_to(self.play, **action)
 
     def remote(self, host):
@@ -224,7 +224,7 @@ def test_an_interruption_needs_no_leader_while_one_of_two_nodes_is_down(cluster,
     world = cluster(WEB, 2)
 
     def interrupt(*_):
-        world.send = lambda *_: pytest.fail("this action would wait for a leader")
+        world.send_action = lambda *_: pytest.fail("this action would wait for a leader")
         raise KeyboardInterrupt
 
     monkeypatch.setattr(node_reboot.RollingReboot, "_reboot", interrupt)

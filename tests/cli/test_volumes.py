@@ -33,7 +33,7 @@ class Nodes(Transfer):
     """Nodes are directories. In each round, the daemon commits a row wherever it runs."""
 
     def __init__(self, directory):
-        super().__init__(None, SimpleNamespace(send=self.send, get=self.get), print)
+        super().__init__(None, SimpleNamespace(send_action=self.send_action, get=self.get), print)
         self.directory, self.rows, self.steps_left = directory, 0, float("inf")
         self.play = simulate(site(1, "volumes: [data]"))
         for host in self.play.machines:
@@ -62,7 +62,7 @@ class Nodes(Transfer):
         if self.steps_left < 0:
             raise Killed
 
-    def send(self, _method, _path, action):
+    def send_action(self, action):
         self.step()
         return answer_to(self.play, **action)
 

@@ -5,11 +5,12 @@ import socket
 import pytest
 
 from manor.http.client import Client, NoAnswer
+from manor.provision.clusters import act
 from manor.verwalter.api import actions, forwarding
 from manor.verwalter.durability import MAJORITY_WITHIN_S
 
 
-def timeout_of(method, path, **settings):
+def timeout_of(request, **settings):
     class Silent(socket.socket):
         def sendall(self, data):
             timeouts.append(self.gettimeout())
@@ -17,16 +18,20 @@ def timeout_of(method, path, **settings):
 
     timeouts = []
     with pytest.raises(NoAnswer) as raised:
-        Client("node", dial=lambda *_: Silent(), **settings).send(method, path)
+        request(Client("node", dial=lambda *_: Silent(), **settings))
     assert f"within {timeouts[0]:g} s" in str(raised.value)
     return timeouts[0]
 
 
+def send_action(agent):
+    agent.send_action({"role": "shop", "action": "restart"})
+
+
 def test_the_client_outwaits_every_node_that_may_hold_an_action():
-    assert timeout_of("POST", "/v1/action") > forwarding.WITHIN_S > actions.ANSWER_WITHIN_S + MAJORITY_WITHIN_S
-    assert timeout_of("GET", "/v1/actions") == 30
+    assert timeout_of(send_action) > forwarding.WITHIN_S > actions.ANSWER_WITHIN_S + MAJORITY_WITHIN_S
+    assert timeout_of(lambda agent: agent.get("/v1/actions")) == 30
 
 
-def test_a_chosen_timeout_also_holds_for_actions():
-    assert timeout_of("POST", "/v1/action", answer_within_s=2) == 2
-    assert timeout_of("POST", "/v1/action", action_within_s=30) == 30
+def test_actions_have_a_timeout_of_their_own():
+    assert timeout_of(lambda agent: act(agent, action="restart"), answer_within_s=10) == 160
+    assert timeout_of(send_action, action_within_s=2) == 2

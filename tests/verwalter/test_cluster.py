@@ -303,7 +303,7 @@ def test_with_certificates_tokens_are_taken_from_others(tmp_path: Path) -> None:
 
         until(schedules, "one schedule, fetched with TLS")
         action = {"role": "site", "action": "scale", "daemon": "web", "count": 4}
-        assert all(agent.send("POST", "/v1/action", action)["ok"] for agent in agents)
+        assert all(agent.send_action(action)["ok"] for agent in agents)
     finally:
         cluster.close()
         print(cluster.log("alpha")[-3000:])

@@ -33,7 +33,6 @@ SECRETS: Final = ("deploy/secrets", "database/secrets")
 COMMAND_TIMEOUT_S: Final = 1800.0
 ANSWER_WITHIN_S: Final = 180.0
 LAST_LINES: Final = 12  # of a command that failed
-ACTION_TIMEOUT_S: Final = 130.0  # the answer may take two minutes
 Report = Callable[[str], None]
 
 
@@ -217,7 +216,7 @@ class GuestBook:
 
     def act(self, **action: object) -> None:
         """Send an action to the scheduler. Raises StepFailed if it is refused."""
-        agent = self.cluster.agent(self.living()[0], VERWALTER_PORT, self.token, answer_within_s=ACTION_TIMEOUT_S)
+        agent = self.cluster.agent(self.living()[0], VERWALTER_PORT, self.token)
         answer = act(agent, **action)
         if not answer.get("ok"):
             raise StepFailed(f"action {action}: {answer}")

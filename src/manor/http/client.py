@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 CONNECT_WITHIN_S: Final = 5.0
 ANSWER_WITHIN_S: Final = 30.0
-_ACTION_WITHIN_S: Final = 160.0  # verwalter holds an action for up to 140 s, and a node that forwards it for 150 s
+ACTION_WITHIN_S: Final = 160.0  # verwalter holds an action for up to 140 s, and a node that forwards it for 150 s
 ANSWER_BYTES_MAX: Final = 64 << 20
 
 
@@ -91,8 +91,7 @@ class Client:
         through: an ssh destination to tunnel through; HOST and PORT are resolved there.
         ssh: the ssh command, with options.
         ca: CA certificates to trust for https.
-        action_within_s: the timeout of `POST /v1/action`. By default it outlasts the server's, unless
-            `answer_within_s` was changed.
+        action_within_s: the timeout of `send_action`. By default it outlasts the server's.
     """
 
     url: str
@@ -105,7 +104,7 @@ class Client:
     ca: Path | None = None
     dial: Callable[[str, int], socket.socket] | None = None  # opens connections instead of the default
     connection: http.client.HTTPConnection | None = None  # set by `keep_alive`
-    action_within_s: float | None = None
+    action_within_s: float = ACTION_WITHIN_S
 
     def at(self, address: str) -> Client:
         """Return a client with the same settings for another `HOST:PORT`."""
@@ -123,6 +122,13 @@ class Client:
 
     def send(self, method: str, path: str, body: Any = None, into: Any = Any) -> Any:
         return self.decoded(method, path, self.ask(method, path, body), into)
+
+    def send_action(self, action: Mapping[str, Any]) -> Any:
+        """Send an action to the scheduler, and return its response.
+
+        An action stays queued when its client gives up, so an early timeout would report a failure that is none.
+        """
+        return replace(self, answer_within_s=self.action_within_s).send("POST", "/v1/action", action)
 
     def decoded(self, method: str, path: str, answer: Answer, into: Any = Any) -> Any:
         """Decode a response's JSON body (None if empty). Raises ClientError for an error status."""
@@ -151,29 +157,20 @@ class Client:
         content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         if self.token is None and self.signer is not None:
             sent["Authorization"] = self.signer(method, path, content or b"")
-        within_s = self._timeout_s(method, path)
         with contextlib.nullcontext(self.connection) if self.connection else self._connected() as connection:
             try:
                 if connection.sock is not None:  # else a shared connection is lost, and the request raises that
-                    connection.sock.settimeout(within_s)
+                    connection.sock.settimeout(self.answer_within_s)
                 connection.request(method, path, content, sent | dict(headers or {}))
                 response = connection.getresponse()
                 received = response.read(ANSWER_BYTES_MAX + 1)
             except TimeoutError as error:
-                raise NoAnswer(f"{self.url}{path}: no answer within {within_s:g} s") from error
+                raise NoAnswer(f"{self.url}{path}: no answer within {self.answer_within_s:g} s") from error
             except (OSError, http.client.HTTPException) as error:
                 raise NoConnection(f"{self.url}{path}: {reason(error)}") from error
             if len(received) > ANSWER_BYTES_MAX:
                 raise ClientError(f"{self.url}{path}: the response exceeds {ANSWER_BYTES_MAX >> 20} MiB")
         return Answer(response.status, {name.lower(): value for name, value in response.getheaders()}, received)
-
-    def _timeout_s(self, method: str, path: str) -> float:
-        """An action stays queued when its client gives up, so an early timeout would report a failure that is none."""
-        if (method, path.partition("?")[0]) != ("POST", "/v1/action"):
-            return self.answer_within_s
-        if self.action_within_s is not None:
-            return self.action_within_s
-        return _ACTION_WITHIN_S if self.answer_within_s == ANSWER_WITHIN_S else self.answer_within_s
 
     @property
     def _parts(self) -> tuple[str, str, int]:

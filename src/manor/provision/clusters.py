@@ -196,7 +196,7 @@ def act(agent: Client, **action: Any) -> dict[str, Any]:
     deadline = time.monotonic() + LED_AGAIN_WITHIN_S
     while True:
         try:
-            return agent.send("POST", "/v1/action", action) or {}
+            return agent.send_action(action) or {}
         except Refused as error:
             if error.status != 503 or time.monotonic() > deadline:
                 raise

@@ -46,7 +46,7 @@ def forget_nodes(survivors: Cluster, agent: Client, names: Collection[str], *, r
             return False
         members = sorted(agent.get("/v1/nodes?brief=1").keys() & set(names))
         for name in members:  # refused while the leader still considers it alive
-            agent.send("POST", "/v1/action", {"role": "_cluster", "action": "forget_node", "node": name})
+            agent.send_action({"role": "_cluster", "action": "forget_node", "node": name})
         return not members and status.schedule_id is not None
 
     wait_for(FORGOTTEN_WITHIN_S, f"{', '.join(names)}: still a member", attempt)

@@ -189,9 +189,9 @@ def test_containers_crash_and_jobs_fail(tmp_path, machine, monkeypatch):  # noqa
         until(lambda: "web" in agent.get("/v1/roles")["shop"]["crash_loops"])
         expect(OldNode(agent.url), "crash_loop", among_others=True)
         run = {"role": "shop", "action": "run", "command": "job"}
-        assert agent.send("POST", "/v1/action", run)["ok"]
+        assert agent.send_action(run)["ok"]
         assert "exit status 3" in expect(agent, "job_failed", among_others=True).message
         (image / "data/fixed").touch()
         expect(agent, "job_failed")
-        assert agent.send("POST", "/v1/action", run)["ok"]
+        assert agent.send_action(run)["ok"]
         expect(agent)

@@ -23,7 +23,7 @@ class ActionRefused(ManorError):
 
 
 def act(session: Session, document: dict[str, Any]) -> None:
-    answer = session.post("action", document)
+    answer = session.client.send_action(document)
     if session.json:
         print_json(answer)
     if isinstance(answer, dict) and answer.get("ok") is False:

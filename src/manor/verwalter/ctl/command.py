@@ -15,7 +15,7 @@ from typing import Any, Final
 from manor import VERSION
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
-from manor.http.client import ANSWER_WITHIN_S, Client, NoConnection
+from manor.http.client import ACTION_WITHIN_S, ANSWER_WITHIN_S, Client, NoConnection
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.trust.requests import sign_as_this_machine
 from manor.verwalter.ctl.session import URL, Session, exit_status, read_token
@@ -92,13 +92,14 @@ def _target_options(options: argparse.Namespace) -> tuple[str, ...]:
 
 def _client(options: argparse.Namespace, reach: Callable[[str], Client] | None) -> Client:
     within_s = ANSWER_WITHIN_S if options.timeout is None else options.timeout
+    action_within_s = ACTION_WITHIN_S if options.timeout is None else options.timeout
     if reach is None or options.cluster_name is None:
         token = read_token(options.token_file)
         signer = sign_as_this_machine() if token is None and options.url == URL else None
         return Client(
-            options.url, token, signer, answer_within_s=within_s, ca=options.ca, action_within_s=options.timeout
+            options.url, token, signer, answer_within_s=within_s, ca=options.ca, action_within_s=action_within_s
         )
-    found = replace(reach(options.cluster_name), answer_within_s=within_s, action_within_s=options.timeout)
+    found = replace(reach(options.cluster_name), answer_within_s=within_s, action_within_s=action_within_s)
     return found if options.token_file is None else replace(found, token=read_token(options.token_file))
 
 
