@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 from manor.config.errors import ManorError
+from manor.config.prompt import is_confirmed
 
 
 def confirm(
@@ -16,7 +17,7 @@ def confirm(
             raise error(refusal)
         return
     sys.stdout.flush()
-    question = f"Type `{to_type}` to continue: " if to_type else "Continue? [y/N] "
-    print(f"{effect}\n{question}".lstrip(), end="", file=sys.stderr, flush=True)
-    if input().strip().lower() not in ([to_type.lower()] if to_type else ["y", "yes"]):
+    if effect:
+        print(effect, file=sys.stderr)
+    if not is_confirmed(lambda question: print(question, end=" ", file=sys.stderr, flush=True), to_type=to_type):
         raise error("not confirmed; nothing was changed")

@@ -6,4 +6,5 @@ The package does not know what an option means: a tool's struct gives the types.
     readers, *_reader(s)                  convert nodes to values by type hint
     units, file_modes, plain_data         sizes, durations, file modes, untyped values
     errors, problem_log, syntax_errors    error types, collection and wording
+    prompt                                the question that confirms a command
 """

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from functools import cached_property
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from manor.config.prompt import is_confirmed
 from manor.delivery.origin import ORIGIN, Origin
 from manor.delivery.progress import Display
 from manor.deployment import hazards
@@ -149,9 +150,10 @@ class Safeguard:
             return
         if self._reaction is OnHazard.REFUSE:
             raise DeployFailed("nothing was deployed, because of --strict; leave it out to deploy anyway")
-        self._display.say("Deploy anyway? [y/N]")
-        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise DeployFailed("nothing was deployed")
+        with contextlib.suppress(EOFError):
+            if is_confirmed(self._display.say, question="Deploy anyway?"):
+                return
+        raise DeployFailed("nothing was deployed")
 
 
 def require_known_options(reads: CachedReads, declared: object) -> None:

@@ -1,0 +1,12 @@
+"""Ask the user for a confirmation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+
+def is_confirmed(show: Callable[[str], None], *, question: str = "Continue?", to_type: str | None = None) -> bool:
+    """Show a question and read the answer, which must be `to_type` if that is given. Raises EOFError."""
+    show(f"Type `{to_type}` to continue:" if to_type else f"{question} [y/N]")
+    answer = input().strip().lower()
+    return answer == to_type.lower() if to_type else answer in ("y", "yes")
