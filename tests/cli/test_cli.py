@@ -187,12 +187,15 @@ def test_commands_reach_a_cluster_that_is_not_kept_by_any_of_its_nodes(monkeypat
     assert found.file == ClusterFile(hosts=(Host(login="root@10.0.0.7", name="10.0.0.7", address=""),))
 
 
-def test_a_repeated_message_of_ssh_is_shown_once(capfd):
-    agent = Client("127.0.0.1:1", through="node", ssh=("sh", "-c", "echo refused while it restarts >&2; exit 255"))
-    for _ in range(3):
-        with pytest.raises(NoConnection):
-            agent.get("/v1/health")
-    assert capfd.readouterr().err == "tunnel to node, port 1: refused while it restarts\n"
+def test_messages_of_ssh_are_shown_only_if_no_node_responds(tmp_path, capfd):
+    ssh = tmp_path / "fake"
+    ssh.write_text(r"""case "$*" in *booting) echo refused by peer >&2; exit 255 ;; esac
+        read -r request; printf 'HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}'; exec cat >/dev/null""")
+    hosts = tuple(Host(login=name, name=name, address="") for name in ("booting", "up"))
+    assert Cluster("c", tmp_path, ClusterFile(hosts=hosts, ssh=f"sh {ssh}")).any_agent().through == "up"
+    with pytest.raises(NoConnection, match=r"answers: booting: tunnel to booting, port 8379: refused by peer$"):
+        Cluster("c", tmp_path, ClusterFile(hosts=hosts[:1], ssh=f"sh {ssh}")).any_agent()
+    assert capfd.readouterr().err == ""
 
 
 @pytest.mark.parametrize(("words", "token"), [([], "admin.saved"), (["--token-file=ci"], "ci.limited")])

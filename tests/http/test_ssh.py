@@ -53,3 +53,11 @@ def test_a_missing_ssh_is_reported_with_the_command_that_installs_it(monkeypatch
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ProgramMissing, match="ssh: not found; run `sudo apt install openssh-client`"):
         Remote("node").run("true")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("option", "level"), [("-t", "ERROR"), ("-T", "INFO")])
+def test_a_session_on_a_terminal_does_not_announce_its_end(option, level):
+    command = Remote("node", ("ssh", "-F", "/dev/null")).command("true", option)
+    words = command[command.index("ssh") + 1 :]
+    assert f"loglevel {level}" in subprocess.check_output(["ssh", "-G", *words], text=True).splitlines()

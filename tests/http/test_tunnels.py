@@ -4,6 +4,7 @@ import select
 
 import pytest
 
+from manor.demo.wait import wait_until
 from manor.http import tunnels
 from manor.http.client import Client, NoConnection
 
@@ -44,13 +45,16 @@ def test_one_that_has_failed_was_closed_or_was_idle_is_replaced(monkeypatch):
     assert len({failed, closed, idle, next_pid()}) == 4
 
 
-def test_errors_of_ssh_name_each_node_once(capfd):
-    error = "Stdio forwarding request failed: Session open refused by peer"
-    for node in ("first", "second", "first"):
-        agent = Client("127.0.0.1:1", through=node, ssh=("sh", "-c", f"echo {error} >&2; exit 255"))
-        with pytest.raises(NoConnection):
-            agent.get("/v1/health")
-    assert capfd.readouterr().err.splitlines() == [
-        f"tunnel to first, port 1: {error}",
-        f"tunnel to second, port 1: {error}",
-    ]
+def test_the_last_words_of_a_failing_ssh_are_the_error(capfd):
+    script = r"printf 'Welcome\r\nchannel 0: open failed\r\nstdio forwarding failed\r\n' >&2; exit 255"
+    with pytest.raises(NoConnection) as raised:
+        Client("127.0.0.1:1", through="node", ssh=("sh", "-c", script)).get("/v1/health")
+    assert str(raised.value) == "tunnel to node, port 1: channel 0: open failed; stdio forwarding failed"
+    assert capfd.readouterr().err == ""
+
+
+def test_an_ssh_that_waits_for_the_user_is_heard(capfd):
+    agent = Client("127.0.0.1:1", through="node", ssh=("sh", "-c", "echo touch your key >&2; exec cat >/dev/null"))
+    with agent.keep_alive():
+        printed, _ = wait_until("the message", lambda: capfd.readouterr().err or None, within_s=60)
+    assert printed == "tunnel to node, port 1: touch your key\n"

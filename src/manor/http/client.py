@@ -200,8 +200,7 @@ class Client:
             connection = http.client.HTTPConnection(host, port, timeout=within_s)
         with contextlib.ExitStack() as opened:
             if self.through is not None:
-                command = (*session_command(self.ssh, self.through), "-T", "-W", f"{host}:{port}", "--", self.through)
-                connection.sock = opened.enter_context(tunnel(command, f"tunnel to {self.through}, port {port}: "))
+                connection.sock = opened.enter_context(self._tunnel(self.through, host, port))
             else:
                 opened.callback(connection.close)
                 try:
@@ -213,6 +212,19 @@ class Client:
                     raise NoConnection(f"{self.url}: {reason(error)}") from error
             connection.sock.settimeout(self.answer_within_s)
             yield connection
+
+    @contextlib.contextmanager
+    def _tunnel(self, login: str, host: str, port: int) -> Iterator[socket.socket]:
+        """If ssh fails, its message becomes the error: the caller may go on with another node, and show nothing."""
+        command = (*session_command(self.ssh, login), "-T", "-W", f"{host}:{port}", "--", login)
+        failures: list[str] = []
+        try:
+            with tunnel(command, f"tunnel to {login}, port {port}: ", failures) as connection:
+                yield connection
+        except NoConnection as error:
+            if failures:
+                raise type(error)(failures[0]) from error
+            raise
 
 
 def reason(error: Exception) -> str:

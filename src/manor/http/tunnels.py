@@ -17,6 +17,8 @@ from manor.config.programs import require_programs
 
 SSH_ENDS_WITHIN_S: Final = 2.0
 IDLE_S_MAX: Final = 2.0  # a node may have lost power unnoticed
+_MESSAGE_HELD_S: Final = 1.0  # a failing ssh exits right after its message
+_CAUSE_LINES: Final = 2  # a banner or a long warning may precede them
 
 _idle: list[_Tunnel] = []
 _idle_lock = threading.Lock()
@@ -29,8 +31,29 @@ class _Tunnel:
         self.socket, theirs = socket.socketpair()
         with theirs:
             self._ssh = subprocess.Popen(command, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=subprocess.PIPE)
-        self._relay = threading.Thread(target=_print_errors, args=(self._ssh.stderr, prefix), daemon=True)
+        self._last_output = b""
+        self._relay = threading.Thread(target=self._relay_messages, args=(self._ssh.stderr, prefix), daemon=True)
         self._relay.start()
+
+    def _relay_messages(self, pipe: IO[bytes], prefix: str) -> None:
+        """Keep ssh's last words for `failure`. Print what it says while it goes on, since it may wait for the user."""
+        with pipe:
+            while output := os.read(pipe.fileno(), 65536):
+                try:
+                    self._ssh.wait(_MESSAGE_HELD_S)
+                except subprocess.TimeoutExpired:
+                    for line in output.splitlines():
+                        _print_once(os.fsencode(prefix) + line + b"\n")
+                else:
+                    self._last_output += output
+
+    @property
+    def failure(self) -> str:
+        """After `close`: why ssh has failed, or nothing if it has not."""
+        if self._ssh.returncode <= 0:
+            return ""
+        lines = self._last_output.decode(errors="replace").strip().splitlines()
+        return "; ".join(lines[-_CAUSE_LINES:])
 
     def is_usable(self) -> bool:
         """Whether it was used recently, and neither side has closed it or sent anything since."""
@@ -57,16 +80,21 @@ class _Tunnel:
 
 
 @contextlib.contextmanager
-def tunnel(command: tuple[str, ...], prefix: str = "") -> Iterator[socket.socket]:
+def tunnel(command: tuple[str, ...], prefix: str = "", failures: list[str] | None = None) -> Iterator[socket.socket]:
     """Yield a socket connected to the command. It is used again, unless the block raises or closes it.
 
-    `prefix` starts each line of its standard error, because many of ssh's messages name neither host nor port.
+    `prefix` starts each message of the command, because many of ssh's name neither host nor port. If the block raises
+    and the command has failed, its message is added to `failures`, or printed without that list.
     """
     taken = _take_idle(command) or _Tunnel(command, prefix)
     try:
         yield taken.socket
     except BaseException:
         taken.close()
+        if taken.failure and failures is not None:
+            failures.append(prefix + taken.failure)
+        elif taken.failure:
+            _print_once(os.fsencode(f"{prefix}{taken.failure}\n"))
         raise
     taken.used_at = time.monotonic()
     with _idle_lock:
@@ -89,14 +117,8 @@ def _discard_idle() -> None:
         _idle.pop().discard()
 
 
-def _print_errors(pipe: IO[bytes], prefix: str) -> None:
-    """Pass ssh's messages on, each once: a request is retried many times while a node restarts."""
-    with pipe:
-        for line in pipe:
-            _print_once(os.fsencode(prefix) + line)
-
-
 @lru_cache(maxsize=256)
 def _print_once(line: bytes) -> None:
+    """A request is retried many times while a node restarts."""
     with contextlib.suppress(OSError):
         os.write(2, line)

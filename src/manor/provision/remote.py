@@ -12,7 +12,15 @@ from typing import Final
 
 from manor.config.errors import ManorError, shortened
 from manor.config.programs import require_programs
-from manor.http.ssh import MARKER, PRINT_MARKER, SKIP_GREETING, for_any_shell, session_command, strip_greeting
+from manor.http.ssh import (
+    MARKER,
+    PRINT_MARKER,
+    SKIP_GREETING,
+    for_any_shell,
+    is_openssh,
+    session_command,
+    strip_greeting,
+)
 
 COMMAND_TIMEOUT_S: Final = 600.0
 ERROR_CHARACTERS_MAX: Final = 300
@@ -53,7 +61,10 @@ class Remote:
 
         Unless they request a terminal, standard output has only the command's own output.
         """
-        if self.login == THIS_MACHINE or any(re.fullmatch(r"-q?t+q?", option) for option in options):
+        has_terminal = any(re.fullmatch(r"-q?t+q?", option) for option in options)
+        if has_terminal and is_openssh(self.ssh):
+            options = ("-oLogLevel=ERROR", *options)  # or it ends with "Connection to HOST closed."
+        if self.login == THIS_MACHINE or has_terminal:
             return self._shell(as_root(words), options)
         return [*SKIP_GREETING, *self._shell(PRINT_MARKER + as_root(words), options)]
 
