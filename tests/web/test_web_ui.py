@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -14,23 +15,35 @@ from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, introduce, running
 from tests.web.browser_tests import run
 from tests.web.real_agents import one_machine
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # each step has a deadline of its own
+SHARED_NETWORK = os.readlink("/proc/thread-self/ns/net")
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.timeout(1200),  # each step has a deadline of its own
+    pytest.mark.usefixtures("own_network"),
+]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_programs_do_not_see_the_interfaces_of_other_tests() -> None:
+    network = subprocess.check_output(["readlink", "/proc/self/ns/net"], text=True).strip()
+    assert network != SHARED_NETWORK
 
 
 def test_what_the_pages_compute() -> None:
-    run("--test", "web/tests/lib.test.ts", isolated=True)
+    run("--test", "web/tests/lib.test.ts")
 
 
 @pytest.mark.alone("browser")
 @pytest.mark.slow
 def test_the_pages_in_a_browser() -> None:
-    run("--test", "web/tests/pages.test.ts", isolated=True)
+    run("--test", "web/tests/pages.test.ts")
 
 
 @pytest.mark.alone("browser")
 @pytest.mark.slow
 def test_the_page_of_a_compose_project() -> None:
-    run("--test", "web/tests/project.test.ts", isolated=True)
+    run("--test", "web/tests/project.test.ts")
 
 
 @pytest.mark.alone("browser")
@@ -72,7 +85,7 @@ def test_the_pages_of_a_cluster_without_verwalter(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.alone("browser")
 def test_the_web_ui_during_an_incident() -> None:
-    run("--test", "web/tests/incident.test.ts", isolated=True)
+    run("--test", "web/tests/incident.test.ts")
 
 
 @pytest.mark.system
