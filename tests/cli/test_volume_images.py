@@ -9,12 +9,16 @@ from manor.config.errors import ManorError
 from manor.verwalter.projects.storage import ReplicatedVolume
 from manor.volumes.replication import PoolHealth
 
+ADMIN = SimpleNamespace(name="me", role="admin", acts_on=[])
+
 
 @pytest.mark.parametrize("pinned_to", [None, "a"])
 def test_the_last_copy_on_a_node_does_not_take_an_image_along(monkeypatch, pinned_to):
     images = {"blog+data+00000000": 1, "shop+data+11111111": 1}
-    monkeypatch.setattr(volumes, "fetch_storage", lambda agent: SimpleNamespace(unused_images=images))
-    command = volumes.Volumes(SimpleNamespace(schedule=dict, agent=SimpleNamespace(get=lambda path: {})))
+    monkeypatch.setattr(volume_removal, "fetch_storage", lambda agent: SimpleNamespace(unused_images=images, pool=None))
+    responses = {"/v1/nodes": {}, "/v1/whoami": ADMIN}
+    agent = SimpleNamespace(get=lambda path, *_: responses[path])
+    command = volumes.Volumes(SimpleNamespace(schedule=dict, agent=agent))
     command._all["shop/data"] = volumes.VolumeInfo("shop/data", pinned_to, copies=[] if pinned_to else ["a"])
     with pytest.raises(ManorError, match=r"would also delete the image shop\+data\+11111111"):
         command.check_removal("shop/data", "a")
@@ -25,12 +29,14 @@ def test_without_ceph_only_an_ordinary_volume_is_deleted(monkeypatch):
     storage = SimpleNamespace(enabled=True, pool=PoolHealth(error="no monitor responds"), volumes=[replicated])
     monkeypatch.setattr(volume_removal, "fetch_storage", lambda agent: storage)
     calls = []
-    agent = SimpleNamespace(get=lambda *_: SimpleNamespace(name="me", role="admin", acts_on=[]))
-    transfer = SimpleNamespace(agent=agent, on_node=lambda *call: calls.append(call))
+    agent = SimpleNamespace(get=lambda *_: ADMIN)
+    transfer = SimpleNamespace(agent=agent, on_node=lambda *call: calls.append(call), say=calls.append)
 
     with pytest.raises(ManorError, match=r"nothing was changed.*no monitor responds"):
         volume_removal.VolumeRemoval(transfer, "shop/data", stays_pinned=False).check([], forgets=True)
     ordinary = volume_removal.VolumeRemoval(transfer, "shop/cache", stays_pinned=False)
     ordinary.check([], forgets=True)
     ordinary.delete("a")
-    assert calls == [("a", "remove", "shop/cache")]
+    deletion, warning = calls
+    assert deletion == ("a", "remove", "shop/cache")
+    assert "any old images of shop/cache stay" in warning

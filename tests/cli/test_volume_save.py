@@ -10,8 +10,11 @@ import pytest
 
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
+from manor.deployment import replicated_volumes
+from manor.verwalter.projects.storage import ReplicatedVolume
 from manor.verwalter.scheduler.reports import NodeReport
 from manor.verwalter.volume_files import Volume
+from manor.volumes.replication import PoolHealth
 
 DATA = random.Random(1).randbytes(1 << 20)
 NODE = """import pathlib, sys
@@ -33,6 +36,9 @@ def save(tmp_path, target, sizes, *, is_old=False, error=None):
 
         def command(self, node, operation, key):
             return [sys.executable, "-c", NODE, str(volume), operation]
+
+        def pins(self):
+            return {}
 
         def _wait_stopped(self, keys):
             assert "lock_volume" in sizes
@@ -70,3 +76,28 @@ def test_an_error_of_a_current_node_is_reported_before_anything_stops(tmp_path):
     with pytest.raises(ManorError, match="connection lost"):
         save(tmp_path, tmp_path / "saved", sizes, error="connection lost")
     assert not sizes
+
+
+@pytest.mark.parametrize(
+    ("later", "message"),
+    [({"error": "Ceph has not responded"}, "unavailable on node1: Ceph has not"), ({"node": "node2"}, "has moved")],
+)
+def test_it_does_not_wait_for_a_replicated_volume_that_its_node_has_lost(tmp_path, monkeypatch, later, message):
+    class StalledTransfer(Transfer):
+        def pins(self):
+            return {"shop/data": SimpleNamespace(is_movable=True)}
+
+        def command(self, node, operation, key):
+            return ["sleep", "600"]
+
+    states = iter([{}, {}, later])
+
+    def fetch_storage(agent):
+        volume = ReplicatedVolume(**{"name": "shop/data", "node": "node1"} | next(states))
+        return SimpleNamespace(pool=PoolHealth(error="no monitor responds"), volumes=[volume])
+
+    monkeypatch.setattr(replicated_volumes, "fetch_storage", fetch_storage)
+    monkeypatch.setattr("manor.cli.node_streams._WATCH_EVERY_S", 0.01)
+    with pytest.raises(ManorError, match=message), open(tmp_path / "saved", "wb") as output:
+        StalledTransfer(None, SimpleNamespace(get=lambda *_: {}), print).save("shop/data", "node1", output)
+    assert list(states) == []

@@ -15,7 +15,8 @@ from manor.backup.history import short_id as short_id
 from manor.backup.model import STORED, BackupFailed, Snapshot
 from manor.backup.protocol import Request, Response
 from manor.backup.restore_plan import is_selected as is_selected
-from manor.cli.volume_transfer import Transfer, run_on
+from manor.cli.node_streams import run_on
+from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.features import Feature
 from manor.provision.calls import Call

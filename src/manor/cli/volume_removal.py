@@ -8,7 +8,8 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import urlencode
 
-from manor.cli.volume_transfer import Transfer, run_on
+from manor.cli.node_streams import run_on
+from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.node_features import require_feature
@@ -55,6 +56,13 @@ class VolumeRemoval:
             else:
                 self._require_root(host)
 
+    def require_no_image(self) -> None:
+        """A node deletes an unpinned volume with its images, which the removal of one copy has not asked for."""
+        for image in self._storage.unused_images:
+            if volume_of(image) == self._key:
+                remedy = f"copy its data out if you need it, and run `manor storage remove {image}` first"
+                raise ManorError(f"nothing was changed, because this would also delete the image {image}; {remedy}")
+
     def delete(self, host: str) -> None:
         if self._uses_api:
             self._request(host)
@@ -62,6 +70,9 @@ class VolumeRemoval:
             self._transfer.on_node(host, "remove-with-images", self._key)
         else:
             self._transfer.on_node(host, "remove", self._key)
+            if self._outage:
+                remedy = "`manor storage status` lists them once it is back"
+                self._transfer.say(f"warning: Ceph is down, so any old images of {self._key} stay; {remedy}")
             return
         wait_until_unlisted(self._transfer.agent, lambda image: volume_of(image) == self._key)
 

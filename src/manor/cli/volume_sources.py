@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from manor.cli.node_streams import run_on
 from manor.cli.volume_archives import check_archive
-from manor.cli.volume_transfer import Transfer, run_on
+from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.shell import shell_script
 from manor.volumes.attached import attached_path
@@ -36,7 +37,7 @@ def stage(transfer: Transfer, key: str, node: str, source: Path, *, is_replicate
         arguments = [on_node[2], str(len(_PACK)), *_PACK, *transfer.node_command("extract", key)]
         words = ["bash", "--norc", "-c", shell_script("pack_into"), "bash", *arguments]
         try:
-            run_on(node, transfer.remote(node).command(shlex.join(words)))
+            run_on(node, transfer.remote(node).command(shlex.join(words)), watch=transfer.watch(key, node))
         except ManorError as error:
             raise ManorError(f"cannot copy {source}: {error}; {_REMEDY}") from error
 

@@ -9,24 +9,25 @@ and deleted last. The scheduler follows the new copy, whether or not the final a
 from __future__ import annotations
 
 import contextlib
-import os
 import secrets
 import shlex
 import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property, partial
 from typing import IO, Any, Final
 
 from manor.cli.clusters import Cluster, act
+from manor.cli.node_streams import Watch, last_lines, read_output, run_on, write_locally
 from manor.cli.remote import Remote
 from manor.cli.volume_operations import Operations
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.node_features import nodes_without
-from manor.deployment.replicated_volumes import wait_for_volumes
+from manor.deployment.replicated_volumes import require_attached, wait_for_volumes
 from manor.features import Feature
 from manor.http.client import Client
 from manor.provision.calls import Call
@@ -47,11 +48,6 @@ _VOLUME: Final[Call[VolumeRequest, str]] = Call(
 RENEW_EVERY_S: Final = 20.0
 STOP_WITHIN_S: Final = 300.0
 POLL_S: Final = 0.2
-_CHUNK_BYTES: Final = 1 << 16
-
-
-class LocalWriteFailed(ManorError):
-    """A download cannot be stored. The node is not at fault."""
 
 
 @dataclass
@@ -112,9 +108,18 @@ class Transfer:
         stdin: IO[bytes] | None = None,
         stdout: IO[bytes] | None = None,
     ) -> str:
-        if stdin is None and stdout is None:
+        watch = self.watch(key, node)
+        if stdin is None and stdout is None and watch is None:
             return _VOLUME(self.remote(node), VolumeRequest(operation=operation, volume=key, transfer=self.id))
-        return run_on(node, self.command(node, operation, key), stdin=stdin, stdout=stdout)
+        return run_on(node, self.command(node, operation, key), stdin=stdin, stdout=stdout, watch=watch)
+
+    def watch(self, key: str, node: str) -> Watch | None:
+        """What ends a command that is silent because its node has lost the volume."""
+        return partial(require_attached, self.agent, key, node) if key in self._replicated else None
+
+    @cached_property
+    def _replicated(self) -> set[str]:
+        return {key for key, pin in self.pins().items() if pin.is_movable}
 
     def copy(self, key: str, source: str, target: str, *, final: bool, in_place: bool = False) -> None:
         """Connect rsync on the source to rsync on the target through this machine: nodes have no SSH keys."""
@@ -130,7 +135,7 @@ class Transfer:
                     receiver.stdout.close()
             if sender.returncode or (final and receiver.returncode):
                 errors.seek(0)
-                raise ManorError(f"cannot copy {key} from {source} to {target}: {_last_lines(errors.read())}")
+                raise ManorError(f"cannot copy {key} from {source} to {target}: {last_lines(errors.read())}")
 
     # The lease.
 
@@ -183,11 +188,11 @@ class Transfer:
         if not is_spooled:
             self.say(f"{node} cannot store the archive, so the users of {key} stay stopped during the download")
         command = self.command(node, "archive-spooled" if is_spooled else "archive", key)
-        with contextlib.closing(_read_output(node, command)) as chunks:
+        with contextlib.closing(read_output(node, command, watch=self.watch(key, node))) as chunks:
             with self.stopped([key], "`manor volumes save`"):
-                _write_locally([next(chunks, b"")] if is_spooled else chunks, output)
+                write_locally([next(chunks, b"")] if is_spooled else chunks, output)
             self.act("unlock_volume", key)
-            _write_locally(chunks, output)
+            write_locally(chunks, output)
 
     def _can_spool(self, key: str, node: str) -> bool:
         if node in retrying(lambda: nodes_without(self.agent, Feature.SPOOL)):
@@ -292,44 +297,3 @@ class Transfer:
         if here == "moved":
             self.on_node(source, "reinstate", key)
         return source != target
-
-
-def run_on(
-    node: str, command: Sequence[str], *, stdin: IO[bytes] | None = None, stdout: IO[bytes] | None = None
-) -> str:
-    """Run a `Remote.command` without a time limit, and return its output unless that is redirected."""
-    with contextlib.closing(_read_output(node, command, stdin)) as chunks:
-        if stdout is None:
-            return b"".join(chunks).decode(errors="replace").strip()
-        _write_locally(chunks, stdout)
-    return ""
-
-
-def _read_output(node: str, command: Sequence[str], stdin: IO[bytes] | None = None) -> Generator[bytes, None, None]:
-    """The command starts at the first read, and is killed if the generator is closed early."""
-    with tempfile.TemporaryFile() as errors:
-        with subprocess.Popen(command, stdin=stdin or subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors) as ssh:
-            assert ssh.stdout is not None
-            try:
-                while chunk := os.read(ssh.stdout.fileno(), _CHUNK_BYTES):
-                    yield chunk
-                ssh.wait()
-            finally:
-                ssh.kill()
-        if ssh.returncode != 0:
-            errors.seek(0)
-            raise ManorError(f"{node}: {_last_lines(errors.read())} (exit status {ssh.returncode})")
-
-
-def _write_locally(chunks: Iterable[bytes], output: IO[bytes]) -> None:
-    for chunk in chunks:
-        written = 0
-        try:
-            while written < len(chunk):
-                written += os.write(output.fileno(), chunk[written:])
-        except OSError as error:
-            raise LocalWriteFailed(f"cannot write the download on this computer: {error.strerror}") from error
-
-
-def _last_lines(errors: bytes) -> str:
-    return "; ".join(errors.decode(errors="replace").strip().splitlines()[-2:]) or "no message"

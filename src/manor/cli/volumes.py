@@ -21,14 +21,14 @@ import msgspec
 from manor.cli.backup_restore import wait_until_ready
 from manor.cli.confirmation import confirm
 from manor.cli.listing import print_rows
+from manor.cli.node_streams import LocalWriteFailed, Watch, run_on
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.volume_operations import describe, has_succeeded
 from manor.cli.volume_removal import VolumeRemoval
 from manor.cli.volume_sources import stage
-from manor.cli.volume_transfer import POLL_S, LocalWriteFailed, Transfer, run_on
+from manor.cli.volume_transfer import POLL_S, Transfer
 from manor.config.errors import ManorError
-from manor.deployment.replicated_volumes import fetch_storage
 from manor.deployment.services import ClusterView
 from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.ctl.tables import ago
@@ -36,7 +36,6 @@ from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.projects.volumes import take_inventory
 from manor.volumes.operation import Operation, Phase, read_operations
-from manor.volumes.replication import volume_of
 from manor.volumes.space import format_size
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
@@ -148,10 +147,10 @@ class Volumes:
         path = options.file or Path(f"{volume.name}/{name}".replace("/", "-"))
         stopped = [] if words else self._working_users(volume)
         with _new_file(path) as output:
-            if words:
-                self._download(
-                    node, words, output, "the stored backup" if options.last_backup else "its backup command"
-                )
+            if options.last_backup:
+                self._download(node, words, output, "the stored backup")
+            elif words:
+                self._download(node, words, output, "its backup command", transfer.watch(volume.name, node))
             else:
                 transfer.save(volume.name, node, output)
         if not options.last_backup:
@@ -161,9 +160,11 @@ class Volumes:
         self._await_users(stopped)
         print(path)
 
-    def _download(self, node: str, words: list[str], output: IO[bytes], origin: str) -> None:
+    def _download(
+        self, node: str, words: list[str], output: IO[bytes], origin: str, watch: Watch | None = None
+    ) -> None:
         try:
-            run_on(node, self._transfer.remote(node).command(shlex.join(words)), stdout=output)
+            run_on(node, self._transfer.remote(node).command(shlex.join(words)), stdout=output, watch=watch)
         except LocalWriteFailed:
             raise
         except ManorError as error:
@@ -270,18 +271,11 @@ class Volumes:
         volume = self._find(name)
         hosts = {node} if node else {*volume.copies, *filter(None, [volume.node])}
         stays_pinned = volume.node not in (None, *hosts)
-        if node and not stays_pinned:
-            self._require_no_image(volume.name)
         removal = VolumeRemoval(self._transfer, volume.name, stays_pinned=stays_pinned)
+        if node and not stays_pinned:
+            removal.require_no_image()
         removal.check(sorted(hosts & self._alive), forgets=volume.node in hosts)
         return removal
-
-    def _require_no_image(self, key: str) -> None:
-        """A node deletes an unpinned volume with its images, which `--node` has not asked for."""
-        for image in fetch_storage(self._transfer.agent).unused_images:
-            if volume_of(image) == key:
-                remedy = f"copy its data out if you need it, and run `manor storage remove {image}` first"
-                raise ManorError(f"nothing was changed, because this would also delete the image {image}; {remedy}")
 
     def _wait_until_unlisted(self, name: str, hosts: set[str]) -> None:
         """A node reports its volumes every few seconds."""

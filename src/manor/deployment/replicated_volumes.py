@@ -81,6 +81,17 @@ def _fetch_schedule(agent: Client | CachedReads) -> ScheduleData:
         time.sleep(_POLL_S)
 
 
+def require_attached(agent: Client, key: str, node: str) -> None:
+    """Raise ManorError if a node has lost a replicated volume. What reads it there then waits for ever."""
+    storage = fetch_storage(agent)
+    has_outage = storage.pool is not None and bool(storage.pool.error)
+    for volume in (volume for volume in storage.volumes if volume.name == key):
+        if volume.node != node:
+            raise ManorError(f"{key} has moved from {node} to {volume.node}; repeat the command")
+        if has_outage and volume.error:
+            raise ManorError(f"{key} is unavailable on {node}: {volume.error}; see `manor storage status`")
+
+
 def wait_until_unlisted(agent: Client, is_deleted: Callable[[str], bool]) -> None:
     """The next deployment reads the pool's images from the nodes' reports, which lag behind a deletion."""
     deadline = time.monotonic() + _REPORTED_WITHIN_S
