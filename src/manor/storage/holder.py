@@ -44,6 +44,7 @@ class Holder:
         self._places = {Volume(attached_path(self._key))}  # where a backup may be reading it
         self._progress = HeldVolume()
         self._retry_at = 0.0
+        self._swap_error = ""
 
     # These two never block.
 
@@ -133,7 +134,9 @@ class Holder:
             with volume.locked(wait=False):
                 kept = SealedCopy(volume, operation).resume_swap()
         except (ManorError, OSError) as error:
-            log.error("%s: cannot finish its restore or load: %s", self._key, error)
+            if str(error) != self._swap_error:
+                log.error("%s: cannot finish its restore or load: %s", self._key, error)
+            self._swap_error = str(error)
             time.sleep(_RETRY_S)
         else:
             self._progress = replace(self._progress, swapped=operation, kept=str(kept or ""))

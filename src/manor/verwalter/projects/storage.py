@@ -74,7 +74,7 @@ def _why_unreachable(report: StorageReport | None) -> str:
     if report is None:
         return "storage is not enabled there; run `manor storage enable`"
     if not report.is_running:
-        return "manor-storage does not run there; see `systemctl status manor-storage`"
+        return "manor-storage does not run there; run `manor storage enable`, or see `systemctl status manor-storage`"
     return "" if report.pool is None else report.pool.error
 
 
@@ -106,7 +106,7 @@ def _describe(
         pending = "waiting to grow"
         if not error and pool is not None and growth > pool.unallocated:
             error = f"the pool has only {format_capacity(pool.unallocated)} left; choose a smaller `size`"
-    if pending and held.is_busy:
+    if pending and held.is_busy and held.is_done:  # until then, it is busy with its own copy
         pending += " after a backup or a load"
     return ReplicatedVolume(
         name=key,
