@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from manor.ceph.config import Disk, Server, StorageConfig
-from manor.ceph.health import StallWatch, Observation, judge_pool
+from manor.ceph.health import Observation, StallWatch, judge_pool
 
 CONFIG = StorageConfig(key="", servers={name: Server(address="", id=name, disk=Disk()) for name in "abc"})
 GIB = 1 << 30

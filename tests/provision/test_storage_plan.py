@@ -6,7 +6,14 @@ from msgspec.structs import replace
 from manor.ceph.config import Disk
 from manor.ceph.protocol import NodeFacts
 from manor.provision.errors import SetupFailed
-from manor.provision.storage_plan import Wishes, plan_storage, require_one_release, risks, unmet_requirements
+from manor.provision.storage_plan import (
+    Wishes,
+    obsolete_nodes,
+    plan_storage,
+    require_one_release,
+    risks,
+    unmet_requirements,
+)
 from manor.volumes.replication import PoolHealth
 
 SDB = {"": Disk(device="/dev/sdb")}
@@ -63,6 +70,24 @@ def test_a_failed_first_attempt_goes_on_or_starts_over():
     assert plan(installed(first)).config.servers == first.servers
     again = plan(installed(first), disks={"": Disk(device="/dev/sdc")})
     assert again.fresh == list("abc") and again.config.fsid != first.fsid
+
+
+@pytest.mark.parametrize("nodes", ["", "abd"])
+def test_a_node_that_returns_with_an_abandoned_cluster_counts_as_blank(built, nodes):
+    abandoned = replace(built, fsid="old", serial=built.serial + 9).for_node("d")
+    returned = replace(BLANK, config=abandoned, server_id="old", is_agent_enabled=False, are_ports_free=False)
+    facts = installed(built) | {"d": returned}
+    planned = plan(facts, nodes=nodes)
+    assert obsolete_nodes(facts) == ["d"]
+    assert (planned.config.fsid, planned.given_up) == (built.fsid, "c" if nodes else None)
+    assert list(unmet_requirements(planned, facts)) == []
+
+
+def test_returning_nodes_keep_the_only_cluster(built):
+    returned = {name: replace(node, is_agent_enabled=False) for name, node in installed(built).items()}
+    for third in (BLANK, installed(built)["c"]):
+        assert obsolete_nodes(returned | {"c": third}) == []
+        assert plan(returned | {"c": third}).config.servers["a"] == built.servers["a"]
 
 
 def test_refusals(built):

@@ -11,6 +11,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from manor.ceph.agent_unit import is_agent_enabled
 from manor.ceph.config import MONITOR_PORT, read_config
 from manor.ceph.daemons import stored_server_id
 from manor.ceph.programs import StorageError, run
@@ -26,6 +27,7 @@ def gather_facts(address: str, peers: Sequence[str]) -> NodeFacts:
     return NodeFacts(
         config=read_config(),
         server_id=stored_server_id(),
+        is_agent_enabled=is_agent_enabled(),
         memory=os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"),
         has_kernel_client=_output("modprobe", "--dry-run", "rbd") is not None,
         has_address=bind_error != errno.EADDRNOTAVAIL,

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from manor.ceph.agent_unit import abandon_agent, start_agent, stop_agent
 from manor.ceph.config import (
     CEPH_CONF,
     CONFIG_FILE,
@@ -25,7 +26,6 @@ from manor.ceph.pool import Pool
 from manor.ceph.programs import StorageError, run
 from manor.ceph.protocol import Request, Response
 from manor.kernel.files import locked_directory, remove_tree, write_whole
-from manor.volumes.attached import STATUS_FILE
 
 _PROBE_BYTES: Final = 1 << 20
 
@@ -63,9 +63,11 @@ def _change(request: Request) -> None:
             Pool(_config()).require_lasting_fence()
         case "start-agent":
             _try_mapping(Pool(_config()))
-            run("systemctl", "enable", "--now", "manor-storage")
+            start_agent()
+        case "stop-agent" if request.is_ceph_lost:
+            abandon_agent()
         case "stop-agent":
-            _stop_agent()
+            stop_agent()
         case "remove-image":
             Pool(_config()).remove(request.image)
         case "disable":
@@ -119,13 +121,8 @@ def _try_mapping(pool: Pool) -> None:
         raise StorageError("a test image did not return what was written to it; see `dmesg` on this node")
 
 
-def _stop_agent() -> None:
-    run("systemctl", "disable", "--now", "manor-storage", within_s=None)
-    STATUS_FILE.unlink(missing_ok=True)
-
-
 def _disable() -> None:
-    _stop_agent()
+    stop_agent()
     remove_daemons()
     remove_firewall()
     remove_tree(DIRECTORY)

@@ -34,11 +34,13 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     peers: list[str] = []  # addresses to measure the latency to
     disk: Disk = Disk()
     image: str = ""
+    is_ceph_lost: bool = False  # so no image can be released
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     config: StorageConfig | None = None
     server_id: str = ""  # of the daemons' data on it
+    is_agent_enabled: bool = True  # not yet, or not again after the node was forgotten
     memory: int = 0
     has_kernel_client: bool = True
     has_address: bool = True  # on one of its interfaces, so not behind NAT

@@ -15,7 +15,7 @@ from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.deployment.replicated_volumes import fetch_storage, wait_until_unlisted
 from manor.provision.storage_nodes import open_storage_nodes
-from manor.provision.storage_plan import current_config
+from manor.provision.storage_plan import current_config, obsolete_nodes, without_obsolete
 from manor.verwalter.ctl.session import print_json
 from manor.verwalter.models import Status
 from manor.verwalter.projects.storage import ReplicatedVolume, StorageOverview
@@ -95,7 +95,7 @@ def _remove(context: Context) -> None:
     if not context.options.yes:
         confirm(f"This will delete {image} for good.", refusal="this deletes data for good; confirm it with --yes")
     with open_storage_nodes(context.cluster, context.display) as nodes:
-        enabled = [name for name, facts in nodes.inspect().items() if facts.config is not None]
+        enabled = [name for name, node in without_obsolete(nodes.inspect()).items() if node.config is not None]
         require_unused()
         nodes.call(min(enabled or nodes.remotes), Request(operation="remove-image", image=image))
     wait_until_unlisted(context.agent, lambda name: name == image)
@@ -118,7 +118,8 @@ def _volumes_to_abandon(context: Context) -> list[str]:
 
 def _disable(context: Context) -> None:
     with open_storage_nodes(context.cluster, context.display) as nodes:
-        config = current_config(nodes.inspect())
+        facts = nodes.inspect()
+        config = current_config(facts)
         abandoned = _volumes_to_abandon(context)
         if config is None and not abandoned:
             print("replicated storage is not enabled")
@@ -131,12 +132,14 @@ def _disable(context: Context) -> None:
         doomed = [*abandoned, *(_fetch(context).unused_images if servers else ())]
         effect = "remove Ceph's daemons and their data" if servers else "disconnect the nodes from Ceph"
         effect += f", and give up {', '.join(doomed)} for good" if doomed else ""
+        if obsolete := obsolete_nodes(facts):
+            effect += f", and delete what {', '.join(obsolete)} has of an earlier Ceph cluster"
         if not context.options.yes:
             refusal = f"this would {effect}; confirm it with --yes"
             confirm(f"This will {effect}.", refusal=refusal, to_type="disable" if doomed else None)
         transfer = Transfer(context.cluster, context.agent, context.warn)
         _volumes_to_abandon(context)  # a deployment may have come in between
-        nodes.on_each(nodes.remotes, "stop-agent", "releasing its images")
+        nodes.stop_agents(is_ceph_lost=bool(abandoned))
         for key in abandoned:
             transfer.act("abandon_replicated_volume", key)
         nodes.on_each(nodes.remotes, "disable", "removing its storage")

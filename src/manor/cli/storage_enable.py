@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 
 from manor.ceph.config import MONITOR_PORT, Disk, StorageConfig
 from manor.ceph.health import usable_bytes
-from manor.ceph.protocol import Request
+from manor.ceph.protocol import NodeFacts, Request
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Context, Parser
 from manor.compose.parser.short_syntax import parse_bytes
@@ -152,6 +153,7 @@ def _review(context: Context, nodes: StorageNodes, plan: StoragePlan) -> None:
         return size
 
     sizes = in_parallel(measure, plan.fresh)
+    obsolete = _announce_obsolete(context, facts)
     if plan.given_up is not None:
         say(f"{plan.given_up}: its copy is given up; the other two have every write")
     for node, size in zip(plan.fresh, sizes, strict=True):
@@ -163,8 +165,15 @@ def _review(context: Context, nodes: StorageNodes, plan: StoragePlan) -> None:
         say(f"{', '.join(clients)}: Ceph's client is installed")
     for risk in storage_plan.risks(plan, facts):
         say(f"warning: {risk}")
-    if (plan.fresh or plan.given_up or clients) and not context.options.yes:
+    if (plan.fresh or plan.given_up or clients or obsolete) and not context.options.yes:
         confirm("Replicated volumes are experimental; keep backups.", refusal=_REFUSAL)
+
+
+def _announce_obsolete(context: Context, facts: Mapping[str, NodeFacts]) -> list[str]:
+    obsolete = storage_plan.obsolete_nodes(facts)
+    for node in obsolete:
+        context.display.say(f"{node}: what it has of an earlier Ceph cluster is deleted for good")
+    return obsolete
 
 
 def connect(context: Context) -> None:
@@ -185,11 +194,12 @@ def _connect_nodes(context: Context, nodes: StorageNodes, config: StorageConfig,
     storage_plan.require_no_earlier_data(facts)
     if unmet := list(storage_plan.unmet_requirements(StoragePlan(config=config, fresh=[]), facts)):
         raise ManorError("\n".join(unmet))
+    _announce_obsolete(context, facts)
     context.display.say(f"{', '.join(nodes.remotes)}: Ceph's client is installed, and uses the pool `{config.pool}`")
     if not context.options.yes:
         confirm(refusal=_REFUSAL)
     nodes.install(config)
-    first = min(nodes.remotes)
+    first = min(nodes.remotes.keys() - storage_plan.obsolete_nodes(facts))
     nodes.configure(config, [first])
     try:
         _check_external_pool(context, nodes, first)

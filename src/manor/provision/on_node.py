@@ -19,6 +19,8 @@ from typing import Final
 
 import msgspec
 
+from manor.ceph.agent_unit import suspend_agent
+from manor.ceph.config import CONFIG_FILE as STORAGE_CONFIG
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
@@ -96,6 +98,8 @@ def apply(wanted: Request, told: Result) -> None:
     is_new = wanted.is_returning or not (ETC / "manor/cluster.key").exists()
     if is_new:  # `manor setup --remove` disables the units
         subprocess.run(["systemctl", "enable", "--quiet", *DAEMONS], stdout=subprocess.DEVNULL)
+    if wanted.is_returning and STORAGE_CONFIG.exists():
+        suspend_agent()  # the cluster may have another Ceph by now; `manor storage enable` checks that
     stored = []
     if wanted.record is not None:
         paths = NodeStore().install(wanted.record, list(wanted.keys), is_returning=wanted.is_returning)

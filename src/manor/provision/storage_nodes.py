@@ -48,7 +48,7 @@ def observe_pool(remotes: Iterable[Remote]) -> PoolHealth:
 
 def stores_copy(remote: Remote) -> bool:
     """Whether a node is a storage node. Just after an election, no report says so. Raises RemoteFailed."""
-    return bool(remote.run('[ ! -e "$1" ] || [ ! -e "$2" ] || echo yes', str(CONFIG_FILE), str(DATA_DIRECTORY)))
+    return bool(remote.run(shell_script("stores_copy"), str(CONFIG_FILE), str(DATA_DIRECTORY)))
 
 
 @contextlib.contextmanager
@@ -79,6 +79,13 @@ class StorageNodes:
             self.call(node, Request(operation=operation))
 
         in_parallel(call, nodes)
+
+    def stop_agents(self, *, is_ceph_lost: bool) -> None:
+        def stop(node: str) -> None:
+            self.display.node(node, "releasing its images")
+            self.call(node, Request(operation="stop-agent", is_ceph_lost=is_ceph_lost))
+
+        in_parallel(stop, self.remotes)
 
     def inspect(self, peers: Sequence[str] = ()) -> dict[str, NodeFacts]:
         def facts_of(node: str) -> NodeFacts:

@@ -1,6 +1,7 @@
 """Decide what `manor storage enable` does: create Ceph, add clients, or rebuild one storage node. Pure.
 
 - Storage that may have data is never created anew.
+- A node that returns with a Ceph cluster that was given up counts as blank, once the others use a new one.
 - At most one storage node is rebuilt at a time. The command then checks that the other two have every write.
 """
 
@@ -50,16 +51,28 @@ class StoragePlan:
         return replace(health, down=down).risk_of_losing(self.given_up)
 
 
+def obsolete_nodes(facts: Mapping[str, NodeFacts]) -> list[str]:
+    """Those with the settings of a Ceph cluster that no node attaches volumes from, while another is in use."""
+    in_use = {node.config.fsid for node in facts.values() if node.config is not None and node.is_agent_enabled}
+    return [name for name, node in facts.items() if in_use and node.config and node.config.fsid not in in_use]
+
+
+def without_obsolete(facts: Mapping[str, NodeFacts]) -> dict[str, NodeFacts]:
+    """As they will be once those nodes' daemons are removed."""
+    blank = {name: replace(facts[name], config=None, server_id="") for name in obsolete_nodes(facts)}
+    return {**facts, **blank}
+
+
 def current_config(facts: Mapping[str, NodeFacts]) -> StorageConfig | None:
     """The newest, with the keys that only servers store. Raises SetupFailed."""
-    configs = {name: node.config for name, node in facts.items() if node.config is not None}
+    configs = {name: node.config for name, node in without_obsolete(facts).items() if node.config is not None}
     if not configs:
         return None
     newest = max(configs.values(), key=lambda config: (config.is_formed, config.serial))
     if foreign := [name for name, config in configs.items() if config.fsid != newest.fsid and config.is_formed]:
         raise SetupFailed(
             f"{foreign[0]} and {newest.node} belong to different Ceph clusters; "
-            "on the node whose storage is obsolete, delete /etc/manor/ceph"
+            "if one is obsolete, run `systemctl disable --now manor-storage` on its nodes, and repeat the command"
         )
     keyed = next((config for config in configs.values() if config.admin_key and config.fsid == newest.fsid), newest)
     return replace(newest, admin_key=keyed.admin_key, monitor_key=keyed.monitor_key)
@@ -73,6 +86,7 @@ def with_clients(config: StorageConfig, addresses: Mapping[str, str]) -> Storage
 
 def plan_storage(wishes: Wishes, addresses: Mapping[str, str], facts: Mapping[str, NodeFacts]) -> StoragePlan:
     """`addresses` has all members, and `facts` those that are reachable. Raises SetupFailed."""
+    facts = without_obsolete(facts)
     before = current_config(facts) or _new_config(addresses, facts)
     names = _choose_nodes(wishes, before, addresses, facts)
     kept = {name: before.servers[name] for name in names if _keeps_copy(name, wishes, before, facts[name])}
@@ -102,7 +116,7 @@ def plan_storage(wishes: Wishes, addresses: Mapping[str, str], facts: Mapping[st
 
 
 def require_no_earlier_data(facts: Mapping[str, NodeFacts]) -> None:
-    if used := [name for name, node in facts.items() if node.server_id]:
+    if used := [name for name, node in without_obsolete(facts).items() if node.server_id]:
         raise SetupFailed(f"{used[0]} has the data of an earlier Ceph cluster; move /var/lib/manor-ceph away there")
 
 

@@ -16,6 +16,10 @@ from tests.storage.traffic import request
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 AGENTS_ONLY = "meta l4proto { tcp, udp } th dport { 8379, 22682 }"
+SAME_PID = """[Service]
+ExecStart=
+ExecStart=+unshare --pid --fork --kill-child timeout 0 ceph-osd -f -c /etc/manor/ceph/ceph.conf -i ${ID} --setuser ceph
+"""
 
 
 @pytest.fixture(scope="module")
@@ -109,6 +113,30 @@ def test_daemons_that_serve_data_but_grant_no_lock_are_a_problem(bed):
     bed.wait_for_problem("storage_unavailable", message=message)
     restart_with("hidden", "libcls_lock.so")
     bed.check()
+
+
+@pytest.mark.parametrize("setting", ["", "UnsetEnvironment=CEPH_USE_RANDOM_NONCE\n"], ids=["shipped", "planted"])
+def test_osds_return_from_a_power_loss_with_their_old_pids(bed, setting):
+    """The shipped unit gives them new addresses. Without that, Ceph 16 is stuck until the agents make it peer."""
+
+    def addresses():
+        return {osd["public_addr"] for osd in json.loads(bed.ceph("node1", "osd", "dump", "--format=json"))["osds"]}
+
+    drop_ins = {}
+    for node in ("node2", "node3"):
+        drop_ins[node] = bed.cluster.spec(node).disk / "etc/systemd/system/manor-ceph-osd.service.d/pid.conf"
+        drop_ins[node].parent.mkdir(exist_ok=True)
+        drop_ins[node].write_text(SAME_PID + setting)
+        bed.cluster.run(node, "sh", "-c", "systemctl daemon-reload && systemctl restart manor-ceph-osd")
+    bed.wait_until_healthy()
+    before = addresses()
+    with bed.powered_off(*drop_ins):
+        pass
+    bed.wait_until_healthy()
+    bed.check()
+    assert setting or len(addresses() - before) >= len(drop_ins)
+    for file in drop_ins.values():
+        file.unlink()
 
 
 def test_a_full_pool_is_a_problem_and_loses_nothing(bed):

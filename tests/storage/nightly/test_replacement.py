@@ -103,3 +103,37 @@ def test_the_data_survives_on_a_new_disk_and_a_new_node_alone(bed):
 
         bed.cluster.kill_node("node1")
         bed.check()
+
+
+def test_a_node_returns_with_a_ceph_cluster_that_was_given_up(bed, tmp_path):
+    """node3 was forgotten, and still has its copy."""
+    cluster = bed.cluster
+    cluster.start_node("node1")
+    bed.wait_until_healthy()
+    holder = bed.holder()
+    for node in bed.others(holder):
+        cluster.run(node, "systemctl", "kill", "--signal=STOP", "manor-ceph-osd")
+    assert "ledger/files" in bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz", status=1)
+    assert not list(tmp_path.iterdir())
+    bed.wait_for_problem("storage_unavailable", severity="critical")
+    for node in bed.others(holder):
+        cluster.run(node, "systemctl", "disable", "--now", "manor-ceph-osd")
+    bed.manor("storage", "disable", "--abandon-volumes", "--yes")
+    with bed.powered_off(holder):
+        pass
+    bed.manor("down", "-v", "--yes")
+    bed.enable()
+
+    cluster.start_node("node3")
+    bed.manor("setup", "node3")
+    wait_until("its report", lambda: "node3" in bed.storage().unreachable, within_s=WAIT_S)
+    assert cluster.run("node3", "sh", "-c", "systemctl is-enabled manor-storage || true").strip() == "disabled"
+    assert "node3: what it has of an earlier Ceph cluster" in bed.manor("storage", "enable", status=1)
+    assert cluster.file("node3", "/var/lib/manor-ceph").exists()
+    bed.manor("storage", "enable", "--yes")
+    assert not cluster.file("node3", "/var/lib/manor-ceph").exists()
+    bed.deploy()
+    bed.manor("volumes", "move", "files", "node3")
+    bed.traffic.acknowledged.clear()
+    with bed.traffic.running():
+        bed.check()
