@@ -79,7 +79,8 @@ def _row(volume: ReplicatedVolume) -> tuple[str, ...]:
     state = f"cannot fail over: {volume.obstacle}" if volume.obstacle else "replicated"
     used = f"{volume.used_percent}-{volume.used_percent + 5}%" if volume.used_percent < 100 else "100%"
     if volume.pending:
-        state = f"{volume.pending}: {volume.error}" if volume.error else volume.pending
+        cause = volume.error or (volume.waits_for and f"it waits for {volume.waits_for}")
+        state = f"{volume.pending}: {cause}" if cause else volume.pending
         used = "-"
     return volume.name, volume.node, format_capacity(volume.size) if volume.size else "-", used, state
 

@@ -117,7 +117,9 @@ def wait_for_volumes(
         waiting = [volume for volume in volumes if volume.pending or target not in (None, volume.node)]
         if not waiting:
             return volumes
-        for text in sorted({f"{one.name} is {one.pending} on {one.node}" for one in waiting if one.pending} - said):
+        texts = [f"{volume.name} is {volume.pending} on {volume.node}" for volume in waiting if volume.pending]
+        texts += [f"{volume.name} waits for {volume.waits_for}" for volume in waiting if volume.waits_for]
+        for text in [text for text in texts if text not in said]:
             said.add(text)
             say(text)
         failing = next((volume for volume in waiting if volume.error or not volume.pending), None)

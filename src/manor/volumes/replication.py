@@ -50,6 +50,7 @@ class Replication(_Record, frozen=True, kw_only=True):
     stage: int
     previous_size: int = 0  # while it grows
     error: str = ""  # why the last stage was given up
+    waits_for: str = ""  # what keeps the leader from stopping its users for the next stage
     obstacle: str = ""  # why no other node could take over
     failing_ts: int | None = None  # since when its node fails to attach it
     copied_to: str = ""  # the last node that began to switch it to its disk, and may have retired the image

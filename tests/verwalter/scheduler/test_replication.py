@@ -18,6 +18,7 @@ class Agents:
         self.play = play
         self.failing = {}  # a host or a stage -> its error
         self.is_busy = False
+        self.commands = {}
         self.slow_stage = None
         self.swapped = ""
         self.disks = {host: set() for host in play.machines}
@@ -58,6 +59,7 @@ class Agents:
                 elif pin.host == host and host in self.hosts() and not pin.has_existed:
                     self.disks[host].add(name)
             storage = StorageReport(pool=PoolHealth(is_clean=True, capacity=20 * GIB, images=self.images), held=held)
+            node["report"]["commands"] = self.commands
             node["report"]["storage"] = msgspec.to_builtins(storage)
             node["report"]["sandboxes"]["site"]["volumes"] = sorted(names | self.disks[host])
 
@@ -211,6 +213,27 @@ def test_a_drain_and_a_move_wait_for_a_backup(play, agents):
     agents.is_busy = False
     after(play, 1)
     assert agents.hosts() == [agents.pin.host] != [host]
+
+
+@pytest.mark.parametrize(
+    ("before", "wanted"),
+    [({"replicated": False}, REPLICATED), (REPLICATED, {"replicated": False}), (REPLICATED, {"size": "8Gi"})],
+)
+@pytest.mark.parametrize("cause", ["backup", "one-off container"])
+def test_a_change_names_what_it_waits_for_and_copies_only_once(play, agents, before, wanted, cause):
+    agents.deploy(data=before)
+    agents.is_busy = cause == "backup"
+    agents.commands = {} if agents.is_busy else {"site/cmd.db.7": {}}
+    agents.deploy(data=REPLICATED | wanted)
+    waiting = agents.pin
+    assert cause in waiting.replication.waits_for
+    after(play, 1)
+    assert agents.pin == waiting and agents.hosts()
+    agents.is_busy = False
+    agents.commands = {}
+    after(play, 1)
+    assert agents.pin.generation > waiting.generation
+    assert agents.pin.replication is None or not agents.pin.replication.waits_for
 
 
 def test_only_an_explicit_false_converts_it_back(agents):

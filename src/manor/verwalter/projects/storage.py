@@ -25,6 +25,7 @@ class ReplicatedVolume(msgspec.Struct, frozen=True, kw_only=True):
     used_percent: int = 0
     pending: str = ""  # what is under way; empty once it is attached, and as declared
     error: str = ""  # why that does not advance
+    waits_for: str = ""  # what must happen first, such as the end of a backup
     obstacle: str = ""  # why it could not fail over
 
 
@@ -106,8 +107,6 @@ def _describe(
         pending = "waiting to grow"
         if not error and pool is not None and growth > pool.unallocated:
             error = f"the pool has only {format_capacity(pool.unallocated)} left; choose a smaller `size`"
-    if pending and held.is_busy and held.is_done:  # until then, it is busy with its own copy
-        pending += " after a backup or a load"
     return ReplicatedVolume(
         name=key,
         node=pin.host,
@@ -116,5 +115,6 @@ def _describe(
         used_percent=held.used_percent,
         pending=pending,
         error=error if pending else "",
+        waits_for=current.waits_for if pending else "",
         obstacle=current.obstacle,
     )

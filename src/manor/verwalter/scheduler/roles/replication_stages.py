@@ -30,7 +30,11 @@ class ReplicationStages(ReplicationRound):
         }
         for key, pin in self.pins.items():
             following = self._following(key, pin, declared.get(key))
-            if following != pin.replication:
+            if following == pin.replication:
+                continue
+            if _without_note(following) == _without_note(pin.replication):  # a new generation would repeat the copy
+                self.pins[key] = replace(pin, replication=following)
+            else:
                 self.pins[key] = with_replication(pin, following, self.now)
                 self.say(f"volume {key} is {_describe(following)}")
 
@@ -68,6 +72,7 @@ class ReplicationStages(ReplicationRound):
     def _continue(
         self, key: str, pin: VolumePin, current: Replication, wanted: VolumeOptions | None
     ) -> Replication | None:
+        current = replace(current, waits_for="")
         node = self.nodes[pin.host]
         held = held_by(node, pin)
         if held.generation != pin.generation:
@@ -82,8 +87,8 @@ class ReplicationStages(ReplicationRound):
                 return None
             case Stage.COPYING_IN | Stage.SWITCHING_IN if size != current.size:
                 return replace(current, size=size, error="")
-            case Stage.COPYING_IN if held.is_done and self._may_switch(key, pin, held):
-                return _enter(current, Stage.SWITCHING_IN)
+            case Stage.COPYING_IN if held.is_done:
+                return _unless(self._switch_waits_for(key, pin, held), current, _enter(current, Stage.SWITCHING_IN))
             case Stage.SWITCHING_IN if held.error and pin.has_existed:
                 return _enter(current, Stage.COPYING_IN, held.error)
             case Stage.SWITCHING_IN if held.is_done and not pin.has_existed:
@@ -96,14 +101,16 @@ class ReplicationStages(ReplicationRound):
                 return replace(_enter(current, Stage.LIVE, held.error), size=current.previous_size, previous_size=0)
             case Stage.LIVE if wants_out:
                 return _enter(current, Stage.COPYING_OUT)
-            case Stage.LIVE if held.is_usable and self._can_grow(current, size) and self._may_stop(key, pin, held):
-                return replace(_enter(current, Stage.GROWING), size=size, previous_size=current.size)
+            case Stage.LIVE if held.is_usable and self._can_grow(current, size):
+                growing = replace(_enter(current, Stage.GROWING), size=size, previous_size=current.size)
+                return _unless(self._stop_waits_for(key, pin, held), current, growing)
             case Stage.COPYING_OUT if current.copied_to not in self.nodes and current.copied_to != current.lost_on:
                 return replace(current, lost_on=current.copied_to)
             case Stage.COPYING_OUT if not wants_out and held.is_usable:
                 return _enter(current, Stage.LIVE)
-            case Stage.COPYING_OUT if held.is_done and self._may_switch(key, pin, held):
-                return replace(_enter(current, Stage.SWITCHING_OUT), copied_to=pin.host, lost_on="")
+            case Stage.COPYING_OUT if held.is_done:
+                switching = replace(_enter(current, Stage.SWITCHING_OUT), copied_to=pin.host, lost_on="")
+                return _unless(self._switch_waits_for(key, pin, held), current, switching)
             case Stage.SWITCHING_OUT if held.error:
                 return _enter(current, Stage.COPYING_OUT, held.error)
             case Stage.SWITCHING_OUT if held.is_done:
@@ -124,18 +131,34 @@ class ReplicationStages(ReplicationRound):
         fits = (size - pool.images.get(current.image, 0) <= pool.unallocated for pool in self.working_pools.values())
         return size > current.size and any(fits)
 
-    def _may_switch(self, key: str, pin: VolumePin, held: HeldVolume) -> bool:
+    def _switch_waits_for(self, key: str, pin: VolumePin, held: HeldVolume) -> str:
         """An update would take the pause for a fault of its release."""
         if not has_copy(self.nodes[pin.host], key):  # nothing can run on it anyway
-            return True
-        is_updating = any(one.state.update and key.startswith(f"{one.sandbox}/") for one in self.rounds)
-        return not is_updating and self._may_stop(key, pin, held)
+            return ""
+        if any(one.state.update and key.startswith(f"{one.sandbox}/") for one in self.rounds):
+            return "the end of the update"
+        return self._stop_waits_for(key, pin, held)
 
-    def _may_stop(self, key: str, pin: VolumePin, held: HeldVolume) -> bool:
+    def _stop_waits_for(self, key: str, pin: VolumePin, held: HeldVolume) -> str:
+        """Empty if the volume's users may be stopped now."""
         if pin.replication is not None and pin.replication.error and self.now < pin.ts + RETRY_AFTER_MS:
             self.wake(pin.ts + RETRY_AFTER_MS)
-            return False
-        return not held.is_busy and key not in self.in_use and self.nodes[pin.host].mode != "maintenance"
+            return "the next attempt"
+        if held.is_busy:
+            return "the end of a backup or a load"
+        if key in self.in_use:
+            return "the end of a job or a one-off container, which `manor ps` lists"
+        if self.nodes[pin.host].mode == "maintenance":
+            return f"`manor node activate {pin.host}`"
+        return ""
+
+
+def _without_note(replication: Replication | None) -> Replication | None:
+    return None if replication is None else replace(replication, waits_for="")
+
+
+def _unless(awaited: str, current: Replication, following: Replication) -> Replication:
+    return replace(current, waits_for=awaited) if awaited else following
 
 
 def _is_starting_on(this: RoleRound, volume: str) -> bool:
@@ -151,7 +174,7 @@ def _is_starting_on(this: RoleRound, volume: str) -> bool:
 
 
 def _enter(current: Replication, stage: Stage, error: str = "") -> Replication:
-    return replace(current, stage=stage.value, error=error)
+    return replace(current, stage=stage.value, error=error, waits_for="")
 
 
 def _describe(replication: Replication | None) -> str:
