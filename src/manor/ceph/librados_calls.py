@@ -88,9 +88,12 @@ class _Calls:
             yield {"id": group, "state": found["state"], "acting": found["acting"]}
 
     def scrub(self, group: str) -> None:
-        """Make the periodic deep scrub due, which also repairs. Later releases have renamed the command."""
-        if all(self._tell_group(group, name)[0] for name in ("schedule-deep-scrub", "deep_scrub")):
-            sys.exit(f"Ceph refuses to scrub placement group {group}")
+        """Make the periodic deep scrub due, which also repairs."""
+        if self._tell_group(group, "schedule-deep-scrub")[0] == 0:
+            return
+        for prefix in ("deep_scrub", "scrub"):  # in Ceph 16, the first only makes the next scrub a deep one
+            if self._tell_group(group, prefix)[0]:
+                sys.exit(f"Ceph refuses to scrub placement group {group}")
 
     def _tell_group(self, group: str, prefix: str) -> Any:
         return self._cluster.pg_command(group, json.dumps({"prefix": prefix, "pgid": group, "format": "json"}), b"")
