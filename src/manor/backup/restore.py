@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from pathlib import Path
 from typing import Final
 
 from manor.backup import damage, deferred, dumps, isolated, stored
 from manor.backup.config import TRANSFER_WITHIN_S
-from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot
+from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot, Target
 from manor.backup.node import Node
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.verwalter.volume_files import Volume
-from manor.volumes.space import Space
+from manor.volumes.attached import RUNTIME_DIRECTORY
+from manor.volumes.space import Space, available_bytes
 
 SWAP_WITHIN_S: Final = 3600.0  # then staged content counts as abandoned
 
@@ -49,12 +51,24 @@ def measure(node: Node, snapshot: Snapshot | None, key: str) -> Space:
     if snapshot is None:
         return Space(available=available)
     if snapshot.method == STORED:
-        size = stored.unpacked_size(node, snapshot)
-        loaded = 0 if snapshot.id.endswith(".tar.gz") else size
+        size = loaded = stored.unpacked_size(node, snapshot)
     else:
         size = node.restic().restored_size(snapshot.id)
-        loaded = (snapshot.size or size) if snapshot.method in ("dump", "command") else 0
-    return Space(needed=size + loaded, available=available)
+        loaded = snapshot.size or size
+    return Space(needed=size + loaded if _is_dump(snapshot) else size, available=available)
+
+
+def _is_dump(snapshot: Snapshot) -> bool:
+    return not snapshot.id.endswith(".tar.gz") if snapshot.method == STORED else snapshot.method in ("dump", "command")
+
+
+def _loads_on_disk(node: Node, snapshot: Snapshot, target: Target, directory: Path) -> bool:
+    """A replicated volume flushes each write, so a database would take many times as long to start and load there."""
+    if not (_is_dump(snapshot) and target.path.is_relative_to(RUNTIME_DIRECTORY) and target.path.exists()):
+        return False
+    disk, volume = shutil.disk_usage(directory), shutil.disk_usage(target.path)
+    most = measure(node, snapshot, "").needed + volume.free  # no more could be copied into the volume
+    return most <= available_bytes(disk.free, disk.total)
 
 
 def is_being_replaced(node: Node, key: str) -> bool:
@@ -75,11 +89,14 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer:
     With `may_defer`, the dump of a new volume whose service is not deployed is kept for later: see DumpDeferred.
     """
     target = node.target(key)
-    with node.locked(key), Volume(target.path).staging(transfer) as data:  # a running backup would block the swap
-        scratch = data.with_name("snapshot")
+    # The lock is needed because a running backup would block the swap.
+    with node.locked(key) as directory, Volume(target.path).staging(transfer) as data:
+        beside, on_disk = data.with_name("snapshot"), directory / "restore"
         remove_tree(data)  # an earlier attempt would take space
-        if scratch.exists():  # of a restore that was killed
+        for leftover in filter(Path.exists, (beside, on_disk)):  # of a restore that was killed
             isolated.remove_containers(target)
+            remove_tree(leftover)
+        scratch = on_disk if _loads_on_disk(node, snapshot, target, directory) else beside
         try:
             if snapshot.method == STORED:
                 restored = stored.fetch(node, snapshot, target, scratch)
@@ -92,7 +109,11 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer:
                     node.update_status(key, load_failure=None)
                     raise DumpDeferred
                 dumps.feed(target, restored)
-            restored.data.rename(data)
+            if scratch == on_disk:
+                data.mkdir()
+                Volume(restored.data).copy_to(data, final=True)
+            else:
+                restored.data.rename(data)
             deferred.discard(target)
         finally:
             remove_tree(scratch)
