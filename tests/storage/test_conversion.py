@@ -98,6 +98,21 @@ def test_out_of_an_image(tmp_path, step):
         require_live(converting.root)
 
 
+@pytest.mark.parametrize("step", range(4))
+def test_what_a_load_has_replaced_leaves_the_image_too(tmp_path, step):
+    converting = new_conversion(tmp_path)
+    converting.switch_in(has_existed=True)
+    in_image = Volume(converting.root / "shop/data")
+    (in_image.path / "rows").write_text("before the load")
+    with in_image.staging("load") as data:
+        (data / "rows").write_text("loaded")
+    kept = in_image.activate("load")
+    assert is_killed(converting.copy_out, step)
+    converting.switch_out()
+    assert (converting.local.path / "rows").read_text() == "loaded"
+    assert (converting.local.path.parent / ".replaced" / kept.name / "rows").read_text() == "before the load"
+
+
 def test_only_the_loss_of_the_node_that_retired_an_image_revives_it(tmp_path):
     converting = new_conversion(tmp_path)
     converting.switch_in(has_existed=True)

@@ -15,7 +15,7 @@ from manor.cli.volume_archives import check_archive
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.shell import shell_script
-from manor.volumes.attached import attached_path
+from manor.volumes.attached import attached_path, default_local_path
 from manor.volumes.space import Space, require_space_inside
 
 _PACK: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls", "--sparse", "-cf", "-")
@@ -25,6 +25,8 @@ _REMEDY: Final = "nothing was loaded; check that the directory exists and is rea
 def stage(transfer: Transfer, key: str, node: str, source: Path, *, is_replicated: bool = False) -> None:
     """Upload a volume's new content to its node, for `Transfer.activate`. Raises ManorError, OSError."""
     transfer.say(f"uploading to {node}")
+    if not is_replicated:
+        source = _after_conversion(key, node, source)
     on_node = None if source.exists() else re.fullmatch("([^/:]+):(/.*)", str(source), re.DOTALL)
     if on_node is None and source.is_dir():
         _pipe(transfer, key, node, [*_PACK, "-C", str(source.absolute()), "."], str(source))
@@ -40,6 +42,14 @@ def stage(transfer: Transfer, key: str, node: str, source: Path, *, is_replicate
             run_on(node, transfer.remote(node).command(shlex.join(words)), watch=transfer.watch(key, node))
         except ManorError as error:
             raise ManorError(f"cannot copy {source}: {error}; {_REMEDY}") from error
+
+
+def _after_conversion(key: str, node: str, source: Path) -> Path:
+    """An undo command from when the volume was replicated names a directory that is on its node's disk by now."""
+    directory = Path(str(source).partition(":")[2])
+    if directory.parent != attached_path(key).with_name(".replaced"):
+        return source
+    return Path(f"{node}:{default_local_path(key).with_name('.replaced') / directory.name}")
 
 
 def _upload_archive(transfer: Transfer, key: str, node: str, file: Path, *, is_replicated: bool) -> None:

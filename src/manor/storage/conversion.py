@@ -5,6 +5,7 @@ At most one of the two can be used at any moment, whatever a leader believes, an
 - Into an image: hide the directory, copy the rest, mark the image `complete`, and move the directory to `.replaced/`.
   While the directory or its hidden form exists, it has the last write.
 - Out of one: copy the rest, mark the image `retired`, and rename the copy into place. No node serves a retired image.
+  What restores and loads have kept in its `.replaced/` is copied too, so that nothing needs the image afterwards.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ def unhide(local: Volume) -> None:
 
 def discard_copy_out(local: Volume) -> None:
     """Only while the image is live."""
-    remove_tree(local.hidden(".unreplicating"))
+    for kind in (".unreplicating", ".keeping"):
+        remove_tree(local.hidden(kind))
 
 
 def _keep(directory: Path, local: Volume) -> None:
@@ -135,17 +137,26 @@ class Conversion:
         sync_file_system(self.root)
 
     def copy_out(self, *, final: bool = False) -> None:
-        if not self._in_image.path.exists():  # nothing has used it yet
-            return
-        staged = Volume(self.local.hidden(".unreplicating"))
-        needed = self._in_image.size() - (staged.size() if staged.path.exists() else 0)
         try:
-            require_space(self.node, [Space(needed=needed, available=self.local.available())])
-            self._in_image.copy_to(staged.path, final=final)
+            self._copy_replaced()
+            if self._in_image.path.exists():  # else nothing has used it yet
+                self._copy_to_disk(self._in_image, self.local.hidden(".unreplicating"), final=final)
         except BaseException:
             discard_copy_out(self.local)
             raise
-        sync_file_system(staged.path)
+
+    def _copy_replaced(self) -> None:
+        for kept in sorted(self._in_image.path.parent.glob(".replaced/*")):
+            target = self.local.hidden(".replaced").with_name(kept.name)
+            if kept.is_dir() and not target.exists():
+                self._copy_to_disk(Volume(kept), self.local.hidden(".keeping"), final=True)
+                _rename(self.local.hidden(".keeping"), target)
+
+    def _copy_to_disk(self, source: Volume, directory: Path, *, final: bool) -> None:
+        needed = source.size() - (Volume(directory).size() if directory.exists() else 0)
+        require_space(self.node, [Space(needed=needed, available=self.local.available())])
+        source.copy_to(directory, final=final)
+        sync_file_system(directory)
 
     def switch_out(self) -> None:
         if not self.is_retired_here:

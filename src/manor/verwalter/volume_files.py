@@ -5,7 +5,7 @@ made visible by one rename, so a kill at any moment leaves a whole volume. Besid
 
     .incoming/NAME/data      being loaded or received; `complete` beside it holds the id of the finished transfer
     .moved/NAME              the source of a move, from just before the target becomes visible until the move ends
-    .[un]replicating/NAME    a part of a conversion; see `storage/conversion.py`
+    .[un]replicating/NAME    a part of a conversion, as is `.keeping/NAME`; see `storage/conversion.py`
     .replaced/NAME.TIME      what `load` has replaced; never deleted automatically
 """
 
@@ -270,7 +270,7 @@ class Volume:
     def remove(self, *, wait: bool = True) -> None:
         with self.locked(wait=wait):
             self.require_unused()
-            for kind in (".incoming", ".moved", ".replicating", ".unreplicating"):
+            for kind in (".incoming", ".moved", ".replicating", ".unreplicating", ".keeping"):
                 self._delete(self.path.parent / kind / self.path.name)
             self.delete_copy()
 

@@ -36,6 +36,10 @@ class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
         keys.update(volume_of(image) or "" for image, held in self.report.held.items() if held.exists)
         return sorted(key.partition("/")[2] for key in keys if key.startswith(f"{sandbox}/"))
 
+    def hidden_copies(self, sandbox: str, on_disk: list[str]) -> list[str]:
+        """The volumes that `volume_names` leaves out, as `SANDBOX/NAME`."""
+        return sorted({f"{sandbox}/{name}" for name in on_disk}.intersection(self.replicated))
+
 
 def read_storage_status(path: Path = STATUS_FILE) -> StorageStatus | None:
     """None unless storage is enabled. The volumes of an agent that has stopped are not usable: nothing guards them."""
@@ -52,6 +56,11 @@ def read_storage_status(path: Path = STATUS_FILE) -> StorageStatus | None:
 def attached_path(key: str) -> Path:
     """Ends in `SANDBOX/NAME` like the path of any volume. Its parent is the link."""
     return RUNTIME_DIRECTORY / "volumes" / key.partition("/")[2] / key
+
+
+def default_local_path(key: str) -> Path:
+    """Where a node's own disk has a volume, unless its sandbox has another `volumes-dir`."""
+    return Path("/var/lib/manor/volumes", key)
 
 
 def replicated_path(key: str, own: OwnVolumes) -> Path | None:
