@@ -35,6 +35,7 @@ from manor.verwalter.ctl.tables import ago
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.projects.volumes import take_inventory
+from manor.volumes.attached import default_local_path
 from manor.volumes.operation import Operation, Phase, read_operations
 from manor.volumes.space import format_size
 
@@ -228,6 +229,9 @@ class Volumes:
         volume = self._find(options.name)
         if options.node not in volume.copies:
             raise ManorError(f"{options.node} has no stale copy of {volume.name}")
+        if volume.replicated:
+            load = f"manor volumes load {volume.name} {options.node}:{default_local_path(volume.name)}"
+            raise ManorError(f"{volume.name} is replicated; `{load}` replaces its content with that copy")
         risk = f"the copy on {options.node} lacks all writes since {volume.name} left that node"
         if volume.backups:
             risk += f", and its backups will replace the one from {ago(volume.backups[0].ts)}"
@@ -239,51 +243,62 @@ class Volumes:
 
     def remove(self, options: argparse.Namespace) -> None:
         volume = self._find(options.name)
-        holders = [*volume.copies, *filter(None, [volume.node])]
-        if options.node not in (None, *holders):
+        if options.node not in (None, *_holders(volume)):
             raise ManorError(f"{options.node} does not have {volume.name}")
-        if options.node and volume.replicated:
-            raise ManorError(f"{volume.name} is replicated, and has no stale copy; see `manor storage status`")
+        if volume.replicated and options.node not in (None, *volume.copies):
+            raise ManorError(f"{volume.name} is replicated, and {options.node} has no stale copy of it")
         if volume.replicated:
             self._live_node(volume)
-        hosts = [options.node] if options.node else holders
-        if volume.users and options.node in (None, volume.node):
+        hosts = [options.node] if options.node else _holders(volume)
+        is_stale = _is_stale(volume, options.node)
+        if volume.users and options.node in (None, volume.node) and not is_stale:
             raise ManorError(
                 f"{volume.name} is used by {', '.join(volume.users)}; deploy without it, or `manor remove` the project"
             )
         self._transfer.operations.require_idle([volume.name])
+        doomed = f"the stale copy of {volume.name}" if is_stale else volume.name
         if not options.yes:
-            effect = f"This will delete {volume.name} on {', '.join(hosts)} for good."
+            effect = f"This will delete {doomed} on {', '.join(hosts)} for good."
             confirm(effect, refusal="this deletes data for good; confirm it with --yes", to_type=volume.name)
+            if is_stale and not _is_stale(Volumes(self._transfer)._find(volume.name), options.node):
+                raise ManorError(f"nothing was changed, because the copy on {options.node} is no longer stale")
         removal = self.check_removal(volume.name, options.node)
-        if volume.node in hosts:
+        if volume.node is not None and not is_stale:
             self._transfer.act("forget_volume", volume.name)
         for host in hosts:
             if host in self._alive:
                 removal.delete(host)
-            print(
-                f"{volume.name} is deleted on {host}" if host in self._alive else f"{host} is dead and keeps its copy"
-            )
-        self._wait_until_unlisted(volume.name, self._alive.intersection(hosts))
+            deleted = doomed if volume.replicated else volume.name
+            print(f"{deleted} is deleted on {host}" if host in self._alive else f"{host} is dead and keeps its copy")
+        self._wait_until_unlisted(volume.name, self._alive.intersection(hosts), is_stale=is_stale)
 
     def check_removal(self, name: str, node: str | None = None) -> VolumeRemoval:
         """Raise ManorError unless this user may delete the volume, or its copy on one node."""
         volume = self._find(name)
-        hosts = {node} if node else {*volume.copies, *filter(None, [volume.node])}
-        stays_pinned = volume.node not in (None, *hosts)
-        removal = VolumeRemoval(self._transfer, volume.name, stays_pinned=stays_pinned)
-        if node and not stays_pinned:
+        hosts = {node} if node else set(_holders(volume))
+        is_stale = _is_stale(volume, node)
+        removal = VolumeRemoval(self._transfer, volume.name, stays_pinned=is_stale)
+        if node and not is_stale:
             removal.require_no_image()
-        removal.check(sorted(hosts & self._alive), forgets=volume.node in hosts)
+        removal.check(sorted(hosts & self._alive), forgets=volume.node is not None and not is_stale)
         return removal
 
-    def _wait_until_unlisted(self, name: str, hosts: set[str]) -> None:
+    def _wait_until_unlisted(self, name: str, hosts: set[str], *, is_stale: bool) -> None:
         """A node reports its volumes every few seconds."""
         deadline = time.monotonic() + UNLISTED_WITHIN_S
-        while (volume := Volumes(self._transfer)._all.get(name)) and hosts & {volume.node, *volume.copies}:
-            if time.monotonic() > deadline:
+        while (volume := Volumes(self._transfer)._all.get(name)) and time.monotonic() < deadline:
+            if hosts.isdisjoint(volume.copies if is_stale else _holders(volume)):
                 return
             time.sleep(POLL_S)
+
+
+def _holders(volume: VolumeInfo) -> list[str]:
+    return list(dict.fromkeys(filter(None, [*volume.copies, volume.node])))
+
+
+def _is_stale(volume: VolumeInfo, node: str | None) -> bool:
+    """Whether the volume outlives the copy on a node's disk. A replicated one may have that on its own node."""
+    return volume.node is not None and node in volume.copies
 
 
 def _is_failing(view: ClusterView, user: str) -> bool:

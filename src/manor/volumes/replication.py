@@ -136,6 +136,7 @@ class StorageReport(_Record, frozen=True, kw_only=True):
     reserved_memory: int = 0  # for Ceph's daemons on this node
     pool: PoolHealth | None = None  # three nodes observe it
     held: dict[str, HeldVolume] = {}  # by image
+    on_disk: list[str] = []  # replicated volumes of which the node's own disk has a copy too
 
 
 def image_name(key: str, generation: int) -> str:

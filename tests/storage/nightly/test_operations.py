@@ -1,6 +1,7 @@
 """What an operator does with a replicated volume, in order, on one cluster whose ledger is being written to."""
 
 import json
+import re
 import subprocess
 import sys
 
@@ -136,6 +137,40 @@ def test_it_stays_replicated_without_the_line_and_converts_both_ways(bed):
     assert bed.storage().unused_images == {}
 
 
+def test_a_load_can_be_undone_after_the_volume_has_left_its_image(deployed, tmp_path):
+    bed = deployed
+    bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz")
+    bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
+    latest = uploads(bed)
+    output = bed.manor("volumes", "load", "files", tmp_path / "files.tar.gz")
+    undo = re.search("to go back: manor (.*)", output)[1].split()
+    bed.deploy({"replicated": False})
+    bed.manor("storage", "remove", *bed.storage().unused_images, "--yes")
+    assert uploads(bed) != latest
+    bed.manor(*undo)
+    assert uploads(bed) == latest
+    bed.deploy()
+
+
+@pytest.mark.parametrize("is_holder", [False, True])
+def test_a_stale_copy_is_listed_and_can_be_loaded_or_deleted(deployed, tmp_path, is_holder):
+    bed = deployed
+    node = bed.holder() if is_holder else bed.others(bed.holder())[0]
+    bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz")
+    stale = bed.cluster.file(node, "/var/lib/manor/volumes/ledger/files")
+    stale.mkdir(parents=True)
+    subprocess.run(["tar", "-C", stale, "-xpf", tmp_path / "files.tar.gz"], check=True)
+    (stale / "precious").write_text("only here")
+    wait_until("its report", lambda: f"{node} (stale)" in bed.manor("volumes"), within_s=WAIT_S)
+
+    refusal = bed.manor("volumes", "promote", "files", node, "--yes", status=1)
+    bed.manor(*re.search("`manor (.*)`", refusal)[1].split())
+    bed.manor("volumes", "remove", "files", "--node", node, "--yes")
+    assert not stale.exists() and "(stale)" not in bed.manor("volumes")
+    assert bed.manor("exec", "app", "cat", "/data/precious") == "only here"
+    bed.manor("exec", "app", "rm", "/data/precious")
+
+
 def test_a_rollback_waits_for_the_conversion_that_it_causes(bed):
     bed.deploy({"replicated": False})
     assert "ledger/files is replicated" in bed.manor("rollback")
@@ -143,7 +178,11 @@ def test_a_rollback_waits_for_the_conversion_that_it_causes(bed):
 
 
 def test_a_deleted_volume_frees_its_image_and_its_successor_is_empty(deployed):
+    stale = deployed.cluster.file(deployed.others(deployed.holder())[0], "/var/lib/manor/volumes/ledger/files")
+    stale.mkdir(parents=True)
+    wait_until("its report", lambda: "(stale)" in deployed.manor("volumes"), within_s=WAIT_S)
     deployed.manor("down", "-v", "--yes")
+    assert not stale.exists()
     assert deployed.cluster.run("node1", "rbd", "--conf=/etc/manor/ceph/ceph.conf", "ls") == ""
     assert deployed.storage().unused_images == {}
     leftover = "ledger+files+00000000"

@@ -784,6 +784,7 @@ export type StorageReport = {
   reserved_memory?: number
   pool?: PoolHealth | null
   held?: Record<string, HeldVolume>
+  on_disk?: Array<string>
 }
 
 export type StoredBackup = {

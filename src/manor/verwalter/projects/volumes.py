@@ -12,13 +12,14 @@ from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Places, Slot
 from manor.verwalter.views import ScheduleData
 from manor.volumes.pin import OffSiteBackup, SavedCopy, State, StoredBackup, VolumePin, read_pins
+from manor.volumes.replication import Stage
 
 
 @dataclass
 class VolumeInfo:
     name: str  # SANDBOX/NAME
     node: str | None = None  # to which it is pinned
-    copies: list[str] = field(default_factory=list)  # other nodes that have it: stale, or of a `per-node` daemon
+    copies: list[str] = field(default_factory=list)  # nodes with another copy: stale, or of a `per-node` daemon
     users: list[str] = field(default_factory=list)
     backups: list[StoredBackup] = field(default_factory=list)
     size: int | None = None  # bytes on disk
@@ -53,6 +54,8 @@ def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inv
                 volume = inventory.volumes.setdefault(key, VolumeInfo(key))
                 if host != volume.node and not volume.replicated:
                     volume.copies.append(host)
+        for key in _stale_on_disk(node, pins):
+            inventory.volumes[key].copies.append(host)
     for role, part in (schedule.get("roles") or {}).items():
         _add_users(inventory, schedule, role, part.get("sandbox"))
     return inventory
@@ -82,6 +85,14 @@ def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
         saved=pin.saved,
         replicated=pin.is_movable,
     )
+
+
+def _stale_on_disk(node: NodeInfo, pins: Mapping[str, VolumePin]) -> list[str]:
+    """Copies of replicated volumes. During a conversion, such a copy may be the newest."""
+    if node.report is None or node.report.storage is None:
+        return []
+    replications = {key: pins[key].replication for key in node.report.storage.on_disk if key in pins}
+    return [key for key, replication in replications.items() if replication and replication.stage == Stage.LIVE]
 
 
 def _has_attached(node: NodeInfo | None, pin: VolumePin) -> bool:

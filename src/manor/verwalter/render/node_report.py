@@ -51,6 +51,7 @@ from manor.verwalter.scheduler.reports import (
 from manor.verwalter.scheduler.roles.nodes import ARCHITECTURE_FACT
 from manor.verwalter.volume_workers import VolumeWorkers
 from manor.volumes.attached import StorageStatus, read_storage_status
+from manor.volumes.replication import StorageReport
 
 log = logging.getLogger(__name__)
 
@@ -137,6 +138,11 @@ def _with_replicated(sandboxes: dict[str, Sandbox], storage: StorageStatus | Non
         for name, facts in sandboxes.items()
         if facts.volumes is not None
     }
+
+
+def _storage_report(sandboxes: Mapping[str, Sandbox], storage: StorageStatus) -> StorageReport:
+    on_disk = [key for name, facts in sandboxes.items() for key in storage.hidden_copies(name, facts.volumes or [])]
+    return msgspec.structs.replace(storage.report, on_disk=on_disk)
 
 
 def _backup_report(sandboxes: Mapping[str, Sandbox]) -> BackupReport:
@@ -317,7 +323,7 @@ class Reporter:
             failed_deliveries=node.errors.sources("delivery"),
             machine=deployer.machine,
             sandboxes=sandboxes,
-            storage=None if storage is None else storage.report,
+            storage=None if storage is None else _storage_report(self._sandboxes, storage),
             volume_operations=None if self.volume_workers is None else self.volume_workers.progress(),
             commands=self._commands(),
             boot_id=boot_id(),
