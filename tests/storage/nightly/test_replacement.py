@@ -128,9 +128,9 @@ def test_a_node_returns_with_a_ceph_cluster_that_was_given_up(bed, tmp_path):
     bed.manor("setup", "node3")
     wait_until("its report", lambda: "node3" in bed.storage().unreachable, within_s=WAIT_S)
     assert cluster.run("node3", "sh", "-c", "systemctl is-enabled manor-storage || true").strip() == "disabled"
-    assert "node3: what it has of an earlier Ceph cluster" in bed.manor("storage", "enable", status=1)
+    assert "accept this plan with --yes" in bed.manor("storage", "enable", status=1)
     assert cluster.file("node3", "/var/lib/manor-ceph").exists()
-    bed.manor("storage", "enable", "--yes")
+    assert "node3: what it has of an earlier Ceph cluster" in bed.manor("storage", "enable", "--yes")
     assert not cluster.file("node3", "/var/lib/manor-ceph").exists()
     bed.deploy()
     bed.manor("volumes", "move", "files", "node3")
