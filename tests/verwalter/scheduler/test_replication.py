@@ -202,6 +202,25 @@ def test_it_goes_only_where_its_service_may_run(play, agents):
     assert agents.pin.replication.obstacle.startswith("no other active node")
 
 
+def test_it_follows_a_shipped_directory_that_was_written_to(play, agents):
+    deploy(play, "v1", {"daemons": {"db": {"volumes": ["data"]}}, "volumes": {"data": REPLICATED}})
+    play.runtime["site"]["v1"]["daemons"]["db"]["shipped_volumes"] = ["files"]
+    after(play, 2)
+    first = agents.pin.host
+    agents.disks[first].add("files")
+    after(play, 1)
+    assert "site/files, which is not replicated" in agents.pin.replication.obstacle
+
+    target = min(play.machines.keys() - {first})
+    files = {"role": "_cluster", "volume": "site/files", "id": "move"}
+    assert answer_to(play, action="lock_volume", **files)["ok"]
+    agents.disks[first].remove("files")
+    agents.disks[target].add("files")
+    assert answer_to(play, action="unlock_volume", node=target, **files)["ok"]
+    after(play, 1)
+    assert agents.hosts() == [agents.pin.host] == [target]
+
+
 def test_a_drain_and_a_move_wait_for_a_backup(play, agents):
     agents.deploy(data=REPLICATED)
     running, host = database(play), agents.pin.host

@@ -20,12 +20,12 @@ def binding_volumes(this: RoleRound, setup: Setup) -> list[str]:
     """The volumes that decide where a daemon or command runs.
 
     One that is pinned elsewhere than the others is left out: a directory that the service may only read must not keep
-    it from running.
+    it from running. A replicated volume is no obstacle, because it follows the others.
     """
     names = list(setup.volumes)
     for name in setup.shipped_volumes:
         pin = this.pins.get(f"{this.sandbox}/{name}")
-        if pin is not None and _hosts(this, names) <= {pin.host} and not _is_per_node(this, setup):
+        if pin is not None and _fixed_hosts(this, names) <= {pin.host} and not _is_per_node(this, setup):
             names.append(name)
     return names
 
@@ -50,6 +50,11 @@ def hosts_of_sharers(this: RoleRound, shipped: Collection[str]) -> set[str]:
 
 def _hosts(this: RoleRound, names: Iterable[str]) -> set[str]:
     return {pin.host for name in names if (pin := this.pins.get(f"{this.sandbox}/{name}")) is not None}
+
+
+def _fixed_hosts(this: RoleRound, names: Iterable[str]) -> set[str]:
+    pins = (this.pins.get(f"{this.sandbox}/{name}") for name in names)
+    return {pin.host for pin in pins if pin is not None and not pin.is_movable}
 
 
 def _setups(this: RoleRound) -> list[Setup]:
