@@ -4,11 +4,13 @@ import json
 import re
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
 from manor.demo.wait import wait_until
 from manor.volumes.attached import attached_path
+from manor.volumes.operation import read_operations
 from tests.demo.machines import rebooting
 from tests.storage.testbed import SMALL, WAIT_S, open_testbed
 from tests.storage.traffic import request
@@ -142,8 +144,10 @@ def test_a_load_can_be_undone_after_the_volume_has_left_its_image(deployed, tmp_
     bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz")
     bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
     latest = uploads(bed)
-    output = bed.manor("volumes", "load", "files", tmp_path / "files.tar.gz")
-    undo = re.search("to go back: manor (.*)", output)[1].split()
+    bed.manor("volumes", "load", "files", tmp_path / "files.tar.gz")
+    operations = read_operations(bed.agent().get("/v1/schedule")["data"]).values()
+    kept = max(operations, key=lambda operation: operation.phase_ts).kept["ledger/files"]
+    undo = ("volumes", "load", "files", f"{bed.holder()}:{kept}")
     bed.deploy({"replicated": False})
     bed.manor("storage", "remove", *bed.storage().unused_images, "--yes")
     assert uploads(bed) != latest
@@ -169,6 +173,25 @@ def test_a_stale_copy_is_listed_and_can_be_loaded_or_deleted(deployed, tmp_path,
     assert not stale.exists() and "(stale)" not in bed.manor("volumes")
     assert bed.manor("exec", "app", "cat", "/data/precious") == "only here"
     bed.manor("exec", "app", "rm", "/data/precious")
+
+
+def test_it_moves_with_a_directory_that_the_service_has_written_to(deployed, tmp_path):
+    project = tmp_path / "site"
+    (project / "pages").mkdir(parents=True)
+    (project / "pages/index.html").write_text("shipped")
+    (project / "images").symlink_to(deployed.project / "images")
+    app = {"image": "oci:images/app", "command": "busybox sleep 9999", "init": True}
+    services = {"app": app | {"volumes": ["data:/data", "./pages:/pages"]}}
+    (project / "compose.yaml").write_text(json.dumps({"services": services, "volumes": {"data": {"x-manor": SMALL}}}))
+    manor = partial(deployed.user.manor, project)
+    manor("deploy")
+    manor("exec", "app", "busybox", "cp", "/pages/index.html", "/pages/upload")
+    deployed.wait_for_problem("no_failover", subject="site/data")
+    target = deployed.others(deployed.holder("site/data"))[0]
+    manor("volumes", "move", "data", target)
+    assert deployed.holder("site/data") == target
+    assert manor("exec", "app", "busybox", "cat", "/pages/upload") == "shipped"
+    manor("down", "-v", "--yes")
 
 
 def test_a_rollback_waits_for_the_conversion_that_it_causes(bed):
