@@ -230,7 +230,7 @@ def test_a_backup_brings_it_back_after_the_loss_of_ceph(deployed):
 
     bed.manor("storage", "disable", "--abandon-volumes", "--yes")
     assert not any(map(bed.runs_app, bed.cluster.names))
-    bed.manor("backup", "restore", "ledger", "--lost", "--yes")
+    bed.manor("backup", "restore", "ledger", "--lost", "--at=now", "--yes")  # the deleted one has backups too
     assert uploads(bed) == expected
     bed.enable()
     bed.wait_until_healthy()
