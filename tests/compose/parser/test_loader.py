@@ -121,6 +121,19 @@ def test_the_override_file_applies_only_locally(load):
     assert str(project.at("services", "a", "dns", 1)) == "compose.override.yaml:1:21"
 
 
+@pytest.mark.parametrize("earlier", [None, ["echo", "earlier"]])
+def test_commands_in_x_manor_keep_repeated_words_and_replace_earlier_ones(load, earlier):
+    def file(command):
+        service = {"image": "x", "x-manor": {"before-deploy": command}}
+        volume = {"x-manor": {"backup": {"command": command, "restore": command}}}
+        return json.dumps({"services": {"a": service}, "volumes": {"v": volume}})
+
+    words = ["psql", "-c", "A", "-c", "B"]
+    data = load(file(earlier or words), {"compose.override.yaml": file(words)} if earlier else {}, local=True).data
+    assert data["services"]["a"]["x-manor"] == {"before-deploy": words}
+    assert data["volumes"]["v"]["x-manor"] == {"backup": {"command": words, "restore": words}}
+
+
 def test_the_warning_names_what_the_override_file_would_add_and_its_remedy_works(load):
     text = "services: {a: {image: x}, b: {image: x}}"
     load(text, {"compose.override.yaml": "services: {a: {user: u}, b: {ports: ['80:80'], user: u}}"})

@@ -10,7 +10,7 @@ from manor.compose.parser.model import UserMap
 
 RESET: Final = object()  # `!reset`: removes the earlier value
 
-_REPLACED: Final = ("command", "entrypoint", "test")
+_COMMANDS: Final = ("command", "entrypoint", "test", "before-deploy", "restore")  # the last two are in `x-manor`
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ def merge(base: Any, later: Any, key: str = "") -> Any:
             if value is not RESET:
                 merged[name] = merge(earlier, value, "" if isinstance(later, UserMap) else name)
         return merged
-    if isinstance(later, list) and key not in _REPLACED:
+    if isinstance(later, list) and key not in _COMMANDS:
         items = [*(base if isinstance(base, list) else ()), *(merge(None, item) for item in later)]
         return list({_identity(key, item): item for item in items}.values())
     return base if later is None and isinstance(base, dict) else later
