@@ -124,7 +124,7 @@ def test_the_override_file_applies_only_locally(load):
 @pytest.mark.parametrize("earlier", [None, ["echo", "earlier"]])
 def test_commands_in_x_manor_keep_repeated_words_and_replace_earlier_ones(load, earlier):
     def file(command):
-        service = {"image": "x", "x-manor": {"before-deploy": command}}
+        service = {"image": "x", "volumes": ["v:/v"], "x-manor": {"before-deploy": command}}
         volume = {"x-manor": {"backup": {"command": command, "restore": command}}}
         return json.dumps({"services": {"a": service}, "volumes": {"v": volume}})
 

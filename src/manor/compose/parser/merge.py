@@ -31,7 +31,8 @@ def merge(base: Any, later: Any, key: str = "") -> Any:
         for name, value in later.items():
             earlier = merged.pop(name, None)  # so that the key has its latest position
             if value is not RESET:
-                merged[name] = merge(earlier, value, "" if isinstance(later, UserMap) else name)
+                has_meaning = name in _COMMANDS or not isinstance(later, UserMap)  # `x-manor` is read as one
+                merged[name] = merge(earlier, value, name if has_meaning else "")
         return merged
     if isinstance(later, list) and key not in _COMMANDS:
         items = [*(base if isinstance(base, list) else ()), *(merge(None, item) for item in later)]
