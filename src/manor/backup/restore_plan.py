@@ -161,7 +161,9 @@ def _in_scope(sources: list[str], request: RestoreRequest, facts: ClusterFacts, 
             f"nothing of {request.target_of(request.name)} is lost, so nothing was changed; if {holders} has just "
             "failed, repeat this in 15 s, when it counts as dead; to overwrite live data, leave out --node and --lost"
         )
-    plan.warnings += [f"{key} is intact on {facts.pins[key].host}, and is left as it is" for key in live]
+    for key in live:
+        place = "in replicated storage" if facts.pins[key].is_movable else f"on {facts.pins[key].host}"
+        plan.warnings.append(f"{key} is intact {place}, and is left as it is")
     return [source for source in sources if not lost or targets[source] in lost]
 
 

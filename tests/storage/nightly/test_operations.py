@@ -191,7 +191,15 @@ def test_it_moves_with_a_directory_that_the_service_has_written_to(deployed, tmp
     manor("volumes", "move", "data", target)
     assert deployed.holder("site/data") == target
     assert manor("exec", "app", "busybox", "cat", "/pages/upload") == "shipped"
+
+    manor("backup", "now", "site")
+    with deployed.powered_off(target):
+        wait_until("its loss", lambda: "(dead)" in manor("volumes"), within_s=WAIT_S)
+        manor("backup", "restore", "site", "--lost", "--yes")
+        assert manor("exec", "app", "busybox", "cat", "/pages/upload") == "shipped"
+    wait_until("its return", lambda: "(stale)" in manor("volumes"), within_s=WAIT_S)
     manor("down", "-v", "--yes")
+    deployed.wait_until_healthy()
 
 
 def test_a_rollback_waits_for_the_conversion_that_it_causes(bed):

@@ -116,8 +116,6 @@ def test_a_node_returns_with_a_ceph_cluster_that_was_given_up(bed, tmp_path):
     assert "ledger/files" in bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz", status=1)
     assert not list(tmp_path.iterdir())
     bed.wait_for_problem("storage_unavailable", severity="critical")
-    for node in bed.others(holder):
-        cluster.run(node, "systemctl", "disable", "--now", "manor-ceph-osd")
     bed.manor("storage", "disable", "--abandon-volumes", "--yes")
     with bed.powered_off(holder):
         pass
