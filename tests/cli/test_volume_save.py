@@ -6,6 +6,7 @@ import tarfile
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from manor.cli.volume_transfer import Transfer
@@ -14,7 +15,8 @@ from manor.deployment import replicated_volumes
 from manor.verwalter.projects.storage import ReplicatedVolume
 from manor.verwalter.scheduler.reports import NodeReport
 from manor.verwalter.volume_files import Volume
-from manor.volumes.replication import PoolHealth
+from manor.volumes.pin import VolumePin
+from manor.volumes.replication import PoolHealth, Replication, Stage
 
 DATA = random.Random(1).randbytes(1 << 20)
 NODE = """import pathlib, sys
@@ -36,9 +38,6 @@ def save(tmp_path, target, sizes, *, is_old=False, error=None):
 
         def command(self, node, operation, key):
             return [sys.executable, "-c", NODE, str(volume), operation]
-
-        def pins(self):
-            return {}
 
         def _wait_stopped(self, keys):
             assert "lock_volume" in sizes
@@ -84,9 +83,6 @@ def test_an_error_of_a_current_node_is_reported_before_anything_stops(tmp_path):
 )
 def test_it_does_not_wait_for_a_replicated_volume_that_its_node_has_lost(tmp_path, monkeypatch, later, message):
     class StalledTransfer(Transfer):
-        def pins(self):
-            return {"shop/data": SimpleNamespace(is_movable=True)}
-
         def command(self, node, operation, key):
             return ["sleep", "600"]
 
@@ -98,6 +94,11 @@ def test_it_does_not_wait_for_a_replicated_volume_that_its_node_has_lost(tmp_pat
 
     monkeypatch.setattr(replicated_volumes, "fetch_storage", fetch_storage)
     monkeypatch.setattr("manor.cli.node_streams._WATCH_EVERY_S", 0.01)
+    pin = VolumePin(host="node1", ts=0, replication=Replication(image="image", size=1, stage=Stage.LIVE.value))
+    schedule = {"data": {"state": {"_cluster": {"volumes": {"shop/data": msgspec.to_builtins(pin)}}}}}
+    agent = SimpleNamespace(get=lambda path, *_: schedule if path == "/v1/schedule" else {})
+    transfer = StalledTransfer(None, agent, print)
+    assert transfer.pins()["shop/data"].is_movable
     with pytest.raises(ManorError, match=message), open(tmp_path / "saved", "wb") as output:
-        StalledTransfer(None, SimpleNamespace(get=lambda *_: {}), print).save("shop/data", "node1", output)
+        transfer.save("shop/data", "node1", output)
     assert list(states) == []

@@ -58,13 +58,15 @@ class Transfer:
     agent: Client
     say: Callable[[str], None]
     id: str = field(default_factory=lambda: secrets.token_hex(8))
+    _last_schedule: Any = field(default=None, init=False, repr=False)
 
     @property
     def operations(self) -> Operations:
         return Operations(self.agent, self.remote, self.say)
 
     def schedule(self) -> Any:
-        return retrying(lambda: self.agent.get("/v1/schedule"))["data"]
+        self._last_schedule = retrying(lambda: self.agent.get("/v1/schedule"))["data"]
+        return self._last_schedule
 
     def pins(self) -> dict[str, VolumePin]:
         return read_pins(self.schedule())
@@ -119,7 +121,8 @@ class Transfer:
 
     @cached_property
     def _replicated(self) -> set[str]:
-        return {key for key, pin in self.pins().items() if pin.is_movable}
+        """Without a request of its own, since a call to a node must also work while there is no schedule."""
+        return {key for key, pin in read_pins(self._last_schedule or {}).items() if pin.is_movable}
 
     def copy(self, key: str, source: str, target: str, *, final: bool, in_place: bool = False) -> None:
         """Connect rsync on the source to rsync on the target through this machine: nodes have no SSH keys."""
