@@ -153,7 +153,8 @@ def _in_scope(sources: list[str], request: RestoreRequest, facts: ClusterFacts, 
         return sources
     if live and not lost and all(facts.pins[key].is_movable for key in live):
         raise UnclearChoice(
-            f"{', '.join(live)} is replicated and outlives its node, so nothing was changed; see `manor storage status`"
+            f"{', '.join(live)} is replicated and outlives its node, so nothing was changed; "
+            "see `manor storage status`, and `manor storage abandon --help` if its image is damaged"
         )
     if live and not lost:
         holders = " or ".join(sorted({facts.pins[key].host for key in live}))

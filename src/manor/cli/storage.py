@@ -13,7 +13,7 @@ from manor.cli.listing import print_rows
 from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
-from manor.deployment.replicated_volumes import fetch_storage, wait_until_unlisted
+from manor.deployment.replicated_volumes import fetch_storage, wait_for_attachment_error, wait_until_unlisted
 from manor.provision.storage_nodes import open_storage_nodes
 from manor.provision.storage_plan import current_config, obsolete_nodes, without_obsolete
 from manor.verwalter.ctl.session import print_json
@@ -103,6 +103,18 @@ def _remove(context: Context) -> None:
     print(f"{image} is deleted")
 
 
+def _abandon(context: Context) -> None:
+    key = context.options.volume
+    _fetch(context)
+    volume = wait_for_attachment_error(context.agent, key)
+    if not context.options.yes:
+        effect = f"{volume.node} cannot attach {key}: {volume.error}\nThis will give up the writes since its backup."
+        confirm(effect, refusal=f"this gives up the data of {key}; confirm it with --yes", to_type=key)
+    Transfer(context.cluster, context.agent, context.warn).act("abandon_replicated_volume", key)
+    print(f"{key} counts as lost; restore it with `manor backup restore {key} --lost`")
+    print(f"what is left of it stays in the pool until you run `manor storage remove {volume.image}`")
+
+
 def _volumes_to_abandon(context: Context) -> list[str]:
     storage = _fetch(context)
     names = [volume.name for volume in storage.volumes if volume.image]
@@ -158,6 +170,11 @@ def _remove_arguments(parser: Parser) -> None:
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
+def _abandon_arguments(parser: Parser) -> None:
+    parser.add_argument("volume", metavar="PROJECT/VOLUME", help="as `manor storage status` lists it")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+
+
 def _disable_arguments(parser: Parser) -> None:
     text = "give up the replicated volumes, because Ceph is lost; their services wait for a restore"
     parser.add_argument("--abandon-volumes", action="store_true", help=text)
@@ -183,6 +200,7 @@ main = Command(
             "status", "show the pool and the volumes; exits with 1 unless all could fail over", _status, json=_JSON_HELP
         ),
         Command("remove", "delete an unused image, such as the old copy of a volume", _remove, _remove_arguments),
+        Command("abandon", "give up a volume whose image is damaged, to restore it", _abandon, _abandon_arguments),
         Command("disable", "stop using Ceph, once no volume is replicated", _disable, _disable_arguments),
     ],
 )

@@ -105,7 +105,7 @@ def wait_until_unlisted(agent: Client, is_deleted: Callable[[str], bool]) -> Non
 def wait_for_volumes(
     agent: Client, keys: Collection[str], say: Callable[[str], None], *, target: str | None = None
 ) -> list[ReplicatedVolume]:
-    """Wait until those that are replicated are attached, as declared, and on `target`. Raises ManorError.
+    """Wait until those that are replicated are as declared, or else attached on `target`. Raises ManorError.
 
     A copy takes as long as it takes, so only a lasting error ends the wait.
     """
@@ -114,7 +114,7 @@ def wait_for_volumes(
     while True:
         polled_at = time.monotonic()
         volumes = [volume for volume in fetch_storage(agent).volumes if volume.name in keys]
-        waiting = [volume for volume in volumes if volume.pending or target not in (None, volume.node)]
+        waiting = [volume for volume in volumes if not _has_arrived(volume, target)]
         if not waiting:
             return volumes
         texts = [f"{volume.name} is {volume.pending} on {volume.node}" for volume in waiting if volume.pending]
@@ -130,3 +130,28 @@ def wait_for_volumes(
         if failing_s > (_TAKEOVER_WITHIN_S if failing.node == target else _ERROR_LASTS_S):
             cause = failing.error or f"{target} could not attach it; see `manor storage status`"
             raise ManorError(f"{failing.name} is still {failing.pending or 'in use'} on {failing.node}: {cause}")
+
+
+def _has_arrived(volume: ReplicatedVolume, target: str | None) -> bool:
+    return not volume.pending if target is None else volume.is_attached and volume.node == target
+
+
+def wait_for_attachment_error(agent: Client, key: str) -> ReplicatedVolume:
+    """Return a volume that its node fails to attach, although Ceph works. Raises ManorError in any other case."""
+    deadline = time.monotonic() + _REPORTED_WITHIN_S
+    while True:
+        storage = fetch_storage(agent)
+        volume = next((volume for volume in storage.volumes if volume.name == key and volume.image), None)
+        if volume is None:
+            known = ", ".join(volume.name for volume in storage.volumes if volume.image) or "none"
+            raise ManorError(f"`{key}` is not a replicated volume; those are: {known}")
+        pin = read_pins(_fetch_schedule(agent)).get(key)
+        if volume.is_attached or (pin is not None and not pin.is_movable):  # the latter is being converted
+            raise ManorError(f"{key} is intact on {volume.node}, so nothing was changed")
+        if storage.pool is None or storage.pool.error:
+            raise ManorError("Ceph is unavailable, so nothing was changed; see `manor storage status`")
+        if volume.error and volume.node not in (*storage.unreachable, *storage.pool.down):
+            return volume
+        if time.monotonic() > deadline:
+            raise ManorError(f"{key} is still {volume.pending} on {volume.node}; see `manor storage status`")
+        time.sleep(_POLL_S)  # each node that gets a try starts without an error

@@ -71,5 +71,6 @@ def replicated_path(key: str, own: OwnVolumes) -> Path | None:
         raise NotAttached(f"{key} is replicated, and is in use on {own.replicated[key]}")
     path = attached_path(key)
     if not path.parent.exists():
-        raise NotAttached(f"{key} is replicated, and is not attached now; see `manor storage status`")
+        remedy = "see `manor storage status`, and `manor storage abandon --help` if its image is damaged"
+        raise NotAttached(f"{key} is replicated, and is not attached now; {remedy}")
     return path

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 from functools import partial
@@ -179,7 +180,7 @@ def test_it_moves_with_a_directory_that_the_service_has_written_to(deployed, tmp
     project = tmp_path / "site"
     (project / "pages").mkdir(parents=True)
     (project / "pages/index.html").write_text("shipped")
-    (project / "images").symlink_to(deployed.project / "images")
+    shutil.copytree(deployed.project / "images", project / "images")
     app = {"image": "oci:images/app", "command": "busybox sleep 9999", "init": True}
     services = {"app": app | {"volumes": ["data:/data", "./pages:/pages"]}}
     (project / "compose.yaml").write_text(json.dumps({"services": services, "volumes": {"data": {"x-manor": SMALL}}}))
@@ -192,6 +193,7 @@ def test_it_moves_with_a_directory_that_the_service_has_written_to(deployed, tmp
     assert deployed.holder("site/data") == target
     assert manor("exec", "app", "busybox", "cat", "/pages/upload") == "shipped"
 
+    manor("backup", "enable", "/backups/repository")
     manor("backup", "now", "site")
     with deployed.powered_off(target):
         wait_until("its loss", lambda: "(dead)" in manor("volumes"), within_s=WAIT_S)

@@ -83,7 +83,8 @@ def _check_volume(snapshot: Snapshot, volume: ReplicatedVolume) -> Iterator[Prob
             f"{volume.name} is {volume.pending} on {volume.node}: {volume.error}",
             subject=volume.name,
             nodes=[volume.node],
-            remedy=f"Fix what the error names. On {volume.node}, `journalctl -u manor-storage` has the details.",
+            remedy=f"Fix what the error names. On {volume.node}, `journalctl -u manor-storage` has the details. "
+            f"If its image is damaged or missing, run `manor storage abandon {volume.name}`, and restore a backup.",
             command=_STATUS,
         )
     if volume.obstacle:

@@ -23,6 +23,7 @@ class ReplicatedVolume(msgspec.Struct, frozen=True, kw_only=True):
     image: str = ""
     size: int = 0
     used_percent: int = 0
+    is_attached: bool = False  # containers may mount it on that node
     pending: str = ""  # what is under way; empty once it is attached, and as declared
     error: str = ""  # why that does not advance
     waits_for: str = ""  # what must happen first, such as the end of a backup
@@ -95,8 +96,9 @@ def _describe(
     held = HeldVolume() if report is None else report.held.get(current.image, HeldVolume())
     given_up = current.error and f"{current.error}; it is tried again within five minutes"
     error = (held.error if held.generation == pin.generation else "") or given_up or node_error
+    is_attached = held.is_usable and held.generation == pin.generation
     pending = ""
-    if current.stage != Stage.LIVE or not (held.is_usable and held.is_done and held.generation == pin.generation):
+    if current.stage != Stage.LIVE or not (is_attached and held.is_done):
         pending = current.activity
     elif pin.abandoned_swap:
         pending = "waiting for the end of a restore or a load"
@@ -113,6 +115,7 @@ def _describe(
         image=current.image,
         size=current.size,
         used_percent=held.used_percent,
+        is_attached=is_attached,
         pending=pending,
         error=error if pending else "",
         waits_for=current.waits_for if pending else "",
