@@ -76,6 +76,12 @@ def test_a_subpath_is_a_part_of_the_volume_and_follows_no_symlink(machine):
         run(machine, "true", "volumes: {/part: !Volume {name: data, subpath: link/x}}")
 
 
+def test_a_subpath_does_not_keep_the_image_from_seeding_its_volume(machine):
+    (machine.images / "shop/first/data/hello").touch()
+    options = "volumes: {/a: !Volume {name: data, subpath: part}, /data: !Volume {name: data}}"
+    assert {"hello", "part"} <= set(run(machine, "ls /data", options))
+
+
 def test_hidden_files_are_neither_seen_nor_seeded_and_a_root_dir_shows_through_a_volume(machine):
     (machine.images / "shop/first/config/own.ini").touch()
     (machine.images / "shop/first/data/modules").mkdir()

@@ -86,7 +86,7 @@ def assemble_rootfs(
         for path in (*instance.container.hidden_files, *(LISTINGS if below else ())):
             root.hide(path)
         in_image = {}
-        for volume in instance.volumes:  # before any mount hides a part of the image
+        for volume in sorted(instance.volumes, key=_has_subpath):  # before any mount hides a part of the image
             root.seed(volume, instance)
             if isinstance(volume.volume, ImagePath):
                 source = open_inside(fd, volume.volume.path, os.O_PATH)
@@ -284,6 +284,11 @@ class _Root:
                 if not isinstance(planned.volume, Readonly):
                     raise
                 bind_source(source, target, read_only=True)  # world-readable files still serve
+
+
+def _has_subpath(planned: PlannedVolume) -> bool:
+    """Such a mount creates its directory, after which the volume would not be seeded."""
+    return isinstance(planned.volume, DataVolume) and bool(planned.volume.subpath)
 
 
 def _tmpfs_owner(planned: PlannedVolume, instance: Instance) -> tuple[int, int]:
