@@ -230,6 +230,7 @@ def test_a_backup_command_that_fails_or_prints_nothing_is_not_saved(tmp_path, co
         schedule=lambda: {"roles": {"site": role}, "state": {"_cluster": {"volumes": pins}}},
         agent=SimpleNamespace(get=lambda _: {}),
         remote=lambda _: SimpleNamespace(command=lambda _: [command]),
+        watch=lambda *_: None,
     )
     with pytest.raises(ManorError, match=f"nothing was saved.*backup command {cause}"):
         Volumes(transfer).save(SimpleNamespace(name=KEY, last_backup=False, archive=False, file=tmp_path / "dump"))
