@@ -45,6 +45,12 @@ MODULES: Final[dict[str, str]] = {
     "cli.published_routes": "deployment.published_routes",
     "cli.release": "deployment.release",
     "cli.release_diff": "deployment.release_diff",
+    "cli.node_streams": "volume_operations.node_streams",
+    "cli.backup_nodes": "volume_operations.backup_nodes",
+    "cli.volume_sources": "volume_operations.sources",
+    "cli.volume_archives": "volume_operations.archives",
+    "cli.volume_operations": "volume_operations.submission",
+    "cli.volume_removal": "volume_operations.remove",
     "cluster": "demo",
     "cluster.base": "demo.base_image",
     "cluster.demo": "demo.main",
@@ -148,6 +154,7 @@ MODULES: Final[dict[str, str]] = {
     "verwalter.own_metrics": "verwalter.daemon_metrics",
     "verwalter.running": "verwalter.service",
     "verwalter.runtime": "verwalter.metadata",
+    "transfer.sealed_copy": "volumes.disk.sealed_copy",
 }
 
 # "current.module:OldName" -> "NewName" in the same module, or "other.module:NewName".
@@ -178,6 +185,12 @@ NAMES: Final[dict[str, str]] = {
     "cli.setup:ON_NODE": "_aliases:CONFIGURE_COMMAND",
     "provision.node_config:ON_NODE": "_aliases:CONFIGURE_COMMAND",
     "provision.ssh_nodes:NODE_STORE": "_aliases:STORE_COMMAND",
+    "verwalter.volume_files:unpack": "volumes.disk.volume:unpack",
+    "cli.volume_transfer:POLL_S": "volume_operations.access:POLL_S",
+    "cli.volume_transfer:RENEW_EVERY_S": "volume_operations.access:RENEW_EVERY_S",
+    "cli.volume_transfer:STOP_WITHIN_S": "volume_operations.access:STOP_WITHIN_S",
+    "cli.volume_transfer:run_on": "volume_operations.node_streams:run_on",
+    "cli.backup_restore:SETTLED_STATES": "volume_operations.verify:SETTLED_STATES",
     "cli.volume_transfer:ON_NODE": "_aliases:VOLUME_COMMAND",
     "cli.setup:configure": "provision.node_config:configure",
     "cli.setup:etc_files": "provision.node_config:etc_files",

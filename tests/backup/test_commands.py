@@ -7,15 +7,16 @@ import msgspec
 import pytest
 
 from manor.backup import on_node, stored
-from manor.cli import backup, backup_nodes
+from manor.cli import backup
 from manor.cli.backup_first import back_up_roles
-from manor.cli.backup_nodes import BackupNodes
 from manor.cli.doctor.backups import check_backups
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.provision.remote import THIS_MACHINE, Remote
 from manor.verwalter.projects.volumes import Inventory, VolumeInfo
-from manor.verwalter.volume_files import Volume
+from manor.volume_operations import backup_nodes
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volumes.disk.volume import Volume
 from tests.backup.test_node import KEY, configure, make_node, node  # noqa: F401
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
@@ -26,13 +27,13 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     schedule = {"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}, "blog": {"sandbox": "blog"}}}
     node.schedule_file.write_bytes(msgspec.json.encode({"data": schedule}))
     inventory = Inventory({key: VolumeInfo(key, "a") for key in keys}, {"a"})
-    monkeypatch.setattr(Transfer, "schedule", lambda _: schedule)
-    monkeypatch.setattr(Transfer, "pins", lambda _: dict.fromkeys(keys, SimpleNamespace(host="a", exists=True)))
+    monkeypatch.setattr(VolumeAccess, "schedule", lambda _: schedule)
+    monkeypatch.setattr(VolumeAccess, "pins", lambda _: dict.fromkeys(keys, SimpleNamespace(host="a", exists=True)))
     monkeypatch.setattr(BackupNodes, "inventory", lambda _: inventory)
     monkeypatch.setattr(BackupNodes, "call", lambda _, host, request: on_node.perform(node, request))
     host, lines = SimpleNamespace(login="a"), []
     cluster = SimpleNamespace(file=SimpleNamespace(hosts=[host]), any_agent=lambda: None)
-    transfer = Transfer(cluster, None, lines.append)
+    transfer = VolumeAccess(cluster, None, lines.append)
     options = SimpleNamespace(name="shop", project_name=None)
     context = SimpleNamespace(cluster=cluster, agent=None, options=options, warn=lines.append)
 
@@ -66,9 +67,9 @@ def test_a_stored_backup_travels_from_the_node_that_has_it(tmp_path, monkeypatch
         archive.add(holder.target(KEY).path, ".")
     monkeypatch.setattr(backup_nodes, "STORED_DIRECTORY", holder.stored)
     monkeypatch.setattr(backup_nodes, "UPLOADS_DIRECTORY", target.uploads)
-    monkeypatch.setattr(Transfer, "remote", lambda *_: Remote(THIS_MACHINE))
+    monkeypatch.setattr(VolumeAccess, "remote", lambda *_: Remote(THIS_MACHINE))
     monkeypatch.setattr(BackupNodes, "call", lambda _, host, request: on_node.perform(target, request))
-    transfer = Transfer(None, None, print)
+    transfer = VolumeAccess(None, None, print)
 
     BackupNodes(transfer).stage(stored.list_stored(holder)[0], KEY, "b")
     Volume(target.target(KEY).path).activate(transfer.id)

@@ -15,7 +15,7 @@ from manor.backup.inside import Ended
 from manor.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
 from manor.verwalter.backup_status import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
-from manor.verwalter.volume_files import Volume
+from manor.volumes.disk.volume import Volume
 from tests.backup.places import ROOT
 from tests.backup.test_methods import SERVERS, config, drill_result, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY

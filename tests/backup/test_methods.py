@@ -17,7 +17,7 @@ from manor.backup import drill, restore, take
 from manor.backup.model import BackupFailed
 from manor.verwalter.backup_status import Drill, NodeBackups, VolumeBackupStatus
 from manor.verwalter.health.backup_errors import describe_backup_errors
-from manor.verwalter.volume_files import Volume
+from manor.volumes.disk.volume import Volume
 from tests.backup.places import ROOT, node_at
 from tests.backup.test_node import KEY, configure
 from tests.lithos.conftest import guest, machine  # noqa: F401

@@ -20,7 +20,7 @@ from manor.config.errors import ManorError
 from manor.demo.wait import wait_until
 from manor.verwalter.backup_status import read_backup_status
 from manor.verwalter.health.backup_errors import LATE_AFTER_MS, describe_backup_errors
-from manor.verwalter.volume_files import Volume
+from manor.volumes.disk.volume import Volume
 from tests.backup.places import ROOT, node_at
 
 pytestmark = pytest.mark.system
@@ -160,11 +160,11 @@ KILLED_RESTORE = """
 import os, signal, sys
 from pathlib import Path
 from manor.backup import restore, stored
-from manor.verwalter import volume_files
+from manor.volumes.disk import volume as disk
 from tests.backup.places import node_at
 
 node = node_at(Path(sys.argv[1]))
-[snapshot], volume = stored.list_stored(node), volume_files.Volume(node.target("shop/data").path)
+[snapshot], volume = stored.list_stored(node), disk.Volume(node.target("shop/data").path)
 
 def kill_at(step):
     def count(event, _):
@@ -174,9 +174,9 @@ def kill_at(step):
                 os.kill(os.getpid(), signal.SIGKILL)
     sys.addaudithook(count)
 
-exchange = volume_files.exchange
-volume_files.exchange = lambda *paths: (sys.audit("exchange"), exchange(*paths), sys.audit("exchanged"))
-volume_files.sync_file_system = lambda _: None  # other tests keep the disk busy
+exchange = disk.exchange
+disk.exchange = lambda *paths: (sys.audit("exchange"), exchange(*paths), sys.audit("exchanged"))
+disk.sync_file_system = lambda _: None  # other tests keep the disk busy
 for line in sys.stdin:
     if (child := os.fork()) == 0:
         kill_at(int(line))

@@ -6,12 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli import backup_restore, node_removal
-from manor.cli.volume_operations import Operations
 from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.provision.clusters import Cluster, ClusterFile, Host
+from manor.volume_operations.submission import Operations
 from manor.volumes.pin import VolumePin
 
 KEY = "shop/data"

@@ -8,7 +8,6 @@ import pytest
 
 from manor.cli.doctor.cluster import check_size
 from manor.cli.node_removal import NodeRemoval
-from manor.cli.volume_operations import Operations
 from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
@@ -18,6 +17,7 @@ from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import forget_nodes, view_of
 from manor.verwalter.models import NodeInfo, NodeMode
+from manor.volume_operations.submission import Operations
 from manor.volumes.operation import Operation, Step
 
 

@@ -5,14 +5,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import certificate, volume_transfer
-from manor.cli.volume_removal import VolumeRemoval
+from manor.cli import certificate
 from manor.config.errors import ManorError
 from manor.deployment.shipped_notices import fetch_shipped_notices
 from manor.features import Feature
 from manor.http.client import Refused
 from manor.verwalter.images import routes
 from manor.verwalter.scheduler.reports import NodeReport
+from manor.volume_operations import access
+from manor.volume_operations.remove import VolumeRemoval
 
 OLD = NodeReport(id="a", hostname="a", at=0)
 NEW = NodeReport(id="a", hostname="a", at=0, features=list(Feature))
@@ -50,7 +51,7 @@ def test_a_refused_certificate_request(report, status, blames_age):
 @refusals
 def test_a_refused_volume_removal(monkeypatch, report, status, blames_age):
     monkeypatch.setattr("manor.trust.tokens.Identity.deletes_volumes", True)
-    monkeypatch.setattr("manor.cli.volume_removal.fetch_storage", lambda agent: SimpleNamespace(pool=None))
+    monkeypatch.setattr("manor.volume_operations.remove.fetch_storage", lambda agent: SimpleNamespace(pool=None))
     removal = VolumeRemoval(SimpleNamespace(agent=Agent(report, status)), "shop/data", stays_pinned=False)
     with pytest.raises(ManorError, match="manor on a is too old to delete" if blames_age else "^a: the cause$"):
         removal.delete("a")
@@ -64,8 +65,8 @@ def test_a_refused_log_of_shipped_files(report, status, blames_age):
 
 @pytest.mark.parametrize("response", [{"message": "p/a p/b"}, {"message": "reworded", "volumes": ["p/a", "p/b"]}])
 def test_the_volumes_that_move_together(monkeypatch, response):
-    monkeypatch.setattr(volume_transfer, "act", lambda *_, **__: {"ok": True, **response})
-    assert volume_transfer.Transfer(None, None, print).check_move("p/a", "a") == ["p/a", "p/b"]
+    monkeypatch.setattr(access, "act", lambda *_, **__: {"ok": True, **response})
+    assert access.VolumeAccess(None, None, print).check_move("p/a", "a") == ["p/a", "p/b"]
 
 
 @pytest.mark.parametrize(

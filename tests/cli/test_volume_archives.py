@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from manor.cli.volume_archives import check_archive
 from manor.config.errors import ManorError
+from manor.volume_operations.archives import check_archive
 
 
 def pack(directory, *options):

@@ -4,9 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import volume_removal, volumes
+from manor.cli import volumes
 from manor.config.errors import ManorError
 from manor.verwalter.projects.storage import ReplicatedVolume
+from manor.volume_operations import remove
 from manor.volumes.replication import PoolHealth
 
 ADMIN = SimpleNamespace(name="me", role="admin", acts_on=[])
@@ -15,7 +16,7 @@ ADMIN = SimpleNamespace(name="me", role="admin", acts_on=[])
 @pytest.mark.parametrize("pinned_to", [None, "a"])
 def test_the_last_copy_on_a_node_does_not_take_an_image_along(monkeypatch, pinned_to):
     images = {"blog+data+00000000": 1, "shop+data+11111111": 1}
-    monkeypatch.setattr(volume_removal, "fetch_storage", lambda agent: SimpleNamespace(unused_images=images, pool=None))
+    monkeypatch.setattr(remove, "fetch_storage", lambda agent: SimpleNamespace(unused_images=images, pool=None))
     responses = {"/v1/nodes": {}, "/v1/whoami": ADMIN}
     agent = SimpleNamespace(get=lambda path, *_: responses[path])
     command = volumes.Volumes(SimpleNamespace(schedule=dict, agent=agent))
@@ -27,14 +28,14 @@ def test_the_last_copy_on_a_node_does_not_take_an_image_along(monkeypatch, pinne
 def test_without_ceph_only_an_ordinary_volume_is_deleted(monkeypatch):
     replicated = ReplicatedVolume(name="shop/data", node="a", image="shop+data+11111111")
     storage = SimpleNamespace(enabled=True, pool=PoolHealth(error="no monitor responds"), volumes=[replicated])
-    monkeypatch.setattr(volume_removal, "fetch_storage", lambda agent: storage)
+    monkeypatch.setattr(remove, "fetch_storage", lambda agent: storage)
     calls = []
     agent = SimpleNamespace(get=lambda *_: ADMIN)
     transfer = SimpleNamespace(agent=agent, on_node=lambda *call: calls.append(call), say=calls.append)
 
     with pytest.raises(ManorError, match=r"nothing was changed.*no monitor responds"):
-        volume_removal.VolumeRemoval(transfer, "shop/data", stays_pinned=False).check([], forgets=True)
-    ordinary = volume_removal.VolumeRemoval(transfer, "shop/cache", stays_pinned=False)
+        remove.VolumeRemoval(transfer, "shop/data", stays_pinned=False).check([], forgets=True)
+    ordinary = remove.VolumeRemoval(transfer, "shop/cache", stays_pinned=False)
     ordinary.check([], forgets=True)
     ordinary.delete("a")
     deletion, warning = calls

@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import pytest
 
 from manor.backup.volume_mount import mount_privately
-from manor.cli.volume_sources import stage
 from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes, _new_file
 from manor.config.errors import ManorError
-from manor.verwalter.volume_files import Volume
+from manor.volume_operations.sources import stage
+from manor.volumes.disk.volume import Volume
 from tests.provision.installed_node import installed_node
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
 

@@ -7,14 +7,14 @@ import pytest
 
 from manor.backup.protocol import Response
 from manor.cli import doctor
-from manor.cli.backup_nodes import BackupNodes
 from manor.cli.doctor import cluster as checks
 from manor.cli.doctor import problems, production
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.verwalter.backup_status import Drill, NodeBackups, VolumeBackupStatus
 from manor.verwalter.projects.volumes import Inventory, VolumeInfo
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes
 from tests.docs.pages import DOCS, commands, is_shown
 
 PAGE = (DOCS / "howto/production.md").read_text()
@@ -48,7 +48,7 @@ def site(tmp_path, monkeypatch):
     monkeypatch.setattr(Cluster, "remote", lambda _, host: host)
     monkeypatch.setattr(Cluster, "any_agent", lambda *_: None)
     monkeypatch.setattr(
-        Transfer, "schedule", lambda _: {"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}}}
+        VolumeAccess, "schedule", lambda _: {"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}}}
     )
     monkeypatch.setattr(BackupNodes, "inventory", lambda _: Inventory(volumes, {"node1"}))
     monkeypatch.setattr(BackupNodes, "call", respond)

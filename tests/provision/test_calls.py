@@ -9,12 +9,12 @@ import subprocess
 import pytest
 
 from manor import shell
-from manor.cli.volume_transfer import Transfer
 from manor.features import OLDER_RELEASES, Feature, has_feature
 from manor.packaging.sources import SHARE
 from manor.provision.remote import THIS_MACHINE, NodeTooOld, Remote, RemoteFailed, RootRefused
 from manor.shell import shell_script
 from manor.verwalter.scheduler.reports import NodeReport
+from manor.volume_operations.access import VolumeAccess
 from tests.provision.installed_node import installed_node
 from tests.system.releases import FIRST, SECOND, THIRD, require
 
@@ -65,7 +65,7 @@ def test_scripts_outlive_the_package_that_setup_replaces(tmp_path):
 
 
 def volume_state(node, key):
-    transfer = Transfer(None, None, print)
+    transfer = VolumeAccess(None, None, print)
     transfer.remote = lambda _: node
     return transfer.on_node("a", "state", key)
 

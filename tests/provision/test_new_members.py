@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli.containers import reachable_hosts
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.provision import members
 from manor.provision.clusters import Cluster
+from manor.volume_operations.access import VolumeAccess
 from tests.provision.simulated_nodes import Computer, Machines
 
 AGENT = SimpleNamespace(get=lambda path: {"a": {}, "b": {}})
@@ -26,7 +26,7 @@ def cluster(monkeypatch, tmp_path):
 
 
 def test_volumes_reach_it(cluster):
-    transfer = Transfer(cluster, AGENT, print)
+    transfer = VolumeAccess(cluster, AGENT, print)
     assert transfer.remote("b").login == "b"
     assert "login: b" in (cluster.directory / "cluster.yaml").read_text()
     with pytest.raises(ManorError, match="no SSH login is known for `c`"):

@@ -11,8 +11,8 @@ from manor.ceph.programs import StorageError
 from manor.config.errors import ManorError
 from manor.storage import conversion
 from manor.storage.conversion import Conversion, require_live, unhide
-from manor.verwalter import volume_files
-from manor.verwalter.volume_files import Volume
+from manor.volumes.disk import volume as disk
+from manor.volumes.disk.volume import Volume
 
 pytestmark = pytest.mark.system
 
@@ -22,7 +22,7 @@ KILLED = 9
 @pytest.fixture(autouse=True)
 def without_flushes(monkeypatch):
     monkeypatch.setattr(conversion, "sync_file_system", lambda path: None)
-    monkeypatch.setattr(volume_files, "sync_file_system", lambda path: None)
+    monkeypatch.setattr(disk, "sync_file_system", lambda path: None)
 
 
 def new_conversion(directory):
@@ -148,7 +148,7 @@ def test_an_upload_that_ends_early_leaves_nothing(tmp_path, monkeypatch, gzip, l
     subprocess.run(["tar", "-czf" if gzip else "-cf", "archive", "rows"], cwd=tmp_path, check=True)
     staged = volume.hidden(".incoming") / "data/rows"
     with open(tmp_path / "archive", "r+b", buffering=0) as archive:
-        monkeypatch.setattr(volume_files, "unpack", partial(volume_files.unpack, source=archive))
+        monkeypatch.setattr(disk, "unpack", partial(disk.unpack, source=archive))
         volume.extract("whole", gzip=gzip)
         assert staged.read_bytes() == content
         archive.truncate(length)

@@ -12,8 +12,8 @@ from manor.config.errors import ManorError
 from manor.demo.wait import wait_until
 from manor.storage import holder
 from manor.storage.attachment import Attachment
-from manor.transfer.sealed_copy import SealedCopy
-from manor.verwalter.volume_files import Volume
+from manor.volumes.disk.sealed_copy import SealedCopy
+from manor.volumes.disk.volume import Volume
 from manor.volumes.replication import Assignment, Replication, Stage
 
 pytestmark = pytest.mark.system
@@ -69,7 +69,7 @@ def volume(image, monkeypatch):
     (path := image.root / "shop/data").mkdir(parents=True)
     (path / "rows").write_text("old")
     monkeypatch.setattr(holder, "attached_path", lambda key: path)
-    monkeypatch.setattr("manor.verwalter.volume_files.sync_file_system", lambda path: None)
+    monkeypatch.setattr("manor.volumes.disk.volume.sync_file_system", lambda path: None)
     return Volume(path)
 
 

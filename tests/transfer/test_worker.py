@@ -17,13 +17,14 @@ from manor.backup import stored
 from manor.config.errors import ManorError
 from manor.http.client import NoConnection
 from manor.http.errors import HttpProblem
-from manor.transfer import channel, sealed_copy, worker
+from manor.transfer import channel, worker
 from manor.transfer.order import Content, Order
-from manor.transfer.sealed_copy import SealedCopy
 from manor.transfer.worker import Journal, Worker
-from manor.verwalter import volume_files
-from manor.verwalter.volume_files import Volume
 from manor.verwalter.volume_workers import VolumeWorkers
+from manor.volumes.disk import sealed_copy
+from manor.volumes.disk import volume as disk
+from manor.volumes.disk.sealed_copy import SealedCopy
+from manor.volumes.disk.volume import Volume
 from manor.volumes.operation import Operation, OperationView, Phase, Stage, Step, read_operations
 from manor.volumes.pin import read_pins
 from manor.volumes.presence import Label, read_label
@@ -35,7 +36,7 @@ pytestmark = pytest.mark.system
 ID, KEY = "0123456789abcdef", bytes(32)
 BACKUP = """
 import pathlib, sys
-from manor.verwalter.volume_files import Volume
+from manor.volumes.disk.volume import Volume
 with Volume(pathlib.Path(sys.argv[1])).locked():
     print()
     sys.stdin.read()
@@ -136,7 +137,7 @@ class Cluster:
 
 @pytest.fixture
 def make_cluster(monkeypatch):
-    monkeypatch.setattr(volume_files, "sync_file_system", lambda _: None)  # other tests keep the disk busy
+    monkeypatch.setattr(disk, "sync_file_system", lambda _: None)  # other tests keep the disk busy
     clusters = []
     with tempfile.TemporaryDirectory() as directory:  # short enough for sockets
         yield lambda *names: clusters.append(Cluster(Path(directory), names)) or clusters[0]

@@ -20,7 +20,7 @@ from manor.config.errors import ManorError
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import remove_tree
 from manor.verwalter.backup_status import LoadFailure
-from manor.verwalter.volume_files import Volume
+from manor.volumes.disk.volume import Volume
 
 RETRY_AFTER_MS: Final = 600_000
 TRANSFER: Final = "deferred"

@@ -21,7 +21,7 @@ from manor.kernel.files import remove_tree
 from manor.lithos.formats.state import Record
 from manor.verwalter.backup_status import Drill, VolumeBackupStatus
 from manor.verwalter.scheduler.roles.cron import last_due
-from manor.verwalter.volume_files import Volume
+from manor.volumes.disk.volume import Volume
 
 FIRST_AFTER_MS: Final = 3_600_000  # since the node first saw the volume, so that a first deployment is left alone
 RETRY_AFTER_MS: Final = 6 * 3_600_000

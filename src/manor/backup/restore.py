@@ -1,4 +1,4 @@
-"""Download a snapshot beside a volume. `volume_files.Volume.activate` then swaps it in with one rename."""
+"""Download a snapshot beside a volume. `Volume.activate` then swaps it in with one rename."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from manor.backup.node import Node
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.verwalter.volume_files import Volume
 from manor.volumes.attached import RUNTIME_DIRECTORY
+from manor.volumes.disk.volume import Volume
 from manor.volumes.space import Space, available_bytes
 
 SWAP_WITHIN_S: Final = 3600.0  # then staged content counts as abandoned

@@ -16,7 +16,7 @@ from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.verwalter.backup_files import read_volume_id
-from manor.verwalter.volume_files import unpack
+from manor.volumes.disk.volume import unpack
 
 
 def list_stored(node: Node) -> list[Snapshot]:

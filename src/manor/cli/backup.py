@@ -12,17 +12,17 @@ from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request
 from manor.cli.backup_enable import disable, enable, enable_arguments
 from manor.cli.backup_list import list_backups, remove_backups
-from manor.cli.backup_nodes import BackupNodes, is_selected
 from manor.cli.backup_restore import parse_time, restore
 from manor.cli.runner import FAILED, Command, Context, Parser
-from manor.cli.volume_transfer import POLL_S, Transfer
 from manor.config.errors import ManorError
+from manor.volume_operations.access import POLL_S, VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes, is_selected
 
 _LISTED_WITHIN_S: Final = 10.0
 
 
 def _nodes(context: Context) -> BackupNodes:
-    return BackupNodes(Transfer(context.cluster, context.agent, lambda text: print(text, file=sys.stderr)))
+    return BackupNodes(VolumeAccess(context.cluster, context.agent, lambda text: print(text, file=sys.stderr)))
 
 
 def _now(context: Context) -> int:

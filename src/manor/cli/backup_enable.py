@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from manor.backup.config import NEVER, S3_KEYS, BackupConfig, BackupSettings, Repository, sftp_destination
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request
-from manor.cli.backup_nodes import call
 from manor.cli.runner import Context, Parser
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
@@ -26,6 +25,7 @@ from manor.provision.remote import Remote
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import Survey, publish, survey_cluster
 from manor.verwalter.scheduler.roles.cron import schedule_problem
+from manor.volume_operations.backup_nodes import call
 
 
 def enable_arguments(parser: Parser) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from manor.backup.protocol import Request
-from manor.cli.backup_nodes import BackupNodes
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.verwalter.schedule import found_at
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.pin import excluded_volumes
 
 
-def require_backups(transfer: Transfer, roles: Iterable[str]) -> None:
+def require_backups(transfer: VolumeAccess, roles: Iterable[str]) -> None:
     """Raise ManorError if a volume's node cannot be reached as root, or takes no backups."""
     excluded = excluded_volumes(transfer.schedule())
     for host in sorted({host for key, host in _volumes(transfer, roles).items() if key not in excluded}):
@@ -20,7 +20,7 @@ def require_backups(transfer: Transfer, roles: Iterable[str]) -> None:
             raise ManorError(f"--backup needs backups, which are not enabled on {host}; run `manor backup enable`")
 
 
-def back_up_roles(transfer: Transfer, roles: Iterable[str]) -> None:
+def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
     """Raises ManorError at the first backup that fails."""
     for key in _volumes(transfer, roles):
         try:
@@ -31,7 +31,7 @@ def back_up_roles(transfer: Transfer, roles: Iterable[str]) -> None:
             transfer.say(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})")
 
 
-def _volumes(transfer: Transfer, roles: Iterable[str]) -> dict[str, str]:
+def _volumes(transfer: VolumeAccess, roles: Iterable[str]) -> dict[str, str]:
     """The roles' existing volumes, each with its node."""
     schedule = transfer.schedule()
     sandboxes = {found_at(schedule, "roles", role, "sandbox") for role in roles}

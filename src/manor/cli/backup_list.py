@@ -14,11 +14,11 @@ from manor.backup.history import THIS_CLUSTER, format_time, short_id
 from manor.backup.model import STORED, Snapshot
 from manor.backup.protocol import Request
 from manor.backup.restore_plan import is_selected
-from manor.cli.backup_nodes import BackupNodes
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Context
 from manor.config.errors import ManorError
 from manor.verwalter.backup_status import VolumeBackupStatus
+from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.pin import VolumePin
 from manor.volumes.space import format_size
 

@@ -9,7 +9,6 @@ import re
 import tarfile
 import tempfile
 import time
-from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -29,25 +28,20 @@ from manor.backup.restore_plan import (
     describe_step,
     plan_restore,
 )
-from manor.cli.backup_nodes import BackupNodes
 from manor.cli.confirmation import confirm
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
-from manor.deployment.release import DeployFailed
-from manor.deployment.scaling import POLL_S, is_stuck
-from manor.deployment.served_routes import check_served
-from manor.deployment.services import ClusterView
-from manor.http.client import Client
 from manor.transfer.order import Content
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import take_inventory
+from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.verify import wait_until_ready
 from manor.volumes.operation import Operation, Step
 from manor.volumes.pin import read_pins
 from manor.volumes.space import Space, require_space, require_space_inside
 
 _END_OF_TIME_MS: Final = 2**62
 _REASON: Final = "a restore"
-SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
 
 
 def parse_time(text: str, now: datetime | None = None) -> int:
@@ -221,28 +215,3 @@ def _stage(nodes: BackupNodes, step: RestoreStep) -> Response:
         empty_archive.truncate(tarfile.RECORDSIZE)
         nodes.transfer.on_node(step.node, "extract", step.volume, stdin=empty_archive)
     return Response()
-
-
-def wait_until_ready(agent: Client, users: Sequence[str], say: Callable[[str], None] = lambda _: None) -> None:
-    """Wait for services, named `PROJECT/SERVICE`, whose volumes were just unlocked. Raises ManorError.
-
-    It also waits for their ports and domains. One that is not served is no fault of the data, so that only warns.
-    """
-    started_at = time.monotonic()
-    for user in users:
-        project, _, name = user.partition("/")
-        while True:
-            view, waited_s = ClusterView.fetch(agent), time.monotonic() - started_at
-            service = view.services(project).get(name) if project in view.projects else None
-            if service is None or service.state in SETTLED_STATES:
-                break
-            if is_stuck(service, waited_s):
-                cause = service.error or service.state
-                raise ManorError(f"the data is in place, but {user} is not ready: {cause}; see `manor logs {user}`")
-            time.sleep(POLL_S)
-    for user in users:
-        project, _, name = user.partition("/")
-        try:
-            check_served(agent, project, lambda text: say(f"warning: {text}"), [name])
-        except DeployFailed as error:
-            say(f"warning: {error}")

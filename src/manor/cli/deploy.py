@@ -119,9 +119,9 @@ def _check_options(
         check_role_version(name, options.version or "v1")
     if vars(options).get("backup") and not options.dry_run:
         from manor.cli.backup_first import require_backups
-        from manor.cli.volume_transfer import Transfer
+        from manor.volume_operations.access import VolumeAccess
 
-        require_backups(Transfer(cluster, agent, display.say), roles)
+        require_backups(VolumeAccess(cluster, agent, display.say), roles)
 
 
 def _refuse_unplaceable(options: argparse.Namespace, lines: list[str], display: Display) -> None:
@@ -360,9 +360,9 @@ def _deliver(
 
     if vars(options).get("backup"):
         from manor.cli.backup_first import back_up_roles
-        from manor.cli.volume_transfer import Transfer
+        from manor.volume_operations.access import VolumeAccess
 
-        back_up_roles(Transfer(cluster, agent, display.say), [release.name for release in changed])
+        back_up_roles(VolumeAccess(cluster, agent, display.say), [release.name for release in changed])
     version = options.version or next_version(present, datetime.now(UTC))
     for one in changed:
         one.version = version

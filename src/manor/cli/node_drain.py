@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from manor.cli.backup_restore import SETTLED_STATES
 from manor.cli.node_removal import DRAINED_WITHIN_S
 from manor.deployment.drain import Resident, residents
 from manor.deployment.services import ClusterView
@@ -17,6 +16,7 @@ from manor.verwalter.projects.storage import describe_storage
 from manor.verwalter.projects.volumes import users_of
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.rebalancing import STABLE_MS
+from manor.volume_operations.verify import SETTLED_STATES
 from manor.volumes.pin import read_pins
 
 _OBSTACLE_LASTS_S: Final = 15.0  # before it counts, because the move of another service may end it

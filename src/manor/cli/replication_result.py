@@ -20,7 +20,7 @@ def report_replication(agent: Client, roles: Collection[str], say: Callable[[str
     keys = [f"{part['sandbox']}/{name}" for part in parts for name in part.get("volume_options", ())]
     if not keys:
         return
-    from manor.cli.backup_restore import wait_until_ready  # other deployments start without its imports
+    from manor.volume_operations.verify import wait_until_ready  # other deployments start without its imports
 
     volumes = wait_for_volumes(agent, keys, say)
     view = ClusterView.fetch(agent)

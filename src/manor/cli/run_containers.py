@@ -112,10 +112,10 @@ def pin_written_volumes(context: Context, view: ClusterView, project: str, setup
     unpinned = [volume for volume in sorted(shared) if view.volume_pin(project, volume) is None]
     if not unpinned or len(view.nodes) == 1:
         return []
-    from manor.cli.volume_transfer import Transfer
     from manor.deployment.setup_release import wait_for_pins
+    from manor.volume_operations.access import VolumeAccess
 
-    transfer = Transfer(context.cluster, context.agent, context.warn)
+    transfer = VolumeAccess(context.cluster, context.agent, context.warn)
     sandbox = view.project(project).sandbox
     written = [volume for volume in unpinned if transfer.on_node(node, "state", f"{sandbox}/{volume}") == "present"]
     view = wait_for_pins(context.agent, project, written)

@@ -11,7 +11,6 @@ from manor.cli import storage_enable
 from manor.cli.confirmation import confirm
 from manor.cli.listing import print_rows
 from manor.cli.runner import FAILED, Command, Context, Parser
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.deployment.replicated_volumes import fetch_storage, wait_for_attachment_error, wait_until_unlisted
 from manor.provision.storage_nodes import open_storage_nodes
@@ -19,6 +18,7 @@ from manor.provision.storage_plan import current_config, obsolete_nodes, without
 from manor.verwalter.ctl.session import print_json
 from manor.verwalter.models import Status
 from manor.verwalter.projects.storage import ReplicatedVolume, StorageOverview
+from manor.volume_operations.access import VolumeAccess
 from manor.volumes.replication import PoolHealth, format_capacity
 
 _NOT_ENABLED: Final = "replicated storage is not enabled; see `manor storage enable --help`"
@@ -110,7 +110,7 @@ def _abandon(context: Context) -> None:
     if not context.options.yes:
         effect = f"{volume.node} cannot attach {key}: {volume.error}\nThis will give up the writes since its backup."
         confirm(effect, refusal=f"this gives up the data of {key}; confirm it with --yes", to_type=key)
-    Transfer(context.cluster, context.agent, context.warn).act("abandon_replicated_volume", key)
+    VolumeAccess(context.cluster, context.agent, context.warn).act("abandon_replicated_volume", key)
     print(f"{key} counts as lost; restore it with `manor backup restore {key} --lost`")
     print(f"what is left of it stays in the pool until you run `manor storage remove {volume.image}`")
 
@@ -150,7 +150,7 @@ def _disable(context: Context) -> None:
         if not context.options.yes:
             refusal = f"this would {effect}; confirm it with --yes"
             confirm(f"This will {effect}.", refusal=refusal, to_type="disable" if doomed else None)
-        transfer = Transfer(context.cluster, context.agent, context.warn)
+        transfer = VolumeAccess(context.cluster, context.agent, context.warn)
         _volumes_to_abandon(context)  # a deployment may have come in between
         nodes.stop_agents(is_ceph_lost=bool(abandoned))
         for key in abandoned:

@@ -18,16 +18,11 @@ from typing import IO, Final
 
 import msgspec
 
-from manor.cli.backup_restore import wait_until_ready
 from manor.cli.confirmation import confirm
 from manor.cli.listing import print_rows
-from manor.cli.node_streams import LocalWriteFailed, Watch, run_on
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
-from manor.cli.volume_operations import describe, has_succeeded
-from manor.cli.volume_removal import VolumeRemoval
-from manor.cli.volume_sources import stage
-from manor.cli.volume_transfer import POLL_S, Transfer
+from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView
 from manor.kernel.threads import preload_msgspec_types
@@ -35,6 +30,12 @@ from manor.verwalter.ctl.tables import ago
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.projects.volumes import take_inventory
+from manor.volume_operations.access import POLL_S
+from manor.volume_operations.node_streams import LocalWriteFailed, Watch, run_on
+from manor.volume_operations.remove import VolumeRemoval
+from manor.volume_operations.sources import stage
+from manor.volume_operations.submission import describe, has_succeeded
+from manor.volume_operations.verify import wait_until_ready
 from manor.volumes.attached import default_local_path
 from manor.volumes.operation import Operation, Phase, read_operations
 from manor.volumes.space import format_size

@@ -19,8 +19,8 @@ from manor.ceph.pool import Pool
 from manor.ceph.programs import StorageError, run
 from manor.kernel import mounts
 from manor.kernel.file_systems import sync_file_system
-from manor.verwalter.volume_files import Volume
 from manor.volumes.attached import RUNTIME_DIRECTORY, attached_path
+from manor.volumes.disk.volume import Volume
 
 STALL_MAX_S: Final = 28.0  # longer than the pause after another node's death; the manual promises 30 s
 _PROBE_EVERY_S: Final = 1.0

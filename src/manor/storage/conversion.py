@@ -19,7 +19,7 @@ from manor.ceph.programs import StorageError
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import remove_tree, sync_directory, write_whole
 from manor.lithos.instance.data_volumes import make_volumes_dir
-from manor.verwalter.volume_files import Volume
+from manor.volumes.disk.volume import Volume
 from manor.volumes.presence import remove_label
 from manor.volumes.replication import format_capacity
 from manor.volumes.space import Space, require_space

@@ -16,10 +16,10 @@ from manor.ceph.programs import StorageError
 from manor.config.errors import ManorError
 from manor.storage.attachment import Attachment
 from manor.storage.conversion import Conversion, discard_copy_out, end_first_start, is_new, require_live, unhide
-from manor.transfer.sealed_copy import SealedCopy
-from manor.verwalter.volume_files import Volume
 from manor.volumes.attached import attached_path
 from manor.volumes.coordinator import STOP_WITHIN_MS
+from manor.volumes.disk.sealed_copy import SealedCopy
+from manor.volumes.disk.volume import Volume
 from manor.volumes.replication import Assignment, HeldVolume, Stage, describe_earlier_image, volume_of
 
 log = logging.getLogger(__name__)

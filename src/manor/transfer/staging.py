@@ -18,7 +18,8 @@ from manor.kernel.mounts import is_mount_point
 from manor.transfer.agents import Agents
 from manor.transfer.channel import Pass, pull
 from manor.transfer.order import Content, Order
-from manor.verwalter.volume_files import Volume, find_volume
+from manor.verwalter.volume_files import find_volume
+from manor.volumes.disk.volume import Volume
 from manor.volumes.operation import Step
 from manor.volumes.presence import require_current
 

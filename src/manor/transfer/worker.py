@@ -23,9 +23,9 @@ from manor.kernel.files import write_whole
 from manor.transfer.agents import Agents
 from manor.transfer.channel import Sender
 from manor.transfer.order import Order
-from manor.transfer.sealed_copy import SealedCopy
 from manor.transfer.staging import Stager
 from manor.transfer.task import Task
+from manor.volumes.disk.sealed_copy import SealedCopy
 from manor.volumes.operation import OperationView, Phase, Progress, Stage
 from manor.volumes.presence import Label
 from manor.volumes.space import is_nearly_full

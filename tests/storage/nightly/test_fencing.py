@@ -167,7 +167,7 @@ def test_the_next_node_finishes_a_committed_load(deployed, tmp_path):
     bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz")
     bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
     load = partial(bed.manor, "volumes", "load", "files", tmp_path / "files.tar.gz")
-    with dying_before(bed, "transfer/sealed_copy", "remove_label(live)", load) as node:
+    with dying_before(bed, "volumes/disk/sealed_copy", "remove_label(live)", load) as node:
         survivor = bed.cluster.address(bed.others(node)[0])
         assert bed.traffic.lost(survivor) == bed.traffic.acknowledged[-1:]
         assert "a load is complete" in bed.manor("volumes", "wait", "files")

@@ -6,18 +6,18 @@ from collections.abc import Iterator, Sequence
 
 from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request
-from manor.cli.backup_nodes import BackupNodes
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes
 
 
 def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
     if {host.login for host in cluster.file.hosts}.isdisjoint(remote.login for remote in remotes):
         return  # machines that are not nodes yet
     try:
-        nodes = BackupNodes(Transfer(cluster, cluster.any_agent(), lambda _: None))
+        nodes = BackupNodes(VolumeAccess(cluster, cluster.any_agent(), lambda _: None))
         inventory, excluded = nodes.inventory(), excluded_volumes(nodes.transfer.schedule())
     except ManorError:
         return  # `check_problems` reports it

@@ -10,14 +10,14 @@ from collections.abc import Iterator, Sequence
 from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request, Response
 from manor.cli.alerts import NO_RECEIVERS
-from manor.cli.backup_nodes import BackupNodes
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.ports import CANTAL_PORT
 from manor.provision.receivers import list_receivers
 from manor.verwalter.projects.volumes import VolumeInfo
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes
 
 
 def check_production(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
@@ -29,7 +29,7 @@ def check_production(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Fi
 
 def _check_volumes(cluster: Cluster) -> Iterator[Finding]:
     try:
-        nodes = BackupNodes(Transfer(cluster, cluster.any_agent(), lambda _: None))
+        nodes = BackupNodes(VolumeAccess(cluster, cluster.any_agent(), lambda _: None))
         inventory = nodes.inventory()
         excluded = excluded_volumes(nodes.transfer.schedule())
     except ManorError as error:

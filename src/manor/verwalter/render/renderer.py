@@ -36,7 +36,7 @@ from manor.verwalter.render.templates import ScheduleLookups
 from manor.verwalter.schedule import BackupJob
 
 if TYPE_CHECKING:
-    from manor.verwalter.volume_files import Volume
+    from manor.volumes.disk.volume import Volume
 
 INPUT_BYTES_MAX: Final = 256 << 20
 MESSAGE_BYTES_MAX: Final = 60_000

@@ -11,7 +11,6 @@ from typing import Final
 import msgspec
 
 from manor.backup.model import STORED
-from manor.cli.clusters import act
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.one_off import runs_on_volumes
@@ -19,6 +18,7 @@ from manor.deployment.services import ClusterView
 from manor.features import Feature
 from manor.http.client import Client, ClientError
 from manor.provision.calls import Call
+from manor.provision.clusters import act
 from manor.provision.remote import Remote
 from manor.transfer.order import Content, Order, Peer
 from manor.trust.keys import KEY_BYTES

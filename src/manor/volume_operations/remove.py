@@ -8,8 +8,6 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import urlencode
 
-from manor.cli.node_streams import run_on
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.node_features import require_feature
@@ -18,6 +16,8 @@ from manor.features import Feature
 from manor.http.client import NotAuthorised, Refused
 from manor.trust.tokens import CLUSTER, Identity
 from manor.verwalter.models import Caller
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.node_streams import run_on
 from manor.volumes.replication import volume_of
 
 RIGHT: Final = "a token with `--delete-volumes`"
@@ -29,7 +29,7 @@ RETRY_EVERY_S: Final = 1.0
 class VolumeRemoval:
     """Methods raise ManorError."""
 
-    def __init__(self, transfer: Transfer, key: str, *, stays_pinned: bool) -> None:
+    def __init__(self, transfer: VolumeAccess, key: str, *, stays_pinned: bool) -> None:
         """With `stays_pinned`, or while Ceph is down, only the copy on a disk is deleted, which always needs root."""
         caller = retrying(lambda: transfer.agent.get("/v1/whoami", Caller))
         self._transfer = transfer

@@ -15,7 +15,7 @@ from pathlib import Path
 from manor.config.errors import ManorError
 from manor.kernel.file_systems import exchange
 from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
-from manor.verwalter.volume_files import Volume
+from manor.volumes.disk.volume import Volume
 from manor.volumes.presence import Label, remove_label, write_label
 
 

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.cli.node_streams import run_on
-from manor.cli.volume_archives import check_archive
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.shell import shell_script
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.archives import check_archive
+from manor.volume_operations.node_streams import run_on
 from manor.volumes.attached import attached_path, default_local_path
 from manor.volumes.space import Space, require_space_inside
 
@@ -22,8 +22,8 @@ _PACK: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*",
 _REMEDY: Final = "nothing was loaded; check that the directory exists and is readable, and that nothing writes there"
 
 
-def stage(transfer: Transfer, key: str, node: str, source: Path, *, is_replicated: bool = False) -> None:
-    """Upload a volume's new content to its node, for `Transfer.activate`. Raises ManorError, OSError."""
+def stage(transfer: VolumeAccess, key: str, node: str, source: Path, *, is_replicated: bool = False) -> None:
+    """Upload a volume's new content to its node, for `load.activate`. Raises ManorError, OSError."""
     transfer.say(f"uploading to {node}")
     if not is_replicated:
         source = _after_conversion(key, node, source)
@@ -52,7 +52,7 @@ def _after_conversion(key: str, node: str, source: Path) -> Path:
     return Path(f"{node}:{default_local_path(key).with_name('.replaced') / directory.name}")
 
 
-def _upload_archive(transfer: Transfer, key: str, node: str, file: Path, *, is_replicated: bool) -> None:
+def _upload_archive(transfer: VolumeAccess, key: str, node: str, file: Path, *, is_replicated: bool) -> None:
     archive = check_archive(file)
     if is_replicated:
         require_space_inside(key, Space(needed=archive.size, available=int(transfer.on_node(node, "available", key))))
@@ -63,7 +63,7 @@ def _upload_archive(transfer: Transfer, key: str, node: str, file: Path, *, is_r
             raise ManorError(f"cannot unpack {file}: {error}; nothing was loaded") from error
 
 
-def _pipe(transfer: Transfer, key: str, node: str, pack: Sequence[str], shown: str) -> None:
+def _pipe(transfer: VolumeAccess, key: str, node: str, pack: Sequence[str], shown: str) -> None:
     """An archive that lacks a file still unpacks, so the packer's exit status decides."""
     with tempfile.TemporaryFile() as errors:
         failure = None

@@ -15,8 +15,6 @@ from manor.backup.history import short_id as short_id
 from manor.backup.model import STORED, BackupFailed, Snapshot
 from manor.backup.protocol import Request, Response
 from manor.backup.restore_plan import is_selected as is_selected
-from manor.cli.node_streams import run_on
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.features import Feature
 from manor.provision.calls import Call
@@ -24,6 +22,8 @@ from manor.provision.remote import Remote, RemoteFailed
 from manor.shell import shell_script
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import Inventory, take_inventory
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.node_streams import run_on
 from manor.volumes.space import Space
 
 _BACKUP: Final[Call[Request, Response]] = Call(
@@ -47,7 +47,7 @@ def call(remote: Remote, request: Request) -> Response:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BackupNodes:
-    transfer: Transfer
+    transfer: VolumeAccess
 
     def inventory(self) -> Inventory:
         return take_inventory(self.transfer.schedule(), self.transfer.agent.get("/v1/nodes", dict[str, NodeInfo]))

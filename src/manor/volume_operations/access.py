@@ -1,0 +1,166 @@
+"""One command's connection to the scheduler and to the nodes, and its lease on the volumes that it has stopped."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import shlex
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import IO, Any, Final
+
+from manor.config.errors import ManorError
+from manor.delivery.retry import retrying
+from manor.deployment.replicated_volumes import require_attached
+from manor.features import Feature
+from manor.http.client import Client
+from manor.provision.calls import Call
+from manor.provision.clusters import Cluster, act
+from manor.provision.new_members import learn_logins
+from manor.provision.remote import Remote
+from manor.volume_operations.node_streams import Watch, run_on
+from manor.volume_operations.submission import Operations
+from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.request import FileOperation, VolumeRequest
+
+_VOLUME: Final[Call[VolumeRequest, str]] = Call(
+    name="volume",
+    response=str,
+    needs=Feature.VOLUMES,
+    older=lambda request: ["manor.verwalter.volume_files", "--", request.operation, request.volume, request.transfer],
+    timeout_s=None,
+)
+RENEW_EVERY_S: Final = 20.0
+STOP_WITHIN_S: Final = 300.0
+POLL_S: Final = 0.2
+
+
+@dataclass
+class VolumeAccess:
+    """One command's access to the volumes of a cluster. Volumes are named `SANDBOX/NAME`. Methods raise ManorError."""
+
+    cluster: Cluster
+    agent: Client
+    say: Callable[[str], None]
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
+    _last_schedule: Any = field(default=None, init=False, repr=False)
+
+    @property
+    def operations(self) -> Operations:
+        return Operations(self.agent, self.remote, self.say)
+
+    def schedule(self) -> Any:
+        self._last_schedule = retrying(lambda: self.agent.get("/v1/schedule"))["data"]
+        return self._last_schedule
+
+    def pins(self) -> dict[str, VolumePin]:
+        return read_pins(self.schedule())
+
+    def act(self, action: str, key: str, **fields: str) -> str:
+        return str(self._send_action(action, key, **fields)["message"])
+
+    def check_move(self, key: str, target: str) -> list[str]:
+        """Return the volumes that must move together, if their users can run on the target."""
+        answer = self._send_action("check_volume_move", key, node=target)
+        return list(answer.get("volumes") or answer["message"].split())  # an older leader sends only the message
+
+    def _send_action(self, action: str, key: str, **fields: str) -> Any:
+        answer = retrying(lambda: act(self.agent, role="_cluster", action=action, volume=key, id=self.id, **fields))
+        if not answer.get("ok"):
+            raise ManorError(answer.get("error") or "the cluster's scheduler does not manage volumes")
+        return answer
+
+    # Commands on nodes.
+
+    def remote(self, node: str) -> Remote:
+        learn_logins(self.cluster, lambda: [node])
+        for host in self.cluster.file.hosts:
+            if node == (host.name if host.address else self.agent.get("/v1/status")["hostname"]):
+                return self.cluster.remote(host)
+        raise ManorError(f"no SSH login is known for `{node}`; run this where `manor setup` was run")
+
+    def node_command(self, operation: FileOperation, key: str) -> list[str]:
+        """What a node runs for an operation that reads or writes a stream."""
+        return _VOLUME.streaming(VolumeRequest(operation=operation, volume=key, transfer=self.id))
+
+    def command(self, node: str, operation: FileOperation, key: str) -> list[str]:
+        return self.remote(node).command(shlex.join(self.node_command(operation, key)))
+
+    def on_node(
+        self,
+        node: str,
+        operation: FileOperation,
+        key: str,
+        *,
+        stdin: IO[bytes] | None = None,
+        stdout: IO[bytes] | None = None,
+    ) -> str:
+        watch = self.watch(key, node)
+        if stdin is None and stdout is None and watch is None:
+            return _VOLUME(self.remote(node), VolumeRequest(operation=operation, volume=key, transfer=self.id))
+        return run_on(node, self.command(node, operation, key), stdin=stdin, stdout=stdout, watch=watch)
+
+    def watch(self, key: str, node: str) -> Watch | None:
+        """What ends a command that is silent because its node has lost the volume."""
+        return partial(require_attached, self.agent, key, node) if key in self._replicated else None
+
+    @cached_property
+    def _replicated(self) -> set[str]:
+        """Without a request of its own, since a call to a node must also work while there is no schedule."""
+        return {key for key, pin in read_pins(self._last_schedule or {}).items() if pin.is_movable}
+
+    # The lease.
+
+    @contextlib.contextmanager
+    def stopped(self, keys: Sequence[str], reason: str) -> Iterator[None]:
+        """Stop the volumes' users. On success they stay locked, with a fresh lease that was never interrupted."""
+        done = threading.Event()
+
+        def renew() -> None:
+            for key in keys:
+                self.act("renew_volume_lock", key)
+
+        def keep_renewing() -> None:
+            while not done.wait(RENEW_EVERY_S):
+                with contextlib.suppress(ManorError):  # the last renewal, below, reports it
+                    renew()
+
+        try:
+            self.say(f"stopping the users of {', '.join(keys)}")
+            for key in keys:
+                self.act("lock_volume", key, reason=reason)
+            threading.Thread(target=keep_renewing, daemon=True).start()
+            self._wait_stopped(keys)
+            yield
+            renew()
+        except (ManorError, OSError, KeyboardInterrupt):
+            for key in keys:
+                with contextlib.suppress(ManorError):
+                    self.act("unlock_volume", key)
+            raise
+        finally:
+            done.set()
+
+    def _wait_stopped(self, keys: Sequence[str]) -> None:
+        deadline = time.monotonic() + STOP_WITHIN_S
+        while not {
+            key for key, pin in self.pins().items() if pin.lock and pin.lock.id == self.id and pin.lock.stopped
+        } >= set(keys):
+            if time.monotonic() > deadline:
+                raise ManorError(
+                    f"they did not stop within {STOP_WITHIN_S:.0f} s; is a job running, or the node in maintenance?"
+                )
+            time.sleep(POLL_S)
+
+    def pin_shipped(self, key: str, node: str) -> VolumePin:
+        """Give a node to a volume with shipped files that nothing has written to yet, and return its pin."""
+        self.on_node(node, "keep-shipped", key)
+        deadline = time.monotonic() + STOP_WITHIN_S
+        while (pin := self.pins().get(key)) is None:
+            if time.monotonic() > deadline:
+                raise ManorError(f"{node} has not reported {key}; see `manor status`")
+            time.sleep(POLL_S)
+        return pin
