@@ -48,6 +48,7 @@ def test_volumes_and_ports_come_from_the_images(tmp_path):
             "image": "pg",
             "config": "/config/image.yaml",
             "named_volumes": ["pgdata"],
+            "volume_mounts": {"/data": {"volume": "pgdata"}},
             "exposed_ports": ["5432/tcp"],
         },
     }

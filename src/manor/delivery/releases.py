@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import threading
 from collections.abc import Mapping
 from functools import lru_cache
@@ -19,6 +20,7 @@ from manor.delivery.project_section import without_project_section
 from manor.kernel.files import write_whole
 
 METADATA_BYTES_MAX: Final = 16 * 1024 * 1024  # verwalter's limit for runtime files
+MOUNTS_KEY: Final = "volume_mounts"  # of a daemon or command; see `volumes/mounts.py`
 RELEASES_CACHED: Final = 8
 ORIGINS_CACHED: Final = 4096  # parsing a long history of releases takes seconds
 
@@ -111,8 +113,18 @@ class Releases:
         return (self._directory / role / f"{version}.yaml").exists()
 
 
+def without_mounts(release: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the release as an older manor made it. Mount points only repeat what its images say."""
+    stripped = copy.deepcopy(release)
+    for processes in (stripped.get("daemons"), stripped.get("commands")):
+        for process in processes.values() if isinstance(processes, dict) else ():
+            if isinstance(process, dict) and process.keys() & {"named_volumes", "shipped_volumes"}:
+                process.pop(MOUNTS_KEY, None)
+    return stripped
+
+
 def _content(release: Mapping[str, Any]) -> Mapping[str, Any]:
-    return without_project_section(without_origin(release))
+    return without_mounts(without_project_section(without_origin(release)))
 
 
 @lru_cache(RELEASES_CACHED)

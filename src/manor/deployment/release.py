@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import posixpath
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
+
+import msgspec
 
 from manor.config import nodes
 from manor.config.dialect import VERWALTER
@@ -15,12 +18,13 @@ from manor.config.errors import ConfigError, ManorError
 from manor.config.loader import Document, parse
 from manor.config.plain_data import core_value
 from manor.delivery.progress import Display
-from manor.delivery.releases import read_release
+from manor.delivery.releases import MOUNTS_KEY, read_release
 from manor.delivery.source import Source, find_source, shared_layers
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.file_times import image_times
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.http.client import Client, Refused
+from manor.lithos.formats.container import DataVolume
 from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig, read_container
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import Finding, SourceFile
@@ -31,6 +35,7 @@ from manor.verwalter.scheduler.roles.declaration import Role
 from manor.verwalter.scheduler.roles.query_check import promql_problems
 from manor.verwalter.scheduler.roles.releases import declaration_problems, declared_role
 from manor.verwalter.scheduler.versions import Version, read_versions
+from manor.volumes.mounts import VolumeMount
 
 ENABLE: Final = "manor setup --default-sandbox"
 
@@ -169,8 +174,20 @@ def _add_volumes_and_ports(release: Release) -> None:
                 process["named_volumes"] = sorted(config.named_volumes)
             if config.shipped_volumes:
                 process["shipped_volumes"] = list(config.shipped_volumes)
+            if config.named_volumes or config.shipped_volumes:
+                process[MOUNTS_KEY] = describe_mounts(config.volumes)
             if config.exposed_ports:
                 process["exposed_ports"] = [f"{port}/{protocol}" for port, protocol in config.exposed_ports]
+
+
+def describe_mounts(volumes: Mapping[str, object]) -> dict[str, Any]:
+    """Return a process's `volume_mounts`, given the volumes of its container config."""
+    mounts = {}
+    for path, volume in volumes.items():
+        if isinstance(volume, DataVolume) and volume.name:
+            mount = VolumeMount(volume=volume.name, subpath=volume.subpath or "", read_only=volume.read_only)
+            mounts[posixpath.normpath(path)] = msgspec.to_builtins(mount)
+    return mounts
 
 
 def read_declaration(file: Path, contents: Version | None = None) -> Any:

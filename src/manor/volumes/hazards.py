@@ -1,0 +1,197 @@
+"""Find what a change of release would do to a project's data. No I/O.
+
+The rule: a service keeps finding the data that it has, at the same path. A change that breaks it is a hazard, whether
+it is a deployment or a rollback, and whether a command, the web UI or the scheduler starts it. A volume that does not
+exist has no data; a shipped directory exists only after its first write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import PurePosixPath
+from typing import Any
+
+import msgspec
+
+from manor.volumes.mounts import ServiceMounts, read_mounts
+
+
+class HazardKind(StrEnum):
+    UNMOUNTED = "unmounted"  # the service, or the whole project, stops mounting the data
+    EMPTY = "empty"  # a volume that does not exist yet takes its place
+    DIFFERENT = "different"  # another existing volume, or another directory of this one, takes its place
+    MOVED = "moved"  # the data is mounted at another path
+    DELETED = "deleted"  # a rollback needs a volume that no longer exists
+
+
+class VolumeHazard(msgspec.Struct, frozen=True, kw_only=True):
+    kind: HazardKind
+    service: str  # as the running release names it; for DELETED, as the wanted one does
+    volume: str  # that has the data, or had it
+    consequence: str
+    remedy: str
+
+    @property
+    def message(self) -> str:
+        return f"{self.consequence}; {self.remedy}"
+
+
+def find_hazards(
+    project: str,
+    current: Mapping[str, Any],
+    wanted: Mapping[str, Any],
+    existing: Collection[str],
+    *,
+    is_rollback: bool = False,
+    orphans: Collection[str] = (),
+) -> list[VolumeHazard]:
+    """Return the hazards of replacing one release with another, at most one for each service and volume.
+
+    Args:
+        project: the sandbox that holds the volumes.
+        current: the metadata of the running release; of the last one if the project is down.
+        wanted: the metadata of the next release.
+        existing: the names of the project's volumes that exist, without the project's name.
+        is_rollback: `wanted` has run before, so it cannot be edited, and its volumes should exist.
+        orphans: services that `wanted` keeps although the Compose file no longer has them.
+    """
+    change = _Change(project, read_mounts(current), read_mounts(wanted), frozenset(existing), is_rollback, orphans)
+    hazards: dict[tuple[str, str], VolumeHazard] = {}
+    for hazard in change.hazards():
+        hazards.setdefault((hazard.service, hazard.volume), hazard)
+    return list(hazards.values())
+
+
+@dataclass(frozen=True, slots=True)
+class _Change:
+    project: str
+    before: Mapping[str, ServiceMounts]
+    after: Mapping[str, ServiceMounts]
+    existing: frozenset[str]
+    is_rollback: bool
+    orphans: Collection[str]
+
+    def hazards(self) -> Iterator[VolumeHazard]:
+        """Yield the hazards, the most exact description of each first."""
+        for service in sorted(self.before):
+            successor = self._successor(service)
+            if successor is not None:
+                yield from self._compare_paths(service, successor)
+                yield from self._compare_names(service, successor)
+            yield from self._unmounted(service, successor)
+        if self.is_rollback:
+            yield from self._deleted()
+
+    def _successor(self, service: str) -> str | None:
+        """Return the service's name in the wanted release. A renamed one is recognised by its mounts."""
+        if service in self.after and service not in self.orphans:
+            return service
+        old = self.before[service]
+        added = {name: new for name, new in sorted(self.after.items()) if name not in self.before and new.volumes}
+        same_volume = [name for name, new in added.items() if new.volumes & old.volumes]
+        same_path = [name for name, new in added.items() if new.by_path.keys() & old.by_path.keys()]
+        same_both = [name for name in same_volume if name in same_path]
+        unknown_paths = [name for name, new in added.items() if not (new.by_path and old.by_path)]
+        return next(iter(same_both or same_path or same_volume or unknown_paths), None)
+
+    def _compare_paths(self, service: str, successor: str) -> Iterator[VolumeHazard]:
+        old = self.before[service]
+        new = self.after[successor]
+        for path in sorted({*old.by_path, *new.by_path}):
+            old_source = old.source_at(path)
+            new_source = new.source_at(path)
+            if old_source is None or old_source == new_source or old_source.parts[0] not in self.existing:
+                continue
+            volume = old_source.parts[0]
+            other_paths = [other for other in new.paths_of(volume) if other not in old.paths_of(volume)]
+            if new_source is not None:
+                yield self._replaced(service, successor, old_source, new_source, path)
+            elif other_paths:
+                consequence = f"`{successor}` would find the volume `{volume}` at {other_paths[0]} instead of {path}"
+                remedy = f"keep it at {path}, unless the service looks for its data at the new path"
+                yield self._hazard(HazardKind.MOVED, service, volume, consequence, remedy)
+            elif self._drops_part(old_source, new) and old.may_write(volume):
+                consequence = f"`{successor}` would no longer have {_describe(old_source)} at {path}"
+                yield self._hazard(HazardKind.UNMOUNTED, service, volume, consequence, "keep that mount")
+
+    @staticmethod
+    def _drops_part(source: PurePosixPath, new: ServiceMounts) -> bool:
+        """Return whether the service keeps only other directories of the source's volume."""
+        kept = [new.by_path[path].source for path in new.paths_of(source.parts[0])]
+        return bool(kept) and not any(map(source.is_relative_to, kept))
+
+    def _compare_names(self, service: str, successor: str) -> Iterator[VolumeHazard]:
+        """Yield the volumes that are exchanged for others, where the mount points differ too or are not recorded."""
+        old = self.before[service]
+        new = self.after[successor]
+        dropped = sorted((old.volumes - new.volumes) & self.existing)
+        gained = sorted(new.volumes - old.volumes)
+        if len(dropped) == len(gained) == 1:
+            yield self._replaced(service, successor, PurePosixPath(dropped[0]), PurePosixPath(gained[0]))
+        elif gained:  # a remedy that guessed the pairs could load data into the wrong volume
+            kind = HazardKind.DIFFERENT if self.existing.issuperset(gained) else HazardKind.EMPTY
+            names = ", ".join(f"`{name}`" for name in gained)
+            for volume in dropped:
+                consequence = f"`{successor}` would start on {names}, without the data in the volume `{volume}`"
+                remedy = "keep the old name, or copy the data with `manor volumes save` and `manor volumes load`"
+                yield self._hazard(kind, service, volume, consequence, remedy)
+
+    def _unmounted(self, service: str, successor: str | None) -> Iterator[VolumeHazard]:
+        old = self.before[service]
+        for volume in sorted(old.volumes & self.existing):
+            users = [name for name, new in self.after.items() if volume in new.volumes]
+            if not users:
+                consequence = f"no service would mount the volume `{volume}`, which has the data of `{service}`"
+            elif successor is not None and successor not in users and old.may_write(volume):
+                consequence = f"`{successor}` would no longer mount the volume `{volume}`, which has its data"
+            else:
+                continue
+            mount = "that mount, without `:ro`," if volume in old.shipped else "that mount"
+            remedy = f"the volume is not deleted, but keep {mount} if the data is still needed"
+            yield self._hazard(HazardKind.UNMOUNTED, service, volume, consequence, remedy)
+
+    def _deleted(self) -> Iterator[VolumeHazard]:
+        in_use = {volume for old in self.before.values() for volume in old.volumes}
+        for service, new in sorted(self.after.items()):
+            for volume in sorted(new.volumes - new.shipped - self.existing - in_use):
+                yield VolumeHazard(
+                    kind=HazardKind.DELETED,
+                    service=service,
+                    volume=volume,
+                    consequence=f"the volume `{volume}` no longer exists, so `{service}` would start on an empty one",
+                    remedy=f"restore its backup, or fill it with `manor volumes load {self.project}/{volume} FILE`",
+                )
+
+    def _replaced(
+        self, service: str, successor: str, old: PurePosixPath, new: PurePosixPath, path: str | None = None
+    ) -> VolumeHazard:
+        volume = old.parts[0]
+        replacement = new.parts[0]
+        where = f" at {path}" if path else ""
+        instead = f"{where} instead of {_describe(old)}, which has its current data"
+        if replacement in self.existing:
+            consequence = f"`{successor}` would start on {_describe(new)}{instead}"
+            remedy = "keep the old mount, unless the new one has the data that you want"
+            return self._hazard(HazardKind.DIFFERENT, service, volume, consequence, remedy)
+        state = "new" if replacement in self.after[successor].shipped else "empty"
+        consequence = f"`{successor}` would start on the {state} volume `{replacement}`{instead}"
+        remedy = "keep the old mount, or copy the files out and in with `manor cp`"
+        if len(old.parts) == len(new.parts) == 1:
+            save = f"manor volumes save {self.project}/{volume} data.tar.gz --archive"
+            load = f"manor volumes load {self.project}/{replacement} data.tar.gz"
+            remedy = f"keep the old name, or deploy and then copy the data: `{save}`, `{load}`"
+        return self._hazard(HazardKind.EMPTY, service, volume, consequence, remedy)
+
+    def _hazard(self, kind: HazardKind, service: str, volume: str, consequence: str, remedy: str) -> VolumeHazard:
+        if self.is_rollback:
+            remedy = "to keep using the data, deploy the earlier code with the current mounts"
+        return VolumeHazard(kind=kind, service=service, volume=volume, consequence=consequence, remedy=remedy)
+
+
+def _describe(source: PurePosixPath) -> str:
+    volume, *directories = source.parts
+    if directories:
+        return f"`{'/'.join(directories)}` in the volume `{volume}`"
+    return f"the volume `{volume}`"

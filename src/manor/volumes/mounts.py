@@ -1,0 +1,70 @@
+"""Which volumes the services of a release mount, as its metadata records them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+from typing import Any, Final
+
+import msgspec
+
+from manor.delivery.releases import MOUNTS_KEY
+
+_NETWORK_ANCHOR_SUFFIX: Final = ".network"  # of the empty volume that keeps a sidecar on its service's node
+
+
+class VolumeMount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The value for one mount point in a process's `volume_mounts`."""
+
+    volume: str
+    subpath: str = ""
+    read_only: bool = False
+
+    @property
+    def source(self) -> PurePosixPath:
+        return PurePosixPath(self.volume, self.subpath)
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceMounts:
+    """The named volumes of one daemon or command."""
+
+    volumes: frozenset[str]
+    shipped: frozenset[str]  # those that start with the release's files
+    by_path: Mapping[str, VolumeMount]  # empty in a release that an older manor made
+
+    def source_at(self, path: str) -> PurePosixPath | None:
+        """Return `VOLUME/DIRECTORY` for a path in the container, or None if no volume covers it."""
+        inner = PurePosixPath(path)
+        for mount_point in (inner, *inner.parents):
+            if str(mount_point) in self.by_path:
+                return self.by_path[str(mount_point)].source / inner.relative_to(mount_point)
+        return None
+
+    def paths_of(self, volume: str) -> list[str]:
+        return sorted(path for path, mount in self.by_path.items() if mount.volume == volume)
+
+    def may_write(self, volume: str) -> bool:
+        paths = self.paths_of(volume)
+        if not paths:
+            return volume in self.volumes
+        return not all(self.by_path[path].read_only for path in paths)
+
+
+def read_mounts(release: Mapping[str, Any]) -> dict[str, ServiceMounts]:
+    """Return the volumes of each daemon and command in a release's metadata."""
+    processes = {**(release.get("commands") or {}), **(release.get("daemons") or {})}
+    return {name: _service_mounts(process) for name, process in processes.items() if isinstance(process, Mapping)}
+
+
+def _service_mounts(process: Mapping[str, Any]) -> ServiceMounts:
+    try:
+        by_path = msgspec.convert(process.get(MOUNTS_KEY) or {}, dict[str, VolumeMount])
+    except msgspec.ValidationError:  # release files are free-form, so the key may be a user's own
+        by_path = {}
+    shipped = frozenset(process.get("shipped_volumes") or ())
+    names = shipped.union(process.get("named_volumes") or ())
+    written = {mount.volume for mount in by_path.values() if not mount.read_only}
+    volumes = frozenset(name for name in names if name in written or not name.endswith(_NETWORK_ANCHOR_SUFFIX))
+    return ServiceMounts(volumes, shipped, {path: mount for path, mount in by_path.items() if mount.volume in volumes})

@@ -1,0 +1,100 @@
+"""Which changes of release take data away from a service."""
+
+import pytest
+
+from manor.delivery.errors import NameTaken
+from manor.delivery.releases import Releases, encode_release, without_mounts
+from manor.deployment.release import describe_mounts
+from manor.lithos.formats.container import DataVolume
+from manor.volumes.hazards import find_hazards
+
+
+def release(**services):
+    """Return metadata for mounts written as `VOLUME[/SUBPATH]:PATH[:ro][:ship]`, separated by spaces."""
+    daemons = {}
+    for service, mounts in services.items():
+        daemon = daemons[service] = {"image": service}
+        for mount in mounts.split():
+            source, path, *flags = mount.split(":")
+            name, _, subpath = source.partition("/")
+            volume = DataVolume(name=name, subpath=subpath or None, read_only="ro" in flags)
+            daemon.setdefault("shipped_volumes" if "ship" in flags else "named_volumes", []).append(name)
+            daemon.setdefault("volume_mounts", {}).update(describe_mounts({path: volume}))
+    return {"daemons": daemons}
+
+
+def found(current, wanted, **options):
+    """Return the hazards in short, where `a` and `b` have data."""
+    hazards = find_hazards("shop", current, wanted, {"a", "b", "db.network"}, **options)
+    return [f"{hazard.service} {hazard.volume} {hazard.kind}" for hazard in hazards]
+
+
+BY_NAME = {
+    "renamed volume": (release(db="a:/d"), release(db="new:/d"), ["db a empty"]),
+    "renamed with its path": (release(db="a:/d"), release(db="new:/e"), ["db a empty"]),
+    "two renamed": (release(db="a:/d b:/e"), release(db="y:/d x:/e"), ["db a empty", "db b empty"]),
+    "renamed directory": (release(web="a:/d:ship"), release(web="new:/d:ship"), ["web a empty"]),
+    "renamed service with a VOLUME": (release(db="a:/d"), release(pg="new:/d"), ["db a empty"]),
+    "outdated volume": (release(db="a:/d"), release(db="b:/d"), ["db a different"]),
+    "services swap": (release(x="a:/d", y="b:/d"), release(x="b:/d", y="a:/d"), ["x a different", "y b different"]),
+    "written directory becomes files": (release(web="a:/d:ship"), release(web=""), ["web a unmounted"]),
+    "removed service": (release(db="a:/d", web=""), release(web=""), ["db a unmounted"]),
+    "only a sidecar keeps it": (release(db="a:/d", s="a:/d"), release(db="", s="a:/d"), ["db a unmounted"]),
+    "first deployment": ({}, release(db="new:/d"), []),
+    "new service and volume": (release(db="a:/d"), release(db="a:/d", cache="new:/d"), []),
+    "second volume": (release(db="a:/d"), release(db="a:/d new:/e"), []),
+    "renamed services": (release(p="a:/d", q="b:/d"), release(x="b:/d", y="a:/d"), []),
+    "removed sidecar": (release(db="a:/d", s="a:/d"), release(db="a:/d"), []),
+    "unwritten directory": (release(web="old:/d:ship"), release(web="new:/d:ship"), []),
+    "network anchor": (release(db="db.network:/.manor-network:ro"), release(db=""), []),
+}
+BY_PATH = {
+    "mount points swap": (release(db="a:/d b:/e"), release(db="b:/d a:/e"), ["db a different", "db b different"]),
+    "mount point": (release(db="a:/d"), release(db="a:/e"), ["db a moved"]),
+    "one level up": (release(db="a:/pg/data"), release(db="a:/pg"), ["db a different"]),
+    "subpath": (release(db="a/16:/d"), release(db="a/17:/d"), ["db a different"]),
+    "dropped subpath": (release(db="a/x:/d a/y:/e"), release(db="a/x:/d"), ["db a unmounted"]),
+    "covered directory": (release(db="a:/d"), release(db="a:/d new:/d/uploads"), ["db a empty"]),
+    "same files": (release(db="a/data:/pg/data/"), release(db="a:/pg"), []),
+    "reader leaves": (release(db="a:/d", web="a:/d:ro"), release(db="a:/d", web=""), []),
+}
+
+
+@pytest.mark.parametrize("case", BY_NAME | BY_PATH)
+def test_a_service_keeps_its_data_at_the_same_path(case):
+    current, wanted, expected = (BY_NAME | BY_PATH)[case]
+    assert found(current, wanted) == expected
+
+
+@pytest.mark.parametrize("case", BY_NAME)
+def test_older_releases_are_compared_by_names(case):
+    current, wanted, expected = BY_NAME[case]
+    assert found(without_mounts(current), wanted) == expected
+    assert found(current, without_mounts(wanted)) == expected
+
+
+def test_an_orphan_does_not_hide_a_rename():
+    assert found(release(db="a:/d"), release(db="a:/d", pg="new:/d"), orphans=["db"]) == ["db a empty"]
+    assert found(release(db="a:/d"), release(db="a:/d", mq="new:/e"), orphans=["db"]) == []
+
+
+def test_a_rollback_expects_its_volumes_to_exist():
+    assert found(release(web=""), release(web="site:/d:ship", db="gone:/d"), is_rollback=True) == ["db gone deleted"]
+    assert found(release(web=""), release(web="", db="a:/d"), is_rollback=True) == []
+
+
+def test_the_message_says_how_to_copy_the_data():
+    [hazard] = find_hazards("shop", release(db="a:/d"), release(db="new:/d"), {"a"})
+    assert hazard.message == (
+        "`db` would start on the empty volume `new` at /d instead of the volume `a`, which has its current data; "
+        "keep the old name, or deploy and then copy the data: `manor volumes save shop/a data.tar.gz --archive`, "
+        "`manor volumes load shop/new data.tar.gz`"
+    )
+
+
+def test_recording_mount_points_does_not_change_a_stored_release(tmp_path):
+    releases = Releases(tmp_path)
+    releases.put("shop", "v1", b"daemons: {db: {image: db, named_volumes: [a]}}")
+    assert releases.holds("shop", "v1", encode_release(release(db="a:/d")))
+    with pytest.raises(NameTaken):
+        releases.holds("shop", "v1", encode_release(release(db="b:/d")))
