@@ -5,7 +5,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.deployment import follow, rollback
+from manor.deployment import follow
+from manor.deployment.session import Session
+from manor.deployment.verifier import Goal, verify
 
 
 @pytest.mark.parametrize(("slot", "ended", "warns"), [("b", None, True), ("b", 5, False), ("a", None, False)])
@@ -18,5 +20,8 @@ def test_only_a_running_job_of_the_abandoned_release_is_named(monkeypatch, slot,
     agent = SimpleNamespace(get=lambda path, kind=object: msgspec.convert(responses[path], kind))
     monkeypatch.setattr(follow, "follow_all", lambda *_, **__: 0)
     lines = []
-    assert rollback.follow_rollbacks(None, agent, {"shop": "v1"}, SimpleNamespace(say=lines.append)) == 0
+    verify(
+        Session(agent, SimpleNamespace(say=lines.append), object()),
+        [Goal(project="shop", version="v1", is_rollback=True)],
+    )
     assert ["`migrate` of the abandoned release is still running on n1" in line for line in lines] == [True] * warns

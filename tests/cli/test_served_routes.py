@@ -7,8 +7,10 @@ import pytest
 
 from manor.cli import deploy, restart
 from manor.delivery.progress import LinesDisplay
-from manor.deployment import follow, rollback, served_routes
+from manor.deployment import follow, served_routes
 from manor.deployment.release import DeployFailed
+from manor.deployment.session import Session
+from manor.deployment.verifier import Goal, verify
 from manor.verwalter.ingress.routes import declared_routes
 from manor.verwalter.ingress.status import routes_digest
 
@@ -107,7 +109,7 @@ def test_repeating_the_deployment_fails_again(port_taken, monkeypatch):
 def test_a_rollback_to_a_taken_port_fails(port_taken, monkeypatch):
     monkeypatch.setattr(follow, "follow_all", lambda *_, **__: 0)
     with pytest.raises(DeployFailed, match="no node serves port 8000"):
-        rollback.follow_rollbacks(None, port_taken, {"shop": "v1"}, LinesDisplay())
+        verify(Session(port_taken, LinesDisplay(), object()), [Goal(project="shop", version="v1", is_rollback=True)])
 
 
 def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):

@@ -17,7 +17,6 @@ from typing import Any
 from manor.cli.clusters import DEFAULT, Cluster
 from manor.cli.habits import PULL_POLICIES
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
-from manor.cli.replication_result import report_replication
 from manor.cli.rollback import finish_rollbacks
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
@@ -30,6 +29,7 @@ from manor.delivery.progress import Display, QuietDisplay, end_rows, show_step
 from manor.deployment.build_images import build_roles, needs_node
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.compose_project import ComposeDeployment
+from manor.deployment.deprecated import report_replication
 from manor.deployment.directory_lock import lock_generated_files
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.preflight import check_native_roles, check_project, require_right_to_deploy

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from manor.cli.clusters import Cluster
-from manor.cli.replication_result import report_replication
 from manor.cli.runner import Command, Context, Parser
 from manor.delivery.progress import Display, QuietDisplay
-from manor.deployment.rollback import follow_rollbacks, report_abandoned_jobs, start_rollbacks
+from manor.deployment.deprecated import follow_rollbacks
+from manor.deployment.rollback import report_abandoned_jobs, start_rollbacks
 from manor.http.client import Client
 
 
@@ -32,10 +32,7 @@ def _run(context: Context) -> int:
 
 def finish_rollbacks(cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display) -> int:
     """The earlier release may declare a volume's replication differently."""
-    status = follow_rollbacks(cluster, agent, targets, display)
-    if status == 0:
-        report_replication(agent, targets, display.say)
-    return status
+    return follow_rollbacks(cluster, agent, targets, display)
 
 
 main = Command(

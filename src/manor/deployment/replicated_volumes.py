@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
 from manor.config.errors import ManorError
@@ -11,7 +11,7 @@ from manor.delivery.retry import retrying
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.node_features import nodes_without
 from manor.deployment.release import DeployFailed
-from manor.deployment.services import schedule_of
+from manor.deployment.services import ClusterView, schedule_of
 from manor.features import Feature
 from manor.http.client import Client, Refused
 from manor.verwalter.models import NodeInfo
@@ -130,6 +130,17 @@ def wait_for_volumes(
         if failing_s > (_TAKEOVER_WITHIN_S if failing.node == target else _ERROR_LASTS_S):
             cause = failing.error or f"{target} could not attach it; see `manor storage status`"
             raise ManorError(f"{failing.name} is still {failing.pending or 'in use'} on {failing.node}: {cause}")
+
+
+def describe_replication(view: ClusterView, keys: Collection[str], volumes: list[ReplicatedVolume]) -> Iterator[str]:
+    """Yield the lines that end a change of the volumes in `keys`, of which `volumes` are replicated."""
+    for volume in volumes:
+        yield f"{volume.name} is replicated ({format_capacity(volume.size)}), and in use on {volume.node}"
+        if volume.obstacle:
+            yield f"warning: {volume.name} cannot fail over: {volume.obstacle}"
+    for image in describe_storage(view.schedule, view.nodes).unused_images:
+        if volume_of(image) in keys:
+            yield f"{volume_of(image)} no longer uses its old image; `manor storage remove {image}` deletes that"
 
 
 def _has_arrived(volume: ReplicatedVolume, target: str | None) -> bool:

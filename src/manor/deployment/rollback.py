@@ -9,12 +9,11 @@ from typing import Any
 
 from manor.delivery.progress import Display, show_row
 from manor.deployment.release import DeployFailed
-from manor.deployment.served_routes import POLL_S, SCHEDULED_WITHIN_S, check_served
+from manor.deployment.served_routes import POLL_S, SCHEDULED_WITHIN_S
 from manor.deployment.services import role_state, schedule_of
 from manor.deployment.shipped_notices import fetch_shipped_notices
 from manor.deployment.updates import previous_version, roll_back, send_action, update_target
 from manor.http.client import Client, ClientError
-from manor.provision.clusters import Cluster
 from manor.verwalter.models import Kind, NodeInfo
 from manor.verwalter.scheduler.roles.state import Slot
 
@@ -43,20 +42,13 @@ def start_rollbacks(
     return targets
 
 
-def follow_rollbacks(cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display) -> int:
-    """Wait for rollbacks that have just started, and check their result like a deployment's. Raises DeployFailed."""
-    from manor.deployment.follow import follow_all
-
-    began_at = time.monotonic()
-    status = follow_all(cluster, agent, targets, display, follow=True)
-    for name, version in targets.items():
-        slot = _wait_for_slot(agent, name, version)
-        if slot and any(setup.shipped_volumes for setup in (*slot.daemons.values(), *slot.commands.values())):
-            for notice in fetch_shipped_notices(agent, name, began_at):
-                display.say(notice)
-        report_abandoned_jobs(agent, name, version, display)
-        check_served(agent, name, lambda text: display.say(f"warning: {text}"))
-    return status
+def report_rollback(agent: Client, name: str, version: str, began_at: float, display: Display) -> None:
+    """Name the shipped files that a finished rollback has skipped, and the jobs that it has left running."""
+    slot = _wait_for_slot(agent, name, version)
+    if slot and any(setup.shipped_volumes for setup in (*slot.daemons.values(), *slot.commands.values())):
+        for notice in fetch_shipped_notices(agent, name, began_at):
+            display.say(notice)
+    report_abandoned_jobs(agent, name, version, display)
 
 
 def report_abandoned_jobs(agent: Client, name: str, version: str, display: Display) -> None:

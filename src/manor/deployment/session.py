@@ -1,0 +1,41 @@
+"""The cluster that a command changes, and where it reports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from manor.delivery.progress import Display, LinesDisplay
+from manor.http.client import Client
+from manor.provision.clusters import Cluster
+
+
+@dataclass(frozen=True)
+class Session:
+    """One command's API client and output."""
+
+    agent: Client
+    display: Display
+    cluster: Cluster | None = None  # needed to deliver and to follow a release
+    to_stderr: Callable[[str], None] | None = None  # set if the display is only for results
+
+    def warn(self, text: str) -> None:
+        if self.to_stderr is None:
+            self.display.say(f"warning: {text}")
+        else:
+            self.to_stderr(text)
+
+    def note(self, text: str) -> None:
+        """Show a line that is no result, such as what the command waits for."""
+        (self.to_stderr or self.display.say)(text)
+
+
+class CallbackDisplay(LinesDisplay):
+    """A display that passes each line to a function."""
+
+    def __init__(self, say: Callable[[str], None]) -> None:
+        super().__init__()
+        self._say = say
+
+    def say(self, text: str) -> None:
+        self._say(text)

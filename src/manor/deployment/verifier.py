@@ -1,0 +1,219 @@
+"""Observe the result of a change, and so decide its command's exit status.
+
+Every change passes the same checks in the same order. A goal only says what they apply to.
+Checks import their code on demand, because imports are most of a deployment without a change.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from manor.config.errors import ManorError, visible
+from manor.delivery.retry import retrying
+from manor.deployment.release import DeployFailed
+from manor.deployment.rollback import report_abandoned_jobs, report_rollback
+from manor.deployment.scaling import POLL_S, SETTLES_WITHIN_S, is_stuck
+from manor.deployment.served_routes import check_served, describe_served
+from manor.deployment.services import ClusterView, ServiceStatus, schedule_of
+from manor.deployment.session import CallbackDisplay, Session
+from manor.deployment.shipped_notices import fetch_shipped_notices
+from manor.http.client import Client
+from manor.verwalter.ingress.routes import Route
+
+SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
+_DATA_IN_PLACE: Final = "the data is in place"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Goal:
+    """What must hold for one project after a change."""
+
+    project: str
+    version: str | None = None  # the release that must come into force
+    is_rollback: bool = False
+    shipped_since: float | None = None  # report the shipped files that nodes have skipped since this monotonic time
+    judged: str | None = None  # the release whose verdict must not be bad
+    watch_s: float | None = None  # how long to observe it, if it is the first
+    replication: bool = False  # the volumes must be replicated as declared
+    counts: Mapping[str, int | None] = field(default_factory=dict)  # set by hand; None is the file's count
+    kill: Callable[[ClusterView, str], None] | None = None  # called for a service of `counts` until it has stopped
+    ready: Collection[str] = ()  # other services that must be ready
+    done: str = _DATA_IN_PLACE  # what has succeeded, even if they are not
+    routes: Sequence[Route] | None = None  # to check and list; None: those that the schedule has for `served`
+    served: Collection[str] | None = None  # None: all services
+    must_serve: bool = True  # otherwise a route of `served` that fails only gets a warning
+
+
+def verify(session: Session, goals: Sequence[Goal], *, wait_for_verdict: bool = False) -> None:
+    """Wait until the goals hold. Raises ManorError if one does not."""
+    _follow_releases(session, goals)
+    _check_verdicts(session, goals, wait=wait_for_verdict)
+    _check_replication(session, [goal.project for goal in goals if goal.replication])
+    for goal in goals:
+        for service in settled_services(session.agent, goal):
+            session.display.say(_describe_count(goal, service))
+    _check_routes(session, goals)
+
+
+def verify_services(
+    agent: Client,
+    services: Iterable[str],
+    say: Callable[[str], None],
+    *,
+    done: str = _DATA_IN_PLACE,
+    must_serve: bool = True,
+) -> None:
+    """Wait until services, named `PROJECT/SERVICE`, are ready and serve their routes. Raises ManorError.
+
+    Jobs pass, and so do services that are stopped or not deployed. `done` begins the error message.
+    """
+    by_project: dict[str, list[str]] = {}
+    for service in services:
+        project, _, name = service.partition("/")
+        by_project.setdefault(project, []).append(name)
+    goals = [
+        Goal(project=project, ready=names, served=names, done=done, must_serve=must_serve)
+        for project, names in by_project.items()
+    ]
+    try:
+        verify(Session(agent, CallbackDisplay(say)), goals)
+    except DeployFailed as error:
+        raise DeployFailed(f"{done}; {error}") from error
+
+
+def report_unverified(session: Session, goals: Sequence[Goal]) -> None:
+    """Say where the results will appear, for a command that does not wait for them."""
+    say = session.display.say
+    for goal in goals:
+        if goal.is_rollback and goal.version is not None:
+            report_abandoned_jobs(session.agent, goal.project, goal.version, session.display)
+        if goal.shipped_since is not None:
+            say(f"{goal.project}: `manor logs {goal.project}` will name any shipped file that is not updated")
+    if any(goal.replication and not goal.is_rollback for goal in goals):
+        say("`manor storage status` will show when the volumes are as declared")
+    if any(goal.routes for goal in goals):
+        say("`manor status` will name any port or domain that is not served")
+
+
+def _follow_releases(session: Session, goals: Sequence[Goal]) -> None:
+    targets = {goal.project: goal.version for goal in goals if goal.version is not None}
+    if not targets:
+        return
+    from manor.deployment.follow import follow_all
+
+    assert session.cluster is not None
+    began_at = time.monotonic()
+    follow_all(session.cluster, session.agent, targets, session.display, follow=True)
+    for goal in goals:
+        if goal.is_rollback:
+            report_rollback(session.agent, goal.project, targets[goal.project], began_at, session.display)
+        if goal.shipped_since is not None:
+            for notice in fetch_shipped_notices(session.agent, goal.project, goal.shipped_since):
+                session.display.say(notice)
+
+
+def _check_verdicts(session: Session, goals: Sequence[Goal], *, wait: bool) -> None:
+    targets = {goal.project: goal.judged for goal in goals if goal.judged is not None}
+    if not targets:
+        return
+    from manor.deployment.verdicts import report_verdicts
+
+    assert session.cluster is not None
+    watch_s = {goal.project: goal.watch_s for goal in goals if goal.watch_s is not None}
+    report_verdicts(session.cluster, session.agent, targets, session.display, wait=wait, watch_s=watch_s)
+
+
+def _check_replication(session: Session, projects: Collection[str]) -> None:
+    if not projects:
+        return
+    agent = session.agent
+    scheduled = schedule_of(retrying(lambda: agent.get("/v1/schedule"))).get("roles") or {}
+    parts = [part for name, part in scheduled.items() if name in projects]
+    keys = [f"{part['sandbox']}/{name}" for part in parts for name in part.get("volume_options", ())]
+    if not keys:
+        return
+    from manor.deployment.replicated_volumes import describe_replication, wait_for_volumes
+    from manor.verwalter.projects.volumes import users_of
+
+    volumes = wait_for_volumes(agent, keys, session.note)
+    view = ClusterView.fetch(agent)
+    services = {service for key in keys for service in users_of(view.schedule, key)}
+    verify_services(agent, sorted(services), session.note, must_serve=False)  # the goal's routes are checked last
+    for line in describe_replication(view, keys, volumes):
+        session.display.say(line)
+
+
+def settled_services(agent: Client, goal: Goal) -> Iterable[ServiceStatus]:
+    """Wait for the goal's services, and yield each of `counts` once it has settled. Raises ManorError."""
+    left = list(dict.fromkeys([*goal.counts, *goal.ready]))
+    started_at = time.monotonic()
+    while left:
+        view = ClusterView.fetch(agent)
+        waited_s = time.monotonic() - started_at
+        services = view.services(goal.project) if goal.project in view.projects else {}
+        for name in list(left):
+            if name not in goal.counts:
+                if name not in services or _is_ready(goal, services[name], waited_s):
+                    left.remove(name)
+            elif name not in services:
+                raise ManorError(f"{goal.project}/{name} was removed meanwhile; see `manor ps`")
+            elif _has_count(agent, services[name], goal.counts[name], waited_s):
+                left.remove(name)
+                yield services[name]
+            elif goal.kill is not None:
+                goal.kill(view, name)
+        if left:
+            time.sleep(POLL_S)
+
+
+def _is_ready(goal: Goal, service: ServiceStatus, waited_s: float) -> bool:
+    """Return whether a service is ready, even if its predecessors still drain. Raises ManorError if it is stuck."""
+    if service.state in SETTLED_STATES or 0 < service.wanted == service.ready:
+        return True
+    if is_stuck(service, waited_s):
+        name = f"{service.project}/{service.service}"
+        cause = service.error or service.state
+        raise ManorError(f"{goal.done}, but {name} is not ready: {cause}; see `manor logs {name}`")
+    return False
+
+
+def _has_count(agent: Client, service: ServiceStatus, count: int | None, waited_s: float) -> bool:
+    """Return whether a service has settled at a count. Raises ManorError if it is stuck."""
+    is_set = service.manual_count == count
+    if is_set and service.state in SETTLED_STATES:
+        return True
+    if is_stuck(service, waited_s) and (is_set or waited_s > SETTLES_WITHIN_S):
+        from manor.deployment.last_lines import process_log_lines
+
+        nodes = {instance.node for instance in service.instances}
+        raise ManorError(
+            f"{service.service}: {service.ready} of {service.wanted} ready: {service.error or service.state}"
+            f"{process_log_lines(agent, service.project, nodes, [service.service])}\n"
+            "The new count stays set; see `manor ps` and `manor status`."
+        )
+    return False
+
+
+def _describe_count(goal: Goal, service: ServiceStatus) -> str:
+    name = f"{service.project}/{service.service}"
+    if service.wanted:
+        return f"{name}: {service.ready} of {service.wanted} ready"
+    return f"{name}: {'killed' if goal.kill else 'stopped'}"
+
+
+def _check_routes(session: Session, goals: Sequence[Goal]) -> None:
+    declared = [route for goal in goals for route in goal.routes or ()]
+    for line in describe_served(session.agent, declared, session.note):
+        session.display.say(visible(line))
+    for goal in goals:
+        if goal.routes is not None:
+            continue
+        try:
+            check_served(session.agent, goal.project, session.warn, goal.served)
+        except DeployFailed as error:
+            if goal.must_serve:
+                raise
+            session.warn(str(error))
