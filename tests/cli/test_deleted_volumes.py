@@ -5,12 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import backup_restore, node_removal
+from manor.cli import node_removal
 from manor.cli.volume_transfer import Transfer
-from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.provision.clusters import Cluster, ClusterFile, Host
+from manor.verwalter.projects.volumes import Inventory
+from manor.volume_operations import load, restore
 from manor.volume_operations.submission import Operations
 from manor.volumes.pin import VolumePin
 
@@ -32,7 +33,7 @@ def test_a_node_removal_goes_on_with_the_other_volumes(tmp_path, monkeypatch):
     monkeypatch.setattr(node_removal, "wait_until_drained", lambda *_: None)
     moved = []
     transfer = transfer_reading({"shop/files": PIN}, {"shop/files": PIN})
-    transfer.move = lambda *move: moved.append(move)
+    monkeypatch.setattr(node_removal, "move_volume", lambda _, move: moved.append((move.volume, move.target)))
     removal = node_removal.NodeRemoval(Cluster("c", tmp_path, ClusterFile()), LinesDisplay())
     removal._evacuate(Host(login="a", name="a", address="192.0.2.1"), transfer, {KEY: "b", "shop/files": "b"})
     assert moved == [("shop/files", "b")]
@@ -45,9 +46,9 @@ def test_a_load_says_that_nothing_was_loaded(monkeypatch):
 
 
 def test_a_load_into_a_shipped_directory_uses_the_pin_that_it_waited_for():
-    volumes = SimpleNamespace(_unwritten={KEY: {"a"}}, _alive={"a"}, _all={}, _transfer=transfer_reading({KEY: PIN}))
-    Volumes._pin_if_unwritten(volumes, "data", None)
-    assert volumes._all[KEY].node == "a"
+    inventory = Inventory({}, {"a"}, unwritten={KEY: {"a"}})
+    load._pin_if_unwritten(transfer_reading({KEY: PIN}), inventory, load.LoadRequest(name="data", source=None))
+    assert inventory.volumes[KEY].node == "a"
 
 
 def test_a_restore_into_a_shipped_directory_uses_the_pin_that_it_waited_for():
@@ -59,4 +60,4 @@ def test_a_restore_into_a_shipped_directory_uses_the_pin_that_it_waited_for():
     nodes = SimpleNamespace(transfer=transfer_reading({KEY: PIN}))
     plan = SimpleNamespace(steps=[SimpleNamespace(volume=KEY, node="a")])
     facts = Facts({}, SimpleNamespace(unwritten={KEY: {"a"}}))
-    assert backup_restore._pin_shipped_directories(nodes, plan, facts).pins == {KEY: PIN}
+    assert restore._pin_shipped_directories(nodes, plan, facts).pins == {KEY: PIN}

@@ -8,7 +8,6 @@ import pytest
 
 from manor.cli.doctor.cluster import check_size
 from manor.cli.node_removal import NodeRemoval
-from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
@@ -17,6 +16,7 @@ from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import forget_nodes, view_of
 from manor.verwalter.models import NodeInfo, NodeMode
+from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.submission import Operations
 from manor.volumes.operation import Operation, Step
 
@@ -131,7 +131,7 @@ def test_a_node_that_was_just_forgotten_is_not_asked_for_its_volume():
     cluster = {"forgotten": {"a": 1}, "volumes": pinned("a")}
     nodes = {"a": {"state": "suspect", "report": None}, "b": {"state": "alive", "report": None}}
     responses = {"/v1/schedule": {"data": {"state": {"_cluster": cluster}}}, "/v1/nodes": nodes}
-    volumes = Volumes(Transfer(None, SimpleNamespace(get=responses.get), print))
+    volumes = Volumes(VolumeAccess(None, SimpleNamespace(get=responses.get), print))
     with pytest.raises(ManorError, match="is on a, which is dead"):
         volumes.move(Namespace(name="shop/data", node="b"))
 
@@ -152,7 +152,7 @@ def remove_during_move(removal, monkeypatch):
 
     monkeypatch.setattr("manor.cli.node_removal.read_view", lambda _: view(pins, a="alive", b="alive", c="alive"))
     monkeypatch.setattr("manor.cli.node_removal.stores_copy", lambda _: False)
-    monkeypatch.setattr(Transfer, "act", refuse)
+    monkeypatch.setattr(VolumeAccess, "act", refuse)
     monkeypatch.setattr(Operations, "read", lambda _: {"1": move})
     monkeypatch.setattr(Operations, "follow", lambda *_: pins.update(pinned("b")))
     monkeypatch.setattr(NodeRemoval, "_evacuate", lambda *_: drained.append(pins["shop/data"]["host"]))

@@ -20,7 +20,9 @@ def test_the_last_copy_on_a_node_does_not_take_an_image_along(monkeypatch, pinne
     responses = {"/v1/nodes": {}, "/v1/whoami": ADMIN}
     agent = SimpleNamespace(get=lambda path, *_: responses[path])
     command = volumes.Volumes(SimpleNamespace(schedule=dict, agent=agent))
-    command._all["shop/data"] = volumes.VolumeInfo("shop/data", pinned_to, copies=[] if pinned_to else ["a"])
+    command._inventory.volumes["shop/data"] = volumes.VolumeInfo(
+        "shop/data", pinned_to, copies=[] if pinned_to else ["a"]
+    )
     with pytest.raises(ManorError, match=r"would also delete the image shop\+data\+11111111"):
         command.check_removal("shop/data", "a")
 

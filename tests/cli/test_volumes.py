@@ -14,8 +14,10 @@ import pytest
 
 from manor.backup.volume_mount import mount_privately
 from manor.cli.volume_transfer import Transfer
-from manor.cli.volumes import Volumes, _new_file
+from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
+from manor.volume_operations import legacy
+from manor.volume_operations.save import _new_file
 from manor.volume_operations.sources import stage
 from manor.volumes.disk.volume import Volume
 from tests.provision.installed_node import installed_node
@@ -32,10 +34,11 @@ class Killed(BaseException):
 class Nodes(Transfer):
     """Nodes are directories. In each round, the daemon commits a row wherever it runs."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, names=("data",)):
         super().__init__(None, SimpleNamespace(send_action=self.send_action, get=self.get), print)
         self.directory, self.rows, self.steps_left = directory, 0, float("inf")
-        self.play = simulate(site(1, "volumes: [data]"))
+        self.names = names
+        self.play = simulate(site(1, f"volumes: [{', '.join(names)}]"))
         for host in self.play.machines:
             (directory / host / "sandboxes").mkdir(parents=True)
             (directory / host / "master.yaml").write_text("{}")
@@ -43,19 +46,21 @@ class Nodes(Transfer):
             (directory / host / "sandboxes/site.yaml").write_text(sandbox)
         older = {"n1": ["verwalter/volume_files.py"]}
         self.remote = {host: installed_node(directory / host, older.get(host)) for host in self.play.machines}.get
-        self.data("n1").mkdir(parents=True)
+        for name in names:
+            self.data("n1", name).mkdir(parents=True)
         edit_input(self.play, self.write_and_report)
         settle(self.play)
 
-    def data(self, host):
-        return self.directory / host / "volumes/data"
+    def data(self, host, name="data"):
+        return self.directory / host / "volumes" / name
 
     def write_and_report(self, document):
         for host, _ in running(self.play):
             with (self.data(host) / "rows").open("a") as file:
                 self.rows += file.write("x")
         for host, node in document["nodes"].items():
-            node["report"]["sandboxes"]["site"]["volumes"] = ["data"] * self.data(host).exists()
+            present = [name for name in self.names if self.data(host, name).exists()]
+            node["report"]["sandboxes"]["site"]["volumes"] = present
 
     def step(self):
         self.steps_left -= 1
@@ -173,6 +178,42 @@ def test_load_restores_a_saved_archive_and_a_truncated_one_changes_nothing(tmp_p
         nodes.load(KEY, "n1", file, gzip=True)
     assert_odd_files(data)
     assert not (data / "later").exists() and len(list(data.parent.glob(".replaced/*/later"))) == 1
+
+
+def stage_new_content(nodes, name):
+    with Volume(nodes.data("n1", name)).staging(nodes.id) as data:
+        (data / "new").touch()
+
+
+def test_half_a_swap_keeps_the_service_stopped_beyond_the_lease_and_can_be_completed(tmp_path):
+    nodes = Nodes(tmp_path, ("data", "files"))
+    (nodes.data("n1", "files") / "old").touch()
+    stage_new_content(nodes, "data")
+    with pytest.raises(ManorError, match="services of site/files stay stopped"):
+        legacy.swap_in(nodes, {KEY: "n1", "site/files": "n1"}, "a restore")
+    assert all(pin.lock for pin in nodes.pins().values())
+    after(nodes.play, 3)
+    assert not running(nodes.play)
+    assert os.listdir(nodes.data("n1")) == ["new"]
+
+    stage_new_content(nodes, "files")
+    legacy.swap_in(nodes, {"site/files": "n1"}, "a restore")
+    settle(nodes.play)
+    assert running(nodes.play)
+    assert os.listdir(nodes.data("n1", "files")) == ["new"]
+    assert sorted(file.name for file in tmp_path.glob("n1/volumes/.replaced/*/*")) == ["old", "rows"]
+
+
+def test_a_volume_that_is_still_mounted_keeps_the_others_from_being_swapped(tmp_path):
+    nodes = Nodes(tmp_path, ("data", "files"))
+    for name in nodes.names:
+        stage_new_content(nodes, name)
+    words = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" "$0"; echo; exec cat', nodes.data("n1", "files")]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as user:
+        user.stdout.readline()
+        with pytest.raises(ManorError, match="in use by process"):
+            legacy.swap_in(nodes, {KEY: "n1", "site/files": "n1"}, "a restore")
+    nodes.assert_serves_all_rows_on("n1")
 
 
 @pytest.mark.parametrize("subpath", ["", "a/b"])

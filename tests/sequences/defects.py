@@ -3,20 +3,21 @@
 import sys
 
 from manor import cli
-from manor.cli.volume_transfer import Transfer
 from manor.deployment import hazards
 from manor.provision import administration, credentials
+from manor.volume_operations import move
 
 
 def move_deletes_the_source_without_copying():
-    def move(transfer, key, target):
+    def run(transfer, plan):
+        key, target = plan.request.volume, plan.request.target
         source = transfer.pins()[key].host
         with transfer.stopped([key], "a move"):
             transfer.on_node(source, "remove", key)
             transfer.remote(target).run('mkdir -p "/var/lib/manor/volumes/$1"', key)
         transfer.act("unlock_volume", key, node=target)
 
-    Transfer.move = move
+    move._run = run
 
 
 def deploy_replaces_a_volume_silently():

@@ -11,8 +11,6 @@ from manor.cli.confirmation import confirm
 from manor.cli.local import add_local_option, local_run
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
-from manor.cli.volume_transfer import Transfer
-from manor.cli.volumes import Volumes
 from manor.compose.local.background import BackgroundRun
 from manor.compose.mounts import external_volumes
 from manor.config.errors import ManorError
@@ -22,6 +20,9 @@ from manor.deployment.external_volumes import fetch_external_volumes
 from manor.deployment.services import ClusterView
 from manor.deployment.updates import send_action
 from manor.http.client import Client
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.lookup import fetch_inventory
+from manor.volume_operations.remove import RemovalPlan, RemoveRequest, check_removal, plan_removal, run_removal
 
 POLL_S: Final = 0.5
 STOP_WITHIN_S: Final = 300.0
@@ -56,12 +57,13 @@ def _down(context: Context) -> None:
     if not effects:
         print(f"{project} is not deployed {place}")
     elif _is_confirmed(context, f"{' and '.join(effects)} {place}", to_type=project if doomed else None):
+        access = _access(context)
         if is_deployed:
             for name in doomed:
-                _volumes(context).check_removal(name)
+                check_removal(access, _plan_removal(access, name))
             remove_project(context.agent, project, keeps_volumes=not options.volumes)
         for name in doomed:
-            _volumes(context).remove(argparse.Namespace(name=name, node=None, yes=True))
+            run_removal(access, _plan_removal(access, name), print)
 
 
 def _down_locally(context: Context, run: BackgroundRun) -> None:
@@ -90,8 +92,12 @@ def _is_confirmed(context: Context, effect: str, *, to_type: str | None) -> bool
     return True
 
 
-def _volumes(context: Context) -> Volumes:
-    return Volumes(Transfer(context.cluster, context.agent, context.warn))
+def _access(context: Context) -> VolumeAccess:
+    return VolumeAccess(context.cluster, context.agent, context.warn)
+
+
+def _plan_removal(access: VolumeAccess, name: str) -> RemovalPlan:
+    return plan_removal(fetch_inventory(access), RemoveRequest(name=name))
 
 
 def _project_volumes(context: Context, view: ClusterView) -> list[str]:
@@ -102,7 +108,8 @@ def _project_volumes(context: Context, view: ClusterView) -> list[str]:
         raise ManorError(f"{project} shares its sandbox with {others[0]}; delete volumes with `manor volumes remove`")
     recorded = fetch_external_volumes(context.agent, project, roles.get(project) or {})
     kept = {f"{sandbox}/{name}" for name in (*recorded, *_external_volumes(context.project))}
-    return [name for name in _volumes(context).names() if name.startswith(f"{sandbox}/") and name not in kept]
+    names = sorted(fetch_inventory(_access(context)).volumes)
+    return [name for name in names if name.startswith(f"{sandbox}/") and name not in kept]
 
 
 def _external_volumes(selection: ProjectSelection) -> list[str]:

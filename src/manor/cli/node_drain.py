@@ -9,6 +9,7 @@ from typing import Final
 from manor.cli.node_removal import DRAINED_WITHIN_S
 from manor.deployment.drain import Resident, residents
 from manor.deployment.services import ClusterView
+from manor.deployment.verifier import SETTLED_STATES
 from manor.http.client import Client
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import wait_for
@@ -16,7 +17,6 @@ from manor.verwalter.projects.storage import describe_storage
 from manor.verwalter.projects.volumes import users_of
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.rebalancing import STABLE_MS
-from manor.volume_operations.verify import SETTLED_STATES
 from manor.volumes.pin import read_pins
 
 _OBSTACLE_LASTS_S: Final = 15.0  # before it counts, because the move of another service may end it

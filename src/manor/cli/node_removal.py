@@ -17,7 +17,6 @@ from typing import Final
 import msgspec
 
 from manor.cli.confirmation import confirm
-from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.http.client import Client, ClientError
@@ -30,6 +29,8 @@ from manor.provision.members import record_removal
 from manor.provision.removal_plan import ClusterView, Risk
 from manor.provision.storage_nodes import stores_copy
 from manor.shell import shell_script
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.move import MoveRequest, move_volume
 
 DRAINED_WITHIN_S: Final = 600.0
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
@@ -113,7 +114,7 @@ class NodeRemoval:
             self._plan_moves(view, name, None)
             return
         view.require_majority_without([name])
-        transfer = Transfer(self.cluster, agent, self.display.say)
+        transfer = VolumeAccess(self.cluster, agent, self.display.say)
         if name in view.running and view.has_majority:
             wait_for(FORGOTTEN_WITHIN_S, "no leader", lambda: agent.get("/v1/status")["leader"] is not None)
             transfer.operations.finish_moves_from(name)
@@ -134,7 +135,7 @@ class NodeRemoval:
             self.cluster.remote(host).run(STOP)
         forget_nodes(survivors, agent, [name], recover=True)
 
-    def _plan_moves(self, view: ClusterView, name: str, transfer: Transfer | None) -> dict[str, str]:
+    def _plan_moves(self, view: ClusterView, name: str, transfer: VolumeAccess | None) -> dict[str, str]:
         """Volume -> its next node. Without `transfer`, nothing can be moved."""
         if self.abandon_volumes:
             return {}
@@ -159,7 +160,7 @@ class NodeRemoval:
             raise SetupFailed("\n".join([*obstacles, remedy]))
         return moves
 
-    def _evacuate(self, host: Host, transfer: Transfer, moves: Mapping[str, str]) -> None:
+    def _evacuate(self, host: Host, transfer: VolumeAccess, moves: Mapping[str, str]) -> None:
         self.display.node(host.login, "draining")
         node_action(transfer.agent, "drain_node", host.name)
         for key, target in moves.items():
@@ -171,7 +172,7 @@ class NodeRemoval:
             if may_be_unused and transfer.on_node(host.name, "state", key) == "absent":
                 transfer.act("unlock_volume", key, node=target)
             else:
-                transfer.move(key, target)
+                move_volume(transfer, MoveRequest(volume=key, target=target))
         if self.abandon_volumes and read_view(transfer.agent).volumes_on(host.name):
             node_action(transfer.agent, "drain_node", host.name, deadline="0s")  # their users cannot move
         wait_until_drained(transfer.agent, host.name)
@@ -238,7 +239,7 @@ def _view_after_failure(agent: Client, names: Collection[str]) -> ClusterView:
     return view
 
 
-def _choose_target(transfer: Transfer, keys: Sequence[str], candidates: Sequence[str]) -> str:
+def _choose_target(transfer: VolumeAccess, keys: Sequence[str], candidates: Sequence[str]) -> str:
     """The first node on which the scheduler could run the users of all these volumes."""
     refusals = []
     for target in candidates:

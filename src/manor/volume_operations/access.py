@@ -115,7 +115,9 @@ class VolumeAccess:
     # The lease.
 
     @contextlib.contextmanager
-    def stopped(self, keys: Sequence[str], reason: str) -> Iterator[None]:
+    def stopped(
+        self, keys: Sequence[str], reason: str, may_unlock: Callable[[], bool] = lambda: True
+    ) -> Iterator[None]:
         """Stop the volumes' users. On success they stay locked, with a fresh lease that was never interrupted."""
         done = threading.Event()
 
@@ -137,6 +139,8 @@ class VolumeAccess:
             yield
             renew()
         except (ManorError, OSError, KeyboardInterrupt):
+            if not may_unlock():
+                raise
             for key in keys:
                 with contextlib.suppress(ManorError):
                     self.act("unlock_volume", key)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
-from dataclasses import replace
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 from typing import Final
 from urllib.parse import urlencode
 
@@ -16,7 +16,9 @@ from manor.features import Feature
 from manor.http.client import NotAuthorised, Refused
 from manor.trust.tokens import CLUSTER, Identity
 from manor.verwalter.models import Caller
-from manor.volume_operations.access import VolumeAccess
+from manor.verwalter.projects.volumes import Inventory, VolumeInfo
+from manor.volume_operations.access import POLL_S, VolumeAccess
+from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
 from manor.volume_operations.node_streams import run_on
 from manor.volumes.replication import volume_of
 
@@ -24,6 +26,103 @@ RIGHT: Final = "a token with `--delete-volumes`"
 DELETED_WITHIN_S: Final = 140.0  # longer than a node waits for a forwarded request
 RETRY_FOR_S: Final = 60.0  # the node may not have the schedule without the volume yet
 RETRY_EVERY_S: Final = 1.0
+UNLISTED_WITHIN_S: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RemoveRequest:
+    name: str
+    node: str | None = None  # only the copy there
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RemovalPlan:
+    volume: VolumeInfo
+    node: str | None
+    inventory: Inventory
+
+    @property
+    def hosts(self) -> list[str]:
+        return [self.node] if self.node else _holders(self.volume)
+
+    @property
+    def live_hosts(self) -> list[str]:
+        return [host for host in self.hosts if host in self.inventory.live_nodes]
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the volume outlives this copy. A replicated one may have such a copy on its own node."""
+        return self.volume.node is not None and self.node in self.volume.copies
+
+    @property
+    def forgets_pin(self) -> bool:
+        return self.volume.node is not None and not self.is_stale
+
+    @property
+    def subject(self) -> str:
+        return f"the stale copy of {self.volume.name}" if self.is_stale else self.volume.name
+
+
+def plan_removal(inventory: Inventory, request: RemoveRequest) -> RemovalPlan:
+    """Find the copies to delete. Raises ManorError."""
+    volume = find_volume(inventory, request.name)
+    if request.node not in (None, *_holders(volume)):
+        raise ManorError(f"{request.node} does not have {volume.name}")
+    if volume.replicated and request.node not in (None, *volume.copies):
+        raise ManorError(f"{volume.name} is replicated, and {request.node} has no stale copy of it")
+    if volume.replicated:
+        live_node(inventory, volume)
+    return RemovalPlan(volume=volume, node=request.node, inventory=inventory)
+
+
+def require_unused(access: VolumeAccess, plan: RemovalPlan) -> None:
+    volume = plan.volume
+    if volume.users and plan.node in (None, volume.node) and not plan.is_stale:
+        raise ManorError(
+            f"{volume.name} is used by {', '.join(volume.users)}; deploy without it, or `manor remove` the project"
+        )
+    access.operations.require_idle([volume.name])
+
+
+def check_removal(access: VolumeAccess, plan: RemovalPlan) -> VolumeRemoval:
+    """Raise ManorError unless this user may carry out the plan."""
+    removal = VolumeRemoval(access, plan.volume.name, stays_pinned=plan.is_stale)
+    if plan.node and not plan.is_stale:
+        removal.require_no_image()
+    removal.check(plan.live_hosts, forgets=plan.forgets_pin)
+    return removal
+
+
+def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str], None]) -> None:
+    """Delete the copies, and wait until no node lists them. Raises ManorError."""
+    key = plan.volume.name
+    current = replace(plan, volume=find_volume(fetch_inventory(access), key))
+    if plan.is_stale and not current.is_stale:
+        raise ManorError(f"nothing was changed, because the copy on {plan.node} is no longer stale")
+    require_unused(access, current)
+    removal = check_removal(access, plan)
+    if plan.forgets_pin:
+        access.act("forget_volume", key)
+    for host in plan.hosts:
+        if host in plan.live_hosts:
+            removal.delete(host)
+            report(f"{plan.subject if plan.volume.replicated else key} is deleted on {host}")
+        else:
+            report(f"{host} is dead and keeps its copy")
+    _wait_for_reports(access, plan)
+
+
+def _wait_for_reports(access: VolumeAccess, plan: RemovalPlan) -> None:
+    deadline = time.monotonic() + UNLISTED_WITHIN_S
+    while time.monotonic() < deadline:
+        volume = fetch_inventory(access).volumes.get(plan.volume.name)
+        if volume is None or set(plan.live_hosts).isdisjoint(volume.copies if plan.is_stale else _holders(volume)):
+            return
+        time.sleep(POLL_S)
+
+
+def _holders(volume: VolumeInfo) -> list[str]:
+    return list(dict.fromkeys(filter(None, [*volume.copies, volume.node])))
 
 
 class VolumeRemoval:

@@ -53,6 +53,10 @@ def describe(operation: Operation) -> str:
     return f"{subject} is complete"
 
 
+def describe_undo(key: str, node: str, kept: str) -> str:
+    return f"the previous content is kept; to go back: manor volumes load {key} {node}:{kept}"
+
+
 def has_succeeded(operation: Operation) -> bool:
     return operation.phase == Phase.DONE and not _unswapped(operation)
 
@@ -137,8 +141,7 @@ class Operations:
         operation = self._wait(id)
         for step in operation.steps:
             if step.volume in operation.kept:
-                load = f"manor volumes load {step.volume} {step.target}:{operation.kept[step.volume]}"
-                self.say(f"the previous content is kept; to go back: {load}")
+                self.say(describe_undo(step.volume, step.target, operation.kept[step.volume]))
         if not has_succeeded(operation):
             raise ManorError(describe(operation))
         return operation

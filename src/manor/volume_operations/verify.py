@@ -2,40 +2,48 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Sequence
-from typing import Final
-
 from manor.config.errors import ManorError
-from manor.deployment.release import DeployFailed
-from manor.deployment.scaling import POLL_S, is_stuck
-from manor.deployment.served_routes import check_served
 from manor.deployment.services import ClusterView
-from manor.http.client import Client
+from manor.deployment.verifier import verify_services
+from manor.verwalter.projects.volumes import VolumeInfo
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.lookup import fetch_inventory, find_volume
+from manor.volumes.operation import Operation
 
-SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
+
+def verify_operation(access: VolumeAccess, operation: Operation) -> None:
+    """Wait for the services of an operation's volumes. Raises ManorError."""
+    volumes = fetch_inventory(access).volumes
+    users = {user for key in operation.volumes if key in volumes for user in volumes[key].users}
+    verify_services(access.agent, sorted(users), access.say)
 
 
-def wait_until_ready(agent: Client, users: Sequence[str], say: Callable[[str], None] = lambda _: None) -> None:
-    """Wait for services, named `PROJECT/SERVICE`, whose volumes were just unlocked. Raises ManorError.
+def verify_volume(access: VolumeAccess, key: str) -> None:
+    """Wait for a volume's services, except those that need another volume which is still lost. Raises ManorError."""
+    inventory = fetch_inventory(access)
+    services = set(find_volume(inventory, key).users)
+    for other in inventory.volumes.values():
+        waiting = services.intersection(other.users)
+        if other.lost and other.name != key and waiting:
+            access.say(f"warning: {', '.join(sorted(waiting))} still waits for {other.name}, which is lost")
+            services -= waiting
+    verify_services(access.agent, sorted(services), access.say)
 
-    It also waits for their ports and domains. One that is not served is no fault of the data, so that only warns.
-    """
-    started_at = time.monotonic()
-    for user in users:
-        project, _, name = user.partition("/")
-        while True:
-            view, waited_s = ClusterView.fetch(agent), time.monotonic() - started_at
-            service = view.services(project).get(name) if project in view.projects else None
-            if service is None or service.state in SETTLED_STATES:
-                break
-            if is_stuck(service, waited_s):
-                cause = service.error or service.state
-                raise ManorError(f"the data is in place, but {user} is not ready: {cause}; see `manor logs {user}`")
-            time.sleep(POLL_S)
-    for user in users:
-        project, _, name = user.partition("/")
-        try:
-            check_served(agent, project, lambda text: say(f"warning: {text}"), [name])
-        except DeployFailed as error:
-            say(f"warning: {error}")
+
+def warn_unless_ready(access: VolumeAccess, users: list[str]) -> None:
+    """Wait for services whose failure would not be that of the command."""
+    try:
+        verify_services(access.agent, users, access.say, must_serve=False)
+    except ManorError as error:
+        access.say(f"warning: {error}")
+
+
+def working_users(access: VolumeAccess, volume: VolumeInfo) -> list[str]:
+    view = ClusterView.fetch(access.agent)
+    return [user for user in volume.users if not _is_failing(view, user)]
+
+
+def _is_failing(view: ClusterView, user: str) -> bool:
+    project, _, name = user.partition("/")
+    service = view.services(project).get(name) if project in view.projects else None
+    return service is not None and any(not instance.is_up for instance in service.instances)

@@ -1,0 +1,82 @@
+"""Replace a volume's content with a directory or an archive."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+from pathlib import Path
+
+from manor.config.errors import ManorError
+from manor.transfer.order import Content
+from manor.verwalter.projects.volumes import Inventory, VolumeInfo
+from manor.volume_operations import legacy
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
+from manor.volume_operations.sources import stage
+from manor.volume_operations.verify import verify_volume
+from manor.volumes.operation import Operation, Step
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoadRequest:
+    name: str
+    source: Path  # see `sources.py`
+    node: str | None = None  # for a volume that is lost
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoadPlan:
+    volume: VolumeInfo
+    node: str
+    warning: str  # why the source may be the wrong one
+
+
+def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
+    """Choose the node, and upload the content beside the volume, which stays as it is. Raises ManorError, OSError."""
+    inventory = fetch_inventory(access)
+    _pin_if_unwritten(access, inventory, request)
+    volume = find_volume(inventory, request.name)
+    access.operations.require_idle([volume.name])
+    node = request.node or live_node(inventory, volume)
+    if node != volume.node:
+        _check_other_node(access, volume, node)
+    stage(access, volume.name, node, request.source, is_replicated=volume.replicated)
+    surprise = ""
+    with contextlib.suppress(ManorError):  # an older node
+        surprise = access.on_node(node, "staged-surprise", volume.name)
+    warning = f"{request.source} may be the wrong source: {surprise}" if surprise else ""
+    return LoadPlan(volume=volume, node=node, warning=warning)
+
+
+def run_load(access: VolumeAccess, plan: LoadPlan) -> None:
+    """Swap the content in, and wait for the volume's services. Raises ManorError."""
+    activate(access, plan.volume.name, plan.node)
+    verify_volume(access, plan.volume.name)
+
+
+def activate(access: VolumeAccess, key: str, node: str) -> None:
+    """Replace a volume's content with what this command has uploaded."""
+    if not access.operations.are_available():
+        legacy.swap_in(access, {key: node}, "`manor volumes load`")
+        return
+    pin = access.pins().get(key)
+    if pin is None:
+        raise ManorError(f"{key} was deleted during the upload, so nothing was loaded")
+    step = Step(volume=key, target=node, generation=pin.generation, lost=pin.host != node)
+    access.operations.run(Operation(reason="a load", steps=[step]), {key: Content(upload=access.id)})
+
+
+def _pin_if_unwritten(access: VolumeAccess, inventory: Inventory, request: LoadRequest) -> None:
+    """Make a shipped directory a volume, as its first write would."""
+    for key, hosts in inventory.unwritten.items():
+        if request.name in (key, key.partition("/")[2]):
+            node = request.node or min(hosts & inventory.live_nodes or inventory.live_nodes)
+            inventory.volumes[key] = VolumeInfo(key, access.pin_shipped(key, node).host)
+
+
+def _check_other_node(access: VolumeAccess, volume: VolumeInfo, node: str) -> None:
+    if volume.replicated:
+        raise ManorError(f"{volume.name} is replicated; leave out --node")
+    if volume.node and not volume.lost and access.on_node(volume.node, "state", volume.name) == "present":
+        raise ManorError(f"{volume.name} is on {volume.node}, which is alive; leave out --node, or use `move`")
+    access.check_move(volume.name, node)

@@ -1,0 +1,62 @@
+"""Find the volume, node or operation that a command means."""
+
+from __future__ import annotations
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.projects.volumes import Inventory, VolumeInfo, take_inventory
+from manor.volume_operations.access import VolumeAccess
+from manor.volumes.operation import Operation
+
+
+def fetch_inventory(access: VolumeAccess) -> Inventory:
+    schedule = access.schedule()
+    nodes = msgspec.convert(access.agent.get("/v1/nodes"), dict[str, NodeInfo])
+    return take_inventory(schedule, nodes)
+
+
+def find_volume(inventory: Inventory, name: str) -> VolumeInfo:
+    found = [volume for key, volume in inventory.volumes.items() if name in (key, key.partition("/")[2])]
+    if len(found) != 1:
+        known = ", ".join(sorted([*inventory.volumes, *inventory.unwritten])) or "none"
+        remedy = "" if found else "; a new volume exists only after `manor deploy`"
+        raise ManorError(f"{'ambiguous' if found else 'unknown'} volume `{name}`; there are: {known}{remedy}")
+    return found[0]
+
+
+def live_node(inventory: Inventory, volume: VolumeInfo) -> str:
+    if volume.node is None:
+        raise ManorError(f"{volume.name} is not pinned to one node; it exists on {', '.join(volume.copies)}")
+    if volume.node not in inventory.live_nodes and volume.replicated:
+        raise ManorError(f"{volume.name} has yet to leave {volume.node}, which is dead; see `manor storage status`")
+    if volume.node not in inventory.live_nodes:
+        raise ManorError(
+            f"{volume.name} is on {volume.node}, which is dead; use `manor backup restore --lost`, or `load --node`"
+        )
+    return volume.node
+
+
+def last_operations(access: VolumeAccess) -> dict[str, Operation]:
+    """Return the operations that are the latest of some volume, by id, newest first."""
+    operations = access.operations.read()
+    ids = sorted(operations, key=lambda id: (not operations[id].has_ended, operations[id].phase_ts))
+    latest = {key: id for id in ids for key in operations[id].volumes}
+    return {id: operations[id] for id in reversed(ids) if id in latest.values()}
+
+
+def measure_volumes(access: VolumeAccess, inventory: Inventory) -> list[VolumeInfo]:
+    """Return all volumes, with the sizes that their nodes can tell."""
+
+    def measure(key: str) -> VolumeInfo:
+        volume = inventory.volumes[key]
+        with contextlib.suppress(ManorError, IndexError):  # its node is down, or the login is not root's
+            volume.size = int(access.on_node(live_node(inventory, volume), "size", key).split()[0])
+        return volume
+
+    with ThreadPoolExecutor(4) as pool:
+        return list(pool.map(measure, sorted(inventory.volumes)))

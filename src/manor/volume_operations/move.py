@@ -1,0 +1,99 @@
+"""Move a volume to another node, with the volumes that share a service with it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from manor.config.errors import ManorError
+from manor.deployment.replicated_volumes import wait_for_volumes
+from manor.volume_operations import legacy
+from manor.volume_operations.access import VolumeAccess
+from manor.volumes.operation import Operation, Step
+from manor.volumes.pin import VolumePin
+from manor.volumes.space import Space, require_space
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MoveRequest:
+    volume: str
+    target: str
+
+    @property
+    def digest(self) -> str:
+        """Return the text by which a repeated command finds its operation."""
+        return f"move {self.volume} {self.target}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MovePlan:
+    request: MoveRequest
+    copies: list[Step]
+    replicated: list[str]  # these need no copy
+    hidden: dict[str, str]  # volume -> the node on which an interrupted command has hidden it
+
+
+def move_volume(access: VolumeAccess, request: MoveRequest) -> None:
+    """Move a volume, or complete a move that was interrupted. Raises ManorError."""
+    if access.operations.resume(request.digest) is not None:
+        return
+    plan = _plan(access, request)
+    for step in plan.copies:
+        access.say(f"{step.volume} moves from {step.source} to {step.target}")
+    _run(access, plan)
+
+
+def _plan(access: VolumeAccess, request: MoveRequest) -> MovePlan:
+    together = access.check_move(request.volume, request.target)
+    pins = {key: pin for key, pin in access.pins().items() if key in together}
+    plan = MovePlan(request=request, copies=[], replicated=[], hidden={})
+    for key, pin in pins.items():
+        if pin.is_movable:
+            plan.replicated.append(key)
+        else:
+            _plan_copy(access, plan, key, pin)
+    return plan
+
+
+def _plan_copy(access: VolumeAccess, plan: MovePlan, key: str, pin: VolumePin) -> None:
+    """Add what an ordinary volume needs. It looks at the disks, because the reports may predate an interrupted move."""
+    source = pin.host
+    target = plan.request.target
+    if pin.swap:
+        raise ManorError(f"{key} waits for {source} to finish a move or restore; see `manor volumes`")
+    on_source = access.on_node(source, "state", key)
+    is_intact = on_source == "present"
+    if source != target and access.on_node(target, "state", key) == "present":
+        if is_intact:
+            raise ManorError(f"{target} has a stale copy; `manor volumes remove {key} --node {target}` deletes it")
+        if target not in pin.empty_on:
+            raise ManorError(f"{key} is gone from {source}; `manor volumes promote` uses the copy on {target}")
+        return  # an interrupted move has put it there, and the scheduler follows
+    if on_source == "moved":
+        plan.hidden[key] = source
+    elif not is_intact:
+        raise ManorError(f"{key} does not exist on {source}")
+    if source != target:
+        plan.copies.append(Step(volume=key, source=source, target=target, generation=pin.generation))
+
+
+def _run(access: VolumeAccess, plan: MovePlan) -> None:
+    target = plan.request.target
+    for key, node in plan.hidden.items():
+        access.on_node(node, "reinstate", key)
+    if plan.copies:
+        _copy(access, plan)  # the scheduler lets the replicated ones follow
+    elif plan.replicated:
+        access.act("move_replicated_volume", plan.request.volume, node=target)
+    if plan.replicated:
+        wait_for_volumes(access.agent, plan.replicated, access.say, target=target)
+
+
+def _copy(access: VolumeAccess, plan: MovePlan) -> None:
+    target = plan.request.target
+    if not access.operations.are_available():
+        legacy.move(access, {step.volume: step.source for step in plan.copies}, target)
+        return
+    available = int(access.on_node(target, "available", plan.copies[0].volume))
+    sizes = [int(access.on_node(step.source, "size", step.volume)) for step in plan.copies]
+    require_space(target, [Space(needed=size, available=available) for size in sizes])
+    access.operations.run(Operation(reason=f"a move to {target}", steps=plan.copies, request=plan.request.digest), {})

@@ -1,0 +1,167 @@
+"""Gather the facts for `backup/restore_plan.py`, check its plan against the nodes, and have it carried out."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.backup.config import NOT_ENABLED
+from manor.backup.model import excluded_volumes
+from manor.backup.restore_plan import (
+    ClusterFacts,
+    NoBackup,
+    RestorePlan,
+    RestoreRequest,
+    RestoreStep,
+    describe_step,
+    plan_restore,
+)
+from manor.config.errors import ManorError
+from manor.transfer.order import Content
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.projects.volumes import take_inventory
+from manor.volume_operations import legacy
+from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.verify import verify_operation
+from manor.volumes.operation import Operation, Step
+from manor.volumes.pin import read_pins
+from manor.volumes.space import Space, require_space, require_space_inside
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Restore:
+    """One request to restore backups. Methods raise ManorError."""
+
+    nodes: BackupNodes
+    request: RestoreRequest
+    stored_only: bool = False
+
+    @property
+    def _digest(self) -> str:
+        return hashlib.sha256(msgspec.json.encode([self.request, self.stored_only])).hexdigest()[:16]
+
+    def resume(self) -> Operation | None:
+        """Follow and verify the same request of an interrupted command, if that is still running."""
+        operation = self.nodes.transfer.operations.resume(self._digest)
+        if operation is not None:
+            verify_operation(self.nodes.transfer, operation)
+        return operation
+
+    def plan(self) -> CheckedPlan:
+        """Choose the backups and the nodes. It changes nothing."""
+        nodes = self.nodes
+        facts = _gather_facts(nodes, self.request.name, stored_only=self.stored_only)
+        try:
+            plan = plan_restore(self.request, facts)
+        except NoBackup as error:
+            remedy = "see `manor backup list`" if facts.id or facts.snapshots or self.stored_only else NOT_ENABLED
+            raise NoBackup(f"{error}; {remedy}") from None
+        nodes.transfer.operations.require_idle(step.volume for step in plan.steps)
+        _check_nodes(nodes, plan, facts)
+        spaces = {
+            step.volume: nodes.measure(step.snapshot, step.volume, step.node) for step in plan.steps if step.snapshot
+        }
+        return CheckedPlan(plan, facts, spaces)
+
+    def run(self, checked: CheckedPlan) -> Operation:
+        """Replace the volumes, and wait for their services."""
+        access = self.nodes.transfer
+        plan = checked.plan
+        facts = _pin_shipped_directories(self.nodes, plan, checked.facts)
+        steps = [_operation_step(step, facts) for step in plan.steps]
+        operation = Operation(reason="a restore", steps=steps, request=self._digest)
+        if access.operations.are_available():
+            contents = {
+                step.volume: Content(snapshot=step.snapshot, may_defer=step.replaces == "new") for step in plan.steps
+            }
+            operation = access.operations.run(operation, contents)
+        else:
+            operation = replace(operation, deferred=legacy.restore(self.nodes, plan, facts))
+        verify_operation(access, operation)
+        return operation
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedPlan:
+    """A plan whose services can run on its nodes, with what it was based on."""
+
+    plan: RestorePlan
+    facts: ClusterFacts
+    spaces: Mapping[str, Space | None]  # by volume; None if its node is too old to tell
+
+    def describe(self) -> list[str]:
+        return [describe_step(step, self.facts, self.spaces.get(step.volume)) for step in self.plan.steps]
+
+    def require_space(self) -> None:
+        needs: dict[str, list[Space]] = {}
+        for step in self.plan.steps:
+            space = self.spaces.get(step.volume)
+            pin = self.facts.pins.get(step.volume)
+            if space is None:
+                continue
+            if pin is not None and pin.is_movable:
+                require_space_inside(step.volume, space)
+            else:
+                needs.setdefault(step.node, []).append(space)
+        for node, spaces in needs.items():
+            require_space(node, spaces)
+
+
+def _pin_shipped_directories(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> ClusterFacts:
+    """Pin those that nothing has written to, because only a pin can be locked."""
+    pins = dict(facts.pins)
+    for step in plan.steps:
+        if step.volume in facts.inventory.unwritten:
+            pins[step.volume] = nodes.transfer.pin_shipped(step.volume, step.node)
+    return dataclasses.replace(facts, pins=pins)
+
+
+def _operation_step(step: RestoreStep, facts: ClusterFacts) -> Step:
+    generation = facts.pins[step.volume].generation if step.volume in facts.pins else 0
+    return Step(
+        volume=step.volume,
+        target=step.node,
+        generation=generation,
+        lost=step.replaces == "lost",
+        empty=step.snapshot is None,
+    )
+
+
+def _gather_facts(nodes: BackupNodes, name: str, *, stored_only: bool) -> ClusterFacts:
+    listing = nodes.list_all(name, stored_only=stored_only)
+    members = nodes.transfer.agent.get("/v1/nodes", dict[str, NodeInfo])
+    schedule = nodes.transfer.schedule()
+    pins = read_pins(schedule)
+    inventory = take_inventory(schedule, members)
+    move_sources = {
+        key: pin.move_source for key, pin in pins.items() if pin.move_source in inventory.volumes[key].copies
+    }
+    return ClusterFacts(
+        id=listing.id,
+        now=int(time.time() * 1000),
+        snapshots=listing.snapshots,
+        pins=pins,
+        inventory=inventory,
+        move_sources=move_sources,
+        excluded=excluded_volumes(schedule),
+        draining={host for host, member in members.items() if member.mode.mode != "active"},
+    )
+
+
+def _check_nodes(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> None:
+    """Ask the scheduler whether the services could run where their volumes will be."""
+    homes = {key: pin.host for key, pin in facts.pins.items()} | {step.volume: step.node for step in plan.steps}
+    for step in plan.steps:
+        if step.volume in facts.pins and facts.pins[step.volume].host != step.node:
+            together = nodes.transfer.check_move(step.volume, step.node)
+            together = [key for key in together if key not in facts.pins or not facts.pins[key].is_movable]
+            if left := [key for key in together if homes.get(key, step.node) != step.node]:
+                is_lost = facts.condition(left[0]) == "lost"
+                remedy = "name the project, with --lost" if is_lost else f"use --node {homes[left[0]]}"
+                raise ManorError(f"{step.volume} shares a service with {', '.join(left)}; {remedy}")

@@ -1,0 +1,136 @@
+"""Write a consistent copy of a volume to a file on this computer."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import socket
+import tempfile
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Final
+
+from manor.config.errors import ManorError
+from manor.delivery.retry import retrying
+from manor.deployment.node_features import nodes_without
+from manor.features import Feature
+from manor.verwalter.projects.volumes import Inventory, VolumeInfo
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
+from manor.volume_operations.node_streams import LocalWriteFailed, Watch, read_output, run_on, write_locally
+from manor.volume_operations.verify import warn_unless_ready, working_users
+
+BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SaveRequest:
+    name: str
+    file: Path | None = None
+    archive: bool = False  # even if it has a backup command
+    last_backup: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _Source:
+    node: str
+    command: list[str]  # prints the copy; without one, the volume is archived
+    file_name: str
+
+
+def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
+    """Save a volume, and return the new file. Raises ManorError."""
+    inventory = fetch_inventory(access)
+    volume = find_volume(inventory, request.name)
+    if request.last_backup:
+        source = _last_backup(inventory, volume)
+    else:
+        source = _live_source(access, inventory, volume, archive=request.archive)
+    path = request.file or Path(f"{volume.name}/{source.file_name}".replace("/", "-"))
+    stopped = []
+    with _new_file(path) as output:
+        if request.last_backup:
+            _download(access, source, output, "the stored backup")
+        elif source.command:
+            _download(access, source, output, "its backup command", access.watch(volume.name, source.node))
+        else:
+            stopped = working_users(access, volume)
+            write_archive(access, volume.name, source.node, output)
+    if not request.last_backup:
+        place = f"{socket.gethostname()}:{path.name}"
+        with contextlib.suppress(ManorError):  # an older leader keeps no such record
+            access.act("note_volume_save", volume.name, place=place, size=str(path.stat().st_size))
+    warn_unless_ready(access, stopped)
+    return path
+
+
+def _last_backup(inventory: Inventory, volume: VolumeInfo) -> _Source:
+    for backup in volume.backups:
+        for host in backup.hosts:
+            if host in inventory.live_nodes:
+                return _Source(host, ["cat", f"{BACKUPS_DIR}/{volume.name}/{backup.file}"], backup.file)
+    raise ManorError(f"no live node has a backup of {volume.name}")
+
+
+def _live_source(access: VolumeAccess, inventory: Inventory, volume: VolumeInfo, *, archive: bool) -> _Source:
+    sandbox, _, name = volume.name.partition("/")
+    now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    for role in access.schedule()["roles"].values():
+        job = role.get("backup_commands", {}).get(name)
+        if job and role.get("sandbox") == sandbox and not archive:
+            command = ["lithos_cmd", f"--in={sandbox}/{job['instance']}", *job["command"]]
+            return _Source(job["node"], command, f"{now}.dump")
+    return _Source(live_node(inventory, volume), [], f"{now}.tar.gz")
+
+
+def _download(
+    access: VolumeAccess, source: _Source, output: IO[bytes], origin: str, watch: Watch | None = None
+) -> None:
+    try:
+        run_on(source.node, access.remote(source.node).command(shlex.join(source.command)), stdout=output, watch=watch)
+    except LocalWriteFailed:
+        raise
+    except ManorError as error:
+        raise ManorError(f"nothing was saved, because reading from {origin} failed: {error}") from error
+    if not os.fstat(output.fileno()).st_size:
+        raise ManorError(f"nothing was saved, because {origin} gave no data")
+
+
+def write_archive(access: VolumeAccess, key: str, node: str, output: IO[bytes]) -> None:
+    """Archive the stopped volume. If the node can store it, the services start again before the download."""
+    is_spooled = _can_spool(access, key, node)
+    if not is_spooled:
+        access.say(f"{node} cannot store the archive, so the users of {key} stay stopped during the download")
+    command = access.command(node, "archive-spooled" if is_spooled else "archive", key)
+    with contextlib.closing(read_output(node, command, watch=access.watch(key, node))) as chunks:
+        with access.stopped([key], "`manor volumes save`"):
+            write_locally([next(chunks, b"")] if is_spooled else chunks, output)
+        access.act("unlock_volume", key)
+        write_locally(chunks, output)
+
+
+def _can_spool(access: VolumeAccess, key: str, node: str) -> bool:
+    if node in retrying(lambda: nodes_without(access.agent, Feature.SPOOL)):
+        return False
+    return access.on_node(node, "can-spool", key) == "yes"
+
+
+@contextlib.contextmanager
+def _new_file(path: Path) -> Iterator[IO[bytes]]:
+    """A private file that gets its name only when it is complete."""
+    if path.exists():
+        raise ManorError(f"{path} exists already; name another file")
+    try:
+        descriptor, partial = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    except OSError as error:
+        raise ManorError(f"cannot write to the directory {path.parent}: {error.strerror}; name another file") from error
+    try:
+        with open(descriptor, "wb") as file:
+            yield file
+            os.fsync(file.fileno())
+        os.rename(partial, path)
+    finally:
+        Path(partial).unlink(missing_ok=True)
