@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.cli import storage
 from manor.config.errors import ManorError
 from manor.deployment import replicated_volumes
 from manor.verwalter.projects.storage import ReplicatedVolume
@@ -33,6 +34,13 @@ def test_a_move_does_not_wait_for_the_end_of_a_first_start(monkeypatch):
 def test_only_a_working_node_shows_that_an_image_is_damaged(monkeypatch):
     report(monkeypatch, {"node": "c", "error": "the node does not respond"}, {}, {"error": "bad superblock"})
     assert replicated_volumes.wait_for_attachment_error(None, "shop/data").error == "bad superblock"
+
+
+def test_a_failure_to_attach_is_no_reason_to_give_a_volume_up(monkeypatch):
+    report(monkeypatch, {"error": "locked"}, {"error": "bad superblock", "is_damaged": True})
+    with pytest.raises(ManorError, match="has found no damage"):
+        storage._require_damage(None, "shop/data")
+    assert storage._require_damage(None, "shop/data").error == "bad superblock"
 
 
 @pytest.mark.parametrize(

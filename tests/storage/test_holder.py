@@ -12,6 +12,7 @@ from manor.config.errors import ManorError
 from manor.demo.wait import wait_until
 from manor.storage import holder
 from manor.storage.attachment import Attachment
+from manor.volumes.damage import Damage
 from manor.volumes.disk.sealed_copy import SealedCopy
 from manor.volumes.disk.volume import Volume
 from manor.volumes.replication import Assignment, Replication, Stage
@@ -33,8 +34,8 @@ def image(tmp_path, monkeypatch):
 
 
 @contextlib.contextmanager
-def holding(image, stage, mappings=("/dev/rbd0",), swap=""):
-    pool = mock.Mock(config=SimpleNamespace(node="a"), mapped=dict, images=dict)
+def holding(image, stage, mappings=("/dev/rbd0",), swap="", images=(), until="is_done"):
+    pool = mock.Mock(config=SimpleNamespace(node="a"), mapped=dict, images=lambda: images)
     pool.map.side_effect = mappings
     node = holder.Holder(pool, IMAGE, lambda key: Volume(image.root.parent / "volumes" / key))
     node.assignment = Assignment(
@@ -43,7 +44,7 @@ def holding(image, stage, mappings=("/dev/rbd0",), swap=""):
     thread = threading.Thread(target=node.run, daemon=True)
     thread.start()
     try:
-        wait_until("the stage", lambda: node.report().is_done, within_s=60)
+        wait_until("the stage", lambda: bool(getattr(node.report(), until)), within_s=60)
         yield node
     finally:
         node.assignment = None
@@ -61,6 +62,20 @@ def test_a_failed_mapping_is_tried_again(image):
     (image.root / "complete").touch()
     with holding(image, Stage.LIVE, mappings=[StorageError("map failed"), "/dev/rbd0"]) as node:
         assert (node.report().is_mapped, node.report().error) == (True, "")
+        assert not node.report().damage
+
+
+@pytest.mark.parametrize(
+    ("mappings", "images", "damage"),
+    [
+        (StorageError("map failed: (30) Read-only file system"), [IMAGE], 0),
+        (StorageError("map failed"), [], Damage.IMAGE_MISSING),
+        (["/dev/rbd0"], [IMAGE], Damage.INCOMPLETE),
+    ],
+)
+def test_only_what_it_observes_in_the_image_is_damage(image, mappings, images, damage):
+    with holding(image, Stage.LIVE, mappings, images=images, until="error") as node:
+        assert node.report().damage == damage
 
 
 @pytest.fixture

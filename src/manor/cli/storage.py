@@ -13,6 +13,7 @@ from manor.cli.listing import print_rows
 from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.replicated_volumes import fetch_storage, wait_for_attachment_error, wait_until_unlisted
+from manor.http.client import Client
 from manor.provision.storage_nodes import open_storage_nodes
 from manor.provision.storage_plan import current_config, obsolete_nodes, without_obsolete
 from manor.verwalter.ctl.session import print_json
@@ -103,13 +104,26 @@ def _remove(context: Context) -> None:
     print(f"{image} is deleted")
 
 
+def _require_damage(agent: Client, key: str) -> ReplicatedVolume:
+    """Return the volume if its node has observed damage. An older leader would give it up without that."""
+    volume = wait_for_attachment_error(agent, key)
+    if not volume.is_damaged:
+        raise ManorError(
+            f"{volume.node} cannot attach {key} ({volume.error}), but has found no damage, so nothing was changed; "
+            "if an unreachable node still holds it, reconnect that node or power it off; "
+            "if the nodes run an older manor, which reports no damage, run `manor setup`"
+        )
+    return volume
+
+
 def _abandon(context: Context) -> None:
     key = context.options.volume
     _fetch(context)
-    volume = wait_for_attachment_error(context.agent, key)
+    volume = _require_damage(context.agent, key)
     if not context.options.yes:
         effect = f"{volume.node} cannot attach {key}: {volume.error}\nThis will give up the writes since its backup."
         confirm(effect, refusal=f"this gives up the data of {key}; confirm it with --yes", to_type=key)
+        _require_damage(context.agent, key)  # another node may be trying by now
     VolumeAccess(context.cluster, context.agent, context.warn).act("abandon_replicated_volume", key)
     print(f"{key} counts as lost; restore it with `manor backup restore {key} --lost`")
     print(f"what is left of it stays in the pool until you run `manor storage remove {volume.image}`")

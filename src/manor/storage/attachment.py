@@ -19,6 +19,7 @@ from manor.ceph.pool import Pool
 from manor.ceph.programs import StorageError, run
 from manor.kernel import mounts
 from manor.kernel.file_systems import sync_file_system
+from manor.storage.file_system_check import check_file_system, read_uncached
 from manor.volumes.attached import RUNTIME_DIRECTORY, attached_path
 from manor.volumes.disk.volume import Volume
 
@@ -29,7 +30,6 @@ _DANGLING: Final = Path("/proc/not-attached")
 _MOUNT_OPTIONS: Final = "noatime,nodev,errors=remount-ro"
 _FORMAT: Final = ("mkfs.ext4", "-q", "-T", "default", "-b", "4096", "-m", "0")
 _NO_SIGNATURE: Final = 2  # blkid(8)
-_REPAIRED: Final = (1, 2)  # e2fsck(8)
 
 
 class Attachment:
@@ -79,10 +79,14 @@ class Attachment:
             run(*_FORMAT, "-E", "nodiscard,assume_storage_prezeroed=1", self._device, within_s=None)
 
     def mount(self) -> None:
-        run("e2fsck", "-p", self._device, within_s=None, tolerated=_REPAIRED)
+        check_file_system(self._device)
         _MOUNTS.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.root.mkdir(exist_ok=True)
-        run("mount", "-t", "ext4", "-o", _MOUNT_OPTIONS, self._device, self.root, within_s=None)
+        try:
+            run("mount", "-t", "ext4", "-o", _MOUNT_OPTIONS, self._device, self.root, within_s=None)
+        except StorageError:
+            check_file_system(self._device, force=True)  # the first check trusts a superblock that says "clean"
+            raise
         self.is_mounted = True
 
     def fill_device(self) -> None:
@@ -165,11 +169,7 @@ class Attachment:
 
     def _probe(self) -> None:
         """A fenced node goes on reading from its page cache, and its mount looks healthy. Only a direct read fails."""
-        with (
-            mmap.mmap(-1, mmap.PAGESIZE) as aligned,
-            open(os.open(self._device, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as device,
-        ):
-            device.readinto(aligned)
+        read_uncached(self._device)
         if not self.is_mounted:
             return
         mount = self._own_mount()

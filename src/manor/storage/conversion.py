@@ -19,6 +19,8 @@ from manor.ceph.programs import StorageError
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import remove_tree, sync_directory, write_whole
 from manor.lithos.instance.data_volumes import make_volumes_dir
+from manor.storage.file_system_check import ImageDamaged
+from manor.volumes.damage import Damage
 from manor.volumes.disk.volume import Volume
 from manor.volumes.presence import remove_label
 from manor.volumes.replication import format_capacity
@@ -34,7 +36,7 @@ def require_live(root: Path) -> None:
             f"and start {node} or give it up with `manor node forget {node}`"
         )
     if not (root / "complete").exists():
-        raise StorageError("its image was never filled; delete the volume, and restore a backup")
+        raise ImageDamaged(Damage.INCOMPLETE, "its image was never filled")
 
 
 def is_new(root: Path) -> bool:

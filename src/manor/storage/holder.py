@@ -16,8 +16,10 @@ from manor.ceph.programs import StorageError
 from manor.config.errors import ManorError
 from manor.storage.attachment import Attachment
 from manor.storage.conversion import Conversion, discard_copy_out, end_first_start, is_new, require_live, unhide
+from manor.storage.file_system_check import ImageDamaged
 from manor.volumes.attached import attached_path
 from manor.volumes.coordinator import STOP_WITHIN_MS
+from manor.volumes.damage import Damage
 from manor.volumes.disk.sealed_copy import SealedCopy
 from manor.volumes.disk.volume import Volume
 from manor.volumes.replication import Assignment, HeldVolume, Stage, describe_earlier_image, volume_of
@@ -53,7 +55,7 @@ class Holder:
         if attachment is None:
             return self._progress
         if attachment.loss:
-            return replace(self._progress, is_done=False, error=attachment.loss)
+            return replace(self._progress, is_done=False, error=attachment.loss, damage=0)
         return replace(
             self._progress,
             is_mapped=True,
@@ -89,14 +91,14 @@ class Holder:
                 if self._progress.is_done and assignment.swap not in ("", self._progress.swapped):
                     self._resume_swap(assignment.swap)
             except (ManorError, OSError) as error:
-                self._fail(str(error))
+                self._fail(str(error), error.damage if isinstance(error, ImageDamaged) else 0)
                 time.sleep(_RETRY_S)
             time.sleep(_POLL_S)
 
-    def _fail(self, error: str) -> None:
+    def _fail(self, error: str, damage: int = 0) -> None:
         if error != self._progress.error:
             log.error("%s: %s", self._key, error)
-        self._progress = replace(self._progress, is_done=False, error=error)
+        self._progress = replace(self._progress, is_done=False, error=error, damage=damage)
 
     def _carry_out(self, assignment: Assignment) -> None:
         match assignment.replication.stage:
@@ -115,8 +117,7 @@ class Holder:
                 with contextlib.suppress(ManorError, OSError):  # the node's own disk does not matter now
                     discard_copy_out(self._find_local(self._key))
             case Stage.GROWING:
-                if self._image not in self._pool.images():
-                    raise StorageError(f"the pool has no image {self._image}")
+                self._require_image()
                 self._allocate(assignment.replication.size)
                 self._attach().fill_device()
             case Stage.COPYING_OUT:
@@ -191,12 +192,23 @@ class Holder:
     def _attach(self, *, may_format: bool = False) -> Attachment:
         self._adopt_mapping()
         if self._attachment is None:
-            self._attachment = Attachment(self._pool, self._key, self._pool.map(self._image))
+            self._attachment = Attachment(self._pool, self._key, self._map())
         if not self._attachment.is_mounted:
             if may_format:
                 self._attachment.format_if_blank()
             self._attachment.mount()
         return self._attachment
+
+    def _map(self) -> Path:
+        try:
+            return self._pool.map(self._image)
+        except StorageError:
+            self._require_image()
+            raise
+
+    def _require_image(self) -> None:
+        if self._image not in self._pool.images():
+            raise ImageDamaged(Damage.IMAGE_MISSING, f"the pool has no image {self._image}")
 
     def _release_if_lost(self) -> None:
         if self._attachment is not None and self._attachment.loss:

@@ -99,6 +99,7 @@ class HeldVolume(_Record, frozen=True, kw_only=True):
     used_percent: int = 0  # of its space or inodes, rounded down to a multiple of 5
     swapped: str = ""  # `Assignment.swap`, once that is done
     kept: str = ""  # the directory with the content from before that
+    damage: int = 0  # a `Damage`, if that is the cause of `error`
 
 
 class PoolHealth(_Record, frozen=True, kw_only=True):

@@ -32,7 +32,7 @@ def test_it_is_restored_into_a_new_image(bed, damage):
     for node in bed.cluster.names:
         bed.cluster.run(node, "systemctl", "start", "manor-storage")
 
-    wait_until("an attempt", lambda: not bed.storage().unreachable and bed.storage().volumes[0].error, within_s=WAIT_S)
+    wait_until("damage", lambda: not bed.storage().unreachable and bed.storage().volumes[0].is_damaged, within_s=WAIT_S)
     assert "manor storage abandon" in bed.manor("backup", "restore", "ledger", "--lost", "--yes", status=1)
     assert "confirm it with --yes" in bed.manor("storage", "abandon", "ledger/files", status=1)
     bed.manor("storage", "abandon", "ledger/files", "--yes")

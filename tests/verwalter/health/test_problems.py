@@ -179,6 +179,19 @@ def test_a_cause_gives_exactly_its_problem(expected, message, cause):
         tool._parser(names=True).parse_args([*words, "--cluster", "shop"])  # exits if the suggestion is invalid
 
 
+@pytest.mark.parametrize(
+    ("held", "is_advised"),
+    [({}, False), ({"damage": 2}, True), ({"damage": 99}, True)],
+    ids=["locked", "fsck", "newer"],
+)
+def test_abandoning_a_volume_is_advised_only_for_observed_damage(held, is_advised):
+    world = World()
+    world.replicate(held={"is_usable": False, "error": "failed"} | held)
+    world.look()
+    (problem,) = world.problems
+    assert ("storage abandon" in problem.remedy) == is_advised
+
+
 def test_requests_must_keep_failing_outside_maintenance():
     world = World()
     world.serve("latest", error=100)

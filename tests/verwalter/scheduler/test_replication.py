@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from manor.verwalter.scheduler.simulation import NewVersion
+from manor.volumes.damage import Damage
 from manor.volumes.pin import read_pins
 from manor.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, simulate
@@ -17,6 +18,8 @@ class Agents:
     def __init__(self, play):
         self.play = play
         self.failing = {}  # a host or a stage -> its error
+        self.damage = 0
+        self.pool_error = ""
         self.is_busy = False
         self.commands = {}
         self.slow_stage = None
@@ -58,7 +61,8 @@ class Agents:
                     names |= {name} if held[pin.replication.image].exists else set()
                 elif pin.host == host and host in self.hosts() and not pin.has_existed:
                     self.disks[host].add(name)
-            storage = StorageReport(pool=PoolHealth(is_clean=True, capacity=20 * GIB, images=self.images), held=held)
+            pool = PoolHealth(error=self.pool_error, is_clean=True, capacity=20 * GIB, images=self.images)
+            storage = StorageReport(pool=pool, held=held)
             node["report"]["commands"] = self.commands
             node["report"]["storage"] = msgspec.to_builtins(storage)
             node["report"]["sandboxes"]["site"]["volumes"] = sorted(names | self.disks[host])
@@ -66,7 +70,7 @@ class Agents:
     def _hold(self, host, name, pin):
         wanted = pin.replication
         if error := self.failing.get(host) or self.failing.get(wanted.stage):
-            return HeldVolume(generation=pin.generation, error=error)
+            return HeldVolume(generation=pin.generation, error=error, damage=self.damage)
         if wanted.stage == self.slow_stage:
             return HeldVolume(generation=pin.generation)
         if wanted.stage in (Stage.SWITCHING_IN, Stage.SWITCHING_OUT, Stage.GROWING):
@@ -349,11 +353,15 @@ def test_its_users_wait_until_the_next_node_has_finished_a_swap(play, agents):
     assert agents.hosts() == [agents.pin.host] != [host]
 
 
-def test_an_abandoned_volume_is_lost_and_not_created_again(play, agents):
+@pytest.mark.parametrize("loss", [("damage", Damage.FILE_SYSTEM), ("pool_error", "no quorum")])
+def test_an_abandoned_volume_is_lost_and_not_created_again(play, agents, loss):
     agents.deploy(data=REPLICATED)
     assert "is intact" in volume_action(play, "abandon_replicated_volume")["error"]
-    agents.failing = dict.fromkeys(play.machines, "no quorum")
+    agents.failing = dict.fromkeys(play.machines, "map failed")
     after(play, 0.1)
+    assert "no node has found damage" in volume_action(play, "abandon_replicated_volume")["error"]
+    assert agents.pin.is_movable
+    setattr(agents, *loss)
     assert volume_action(play, "abandon_replicated_volume")["ok"]
     assert role(after(play, 3))["volume_waits"]["db"]["cause"] == "gone"
     assert (agents.pin.is_movable, agents.hosts()) == (False, [])

@@ -75,6 +75,15 @@ def _check_pool(snapshot: Snapshot, storage: StorageOverview, pool: PoolHealth) 
         )
 
 
+def _attachment_remedy(volume: ReplicatedVolume) -> str:
+    if volume.is_damaged:
+        return f"Its image is damaged or missing. Run `manor storage abandon {volume.name}`, and restore a backup."
+    return (
+        "Fix what the error names. If an unreachable node still holds the volume, reconnect it or power it off. "
+        f"On {volume.node}, `journalctl -u manor-storage` has the details."
+    )
+
+
 def _check_volume(snapshot: Snapshot, volume: ReplicatedVolume) -> Iterator[Problem]:
     if volume.error:
         yield snapshot.problem(
@@ -83,8 +92,7 @@ def _check_volume(snapshot: Snapshot, volume: ReplicatedVolume) -> Iterator[Prob
             f"{volume.name} is {volume.pending} on {volume.node}: {volume.error}",
             subject=volume.name,
             nodes=[volume.node],
-            remedy=f"Fix what the error names. On {volume.node}, `journalctl -u manor-storage` has the details. "
-            f"If its image is damaged or missing, run `manor storage abandon {volume.name}`, and restore a backup.",
+            remedy=_attachment_remedy(volume),
             command=_STATUS,
         )
     if volume.obstacle:

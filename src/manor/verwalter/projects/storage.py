@@ -28,6 +28,7 @@ class ReplicatedVolume(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""  # why that does not advance
     waits_for: str = ""  # what must happen first, such as the end of a backup
     obstacle: str = ""  # why it could not fail over
+    is_damaged: bool = False  # its node has observed that; `error` says how
 
 
 class StorageOverview(msgspec.Struct, frozen=True, kw_only=True):
@@ -120,4 +121,5 @@ def _describe(
         error=error if pending else "",
         waits_for=current.waits_for if pending else "",
         obstacle=current.obstacle,
+        is_damaged=bool(held.damage) and held.generation == pin.generation and pin.is_movable,
     )

@@ -20,6 +20,7 @@ from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 from manor.verwalter.scheduler.roles.volume_copies import held_by, holders_of, is_gone
 from manor.verwalter.scheduler.roles.volumes import setups_of, volume_groups, why_cannot_run
 from manor.volumes.coordinator import LEASE_MS as LEASE_MS
+from manor.volumes.damage import why_not_abandon
 from manor.volumes.pin import SavedCopy, State, VolumeLock, VolumePin
 from manor.volumes.transitions import (
     Event,
@@ -132,12 +133,12 @@ class VolumeActions:
     def _abandon(self, key: str) -> str:
         """It becomes an ordinary volume that is lost. A copy from before its replication must not pass for it."""
         pin = self.pins[key]
-        if (
-            pin.host in self.nodes
-            and self.nodes[pin.host].state != "dead"
-            and held_by(self.nodes[pin.host], pin).is_usable
-        ):
-            raise ActionRefused(f"{key} is intact on {pin.host}")
+        if pin.replication is not None:
+            if any(node.state == "alive" and not node.reported for node in self.nodes.values()):
+                raise ActionRefused("not every node has reported its volumes yet; try again in a few seconds")
+            reports = {host: node.storage for host, node in self.nodes.items() if node.storage and node.state != "dead"}
+            if refusal := why_not_abandon(key, pin.replication.image, reports):
+                raise ActionRefused(refusal)
         local = advance(with_replication(pin, None, self.now), Event.NODE_FAILED)
         self.pins[key] = replace(local, oldest_copy=local.generation) if pin.is_movable else local
         return f"the replicated data of {key} is given up"
