@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import signal
 import subprocess
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from manor.http.client import Client, ClientError
+from manor.transfer.agents import Agents
+from manor.transfer.order import Order, Peer
 from manor.trust.keys import ClusterKeys, generate_key
 from manor.trust.requests import sign
 from manor.trust.tokens import make_token
+from manor.volume_operations.submission import Operations
+from manor.volumes.operation import Progress
 from tests.verwalter.cluster import ALONE, SETTINGS, SITE, Cluster, running_cluster, until
 
 pytestmark = pytest.mark.system
@@ -279,7 +285,9 @@ def test_an_old_schedule_comes_back(tmp_path: Path) -> None:
         until(lambda: "overrides" not in cluster.ask("alpha", "schedule")[1]["data"]["state"]["site"])
 
 
-def test_with_certificates_tokens_are_taken_from_others(tmp_path: Path) -> None:
+def test_with_certificates_tokens_and_transfer_workers_are_served(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     token, entry = make_token("ada", "admin")
     private(tmp_path / "cluster.key", generate_key() + "\n")
     private(tmp_path / "tokens.yaml", entry)
@@ -304,9 +312,39 @@ def test_with_certificates_tokens_are_taken_from_others(tmp_path: Path) -> None:
         until(schedules, "one schedule, fetched with TLS")
         action = {"role": "site", "action": "scale", "daemon": "web", "count": 4}
         assert all(agent.send_action(action)["ok"] for agent in agents)
+
+        keys = ClusterKeys.read(tmp_path / "cluster.key")
+        monkeypatch.setattr(ClusterKeys, "read", lambda: keys)
+        check_transfer_workers(cluster, agents[0])
     finally:
         cluster.close()
         print(cluster.log("alpha")[-3000:])
+
+
+def check_transfer_workers(cluster: Cluster, agent: Client) -> None:
+    """A worker on alpha reports to the leader, and downloads a backup from beta, but only from a trusted one."""
+    until(Operations(agent, None, print).are_available, "operations without the procedure for older nodes")
+    own_volumes = cluster.directory / "alpha/var/volumes.json"
+    until(own_volumes.exists)
+    peers = {name: Peer(id=node["id"], address=node["address"]) for name, node in agent.get("/v1/nodes").items()}
+    worker = Agents(Order(id="0" * 16, node="alpha", steps=[], peers=peers), own_volumes)
+
+    def reported() -> Any:
+        worker.report(Progress(stage=10))
+        return agent.get("/v1/nodes")["alpha"]["report"]["volume_operations"]
+
+    assert until(reported) == {"0" * 16: {"stage": 10}}
+    backup = cluster.directory / "beta/var/backups/site/data/20261224T180000Z.dump"
+    backup.parent.mkdir(parents=True)
+    backup.write_text("rows")
+    downloaded = io.BytesIO()
+    worker.download(SimpleNamespace(volume="site/data", id=backup.name, node="beta"), downloaded)
+    assert downloaded.getvalue() == b"rows"
+
+    without_ca = cluster.directory / "without-ca.json"
+    without_ca.write_text(json.dumps({"agent": {"port": cluster.port, "tls": True}}))
+    with pytest.raises(ClientError, match="CERTIFICATE_VERIFY_FAILED"):
+        Agents(worker.order, without_ca).exchange("beta", b"data")
 
 
 def test_others_are_let_in_only_with_keys(tmp_path: Path) -> None:

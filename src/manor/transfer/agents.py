@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import socket
+import ssl
 import time
 from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
 from typing import IO
 
 from manor.backup.model import Snapshot
-from manor.http.client import Client
+from manor.http.client import CONNECT_WITHIN_S, Client, NoConnection
 from manor.transfer.order import Order
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
+from manor.verwalter.settings import with_port
 from manor.volumes.operation import OperationView, Progress
+from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
 
 
 @dataclass(frozen=True, slots=True)
 class Agents:
-    """Methods raise ManorError. They read the cluster key each time, because it may be rotated during a transfer."""
+    """Methods raise ManorError. They read the cluster key and the address each time, because both may change."""
 
     order: Order
+    own_volumes: Path = Path("/var/lib/verwalter", OWN_VOLUMES_FILE)
 
     def report(self, progress: Progress) -> OperationView:
         path = f"/v1/volume-operations/{self.order.id}/progress"
@@ -51,4 +58,26 @@ class Agents:
         def signer(method: str, path: str, body: bytes) -> str:
             return sign(keys, method=method, path=path, body=body, node_id=own.id, to=peer.id, now=time.time())
 
-        return Client("127.0.0.1" if peer is own else peer.address, signer=signer)
+        try:
+            address = read_own_volumes(self.own_volumes).agent
+        except OSError as error:
+            raise NoConnection(f"cannot read verwalter's address: {error}") from error
+        if peer is own and address.host is None:
+            return Client("127.0.0.1", signer=signer, default_port=address.port)
+        url = with_port(address.host, address.port) if peer is own and address.host else peer.address
+        dial = partial(_dial_tls, address.ca) if address.tls else None
+        return Client(url, signer=signer, default_port=address.port, dial=dial)
+
+
+def _dial_tls(ca: str | None, host: str, port: int) -> socket.socket:
+    with socket.create_connection((host, port), CONNECT_WITHIN_S) as connection:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return _tls_context(ca).wrap_socket(connection)
+
+
+@cache
+def _tls_context(ca: str | None) -> ssl.SSLContext:
+    """Trust what verwalter trusts in its peers: the issuer is checked, and the name is not."""
+    context = ssl.create_default_context(cafile=ca)
+    context.check_hostname = False
+    return context

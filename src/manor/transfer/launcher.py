@@ -34,6 +34,7 @@ def _run(id: str) -> None:
     from manor.backup.node import Node  # `start` need not wait for these imports
     from manor.transfer.agents import Agents
     from manor.transfer.worker import Journal, Worker
+    from manor.verwalter.volume_files import own_volumes_file
 
     file = WORKERS_DIRECTORY / f"{id}.json"
     journal_file = _JOURNALS / file.name
@@ -42,7 +43,8 @@ def _run(id: str) -> None:
     else:
         journal = Journal(order=msgspec.json.decode(file.read_bytes(), type=Order))
     node = Node(name=journal.order.node)
-    Worker(journal, journal_file, file.with_suffix(".sock"), node, Agents(journal.order)).run()
+    agents = Agents(journal.order, own_volumes_file(node.master))
+    Worker(journal, journal_file, file.with_suffix(".sock"), node, agents).run()
     file.unlink(missing_ok=True)
 
 

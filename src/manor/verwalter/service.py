@@ -26,7 +26,6 @@ from manor.http.static_files import APPLICATION, single_page_application
 from manor.kernel import heap
 from manor.kernel.files import DISK_FAILURES
 from manor.kernel.sd_notify import notify
-from manor.ports import VERWALTER_PORT
 from manor.trust.keys import REMOVED_FILE
 from manor.trust.requests import RequestVerifier
 from manor.verwalter import service_manager
@@ -57,7 +56,7 @@ from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.limits import read_limits
 from manor.verwalter.render.node_report import Reporter
-from manor.verwalter.render.own_volumes import OwnVolumesWriter
+from manor.verwalter.render.own_volumes import OwnVolumesWriter, agent_address
 from manor.verwalter.render.service_map import ServiceMapWriter
 from manor.verwalter.render.standby import standby_schedule
 from manor.verwalter.schedule import Envelope
@@ -139,7 +138,9 @@ class Daemon:
         self.ingress = IngressPublisher(
             options.settings, options.storage_dir, self.errors, lambda: self.deployer.machine
         )
-        self.own_volumes = OwnVolumesWriter(options.storage_dir, options.identity.hostname, self.errors)
+        self.own_volumes = OwnVolumesWriter(
+            options.storage_dir, options.identity.hostname, self.errors, agent_address(options)
+        )
         self.service_map = ServiceMapWriter(
             options.storage_dir,
             options.identity.hostname,
@@ -229,8 +230,8 @@ class Daemon:
             wake_round=self.rounds.wake_for_report,
         )
         self.volume_workers = VolumeWorkers(lambda: self.node.transport.stable, self.reporter.look_at_images_soon)
-        if settings.tls.cert is None and peers.cluster_keys is not None and identity.port == VERWALTER_PORT:
-            self.reporter.volume_workers = self.volume_workers  # otherwise they cannot reach this daemon
+        if peers.cluster_keys is not None:  # they sign their requests with it
+            self.reporter.volume_workers = self.volume_workers
         self.reporter.ingress_status = lambda: self.ingress.status
         self.ingress.on_change.append(self.reporter.woken.set)
         self.delivered.reporter = self.reporter

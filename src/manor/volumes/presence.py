@@ -17,6 +17,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
 from manor.kernel.mounts import read_mounts
+from manor.ports import VERWALTER_PORT
 from manor.volumes.replication import Assignment
 
 OWN_VOLUMES_FILE: Final = "volumes.json"  # beside the service map
@@ -37,6 +38,15 @@ class Label(msgspec.Struct, frozen=True, kw_only=True):
     generation: int
 
 
+class AgentAddress(msgspec.Struct, frozen=True, kw_only=True):
+    """How the programs of a node reach verwalter. All nodes have the same port, and all or none have TLS."""
+
+    host: str | None = None  # where this node's listens; None if it serves plain HTTP on 127.0.0.1
+    port: int = VERWALTER_PORT
+    tls: bool = False
+    ca: str | None = None
+
+
 class OwnVolumes(msgspec.Struct, frozen=True, kw_only=True):
     """verwalter writes this from the schedule."""
 
@@ -46,6 +56,7 @@ class OwnVolumes(msgspec.Struct, frozen=True, kw_only=True):
     oldest_copies: dict[str, int] = {}  # see `VolumePin.oldest_copy`
     replicated: dict[str, str] = {}  # of the whole cluster, with their nodes; these are not on this node's disk
     assignments: list[Assignment] = []
+    agent: AgentAddress = AgentAddress()
 
 
 def read_own_volumes(path: Path) -> OwnVolumes:

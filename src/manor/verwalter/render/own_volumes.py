@@ -11,17 +11,30 @@ import msgspec
 from manor.kernel.files import write_whole
 from manor.verwalter.errors import Errors
 from manor.verwalter.schedule import Envelope
+from manor.verwalter.settings import Options
 from manor.volumes.pin import State, VolumePin, read_pins
-from manor.volumes.presence import OWN_VOLUMES_FILE, Label, OwnVolumes
+from manor.volumes.presence import OWN_VOLUMES_FILE, AgentAddress, Label, OwnVolumes
 from manor.volumes.replication import Assignment
 
 _RETRY_S: Final = 1.0
 
 
+def agent_address(options: Options) -> AgentAddress:
+    tls = options.settings.tls
+    has_tls = tls.cert is not None
+    host: str | None = options.identity.host
+    if host in ("127.0.0.1", "0.0.0.0", "localhost"):
+        host = "127.0.0.1" if has_tls else None
+    elif options.bind_localhost:
+        host = None
+    return AgentAddress(host=host, port=options.identity.port, tls=has_tls, ca=tls.ca)
+
+
 class OwnVolumesWriter:
     """Keeps STORAGE_DIR/volumes.json current. The file must survive a power loss, so it is flushed."""
 
-    def __init__(self, storage_dir: Path, hostname: str, errors: Errors) -> None:
+    def __init__(self, storage_dir: Path, hostname: str, errors: Errors, agent: AgentAddress | None = None) -> None:
+        self._agent = agent or AgentAddress()
         self._path = storage_dir / OWN_VOLUMES_FILE
         self._hostname = hostname
         self._errors = errors
@@ -42,6 +55,7 @@ class OwnVolumesWriter:
             labels={key: Label(id=pin.id, generation=pin.generation) for key, pin in pins.items()},
             oldest_copies={key: pin.oldest_copy for key, pin in pins.items()},
             replicated=replicated,
+            agent=self._agent,
             assignments=[
                 Assignment(
                     replication=pin.replication,
