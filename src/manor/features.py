@@ -14,6 +14,7 @@ class Feature(StrEnum):
     CALLS = "calls"  # `cli/node_calls.py`
     CERTIFICATES = "certificates"
     DELETE_VOLUME = "delete-volume"  # with a token
+    EARLIER_CONTENT = "earlier-content"  # it deletes `.replaced/` with a volume
     LISTENERS = "listeners"  # `/v1/listeners`
     MAINTENANCE = "maintenance"
     ONE_OFF = "one-off"  # `lithos_cmd --one-off`, and its options for the process

@@ -51,7 +51,9 @@ def is_killed(work, at_step):
         return lambda *words, **options: os._exit(KILLED) if next(steps) == at_step else function(*words, **options)
 
     try:
-        for name in ("sync_directory", "sync_file_system", "write_whole", "_rename"):
+        for name in ("sync_directory", "rename_durably", "remove_label"):
+            setattr(disk, name, mortal(getattr(disk, name)))
+        for name in ("sync_file_system", "write_whole", "rename_durably"):
             setattr(conversion, name, mortal(getattr(conversion, name)))
         work()
         os._exit(0)

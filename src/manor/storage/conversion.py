@@ -11,18 +11,16 @@ At most one of the two can be used at any moment, whatever a leader believes, an
 from __future__ import annotations
 
 import shutil
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
 from manor.ceph.programs import StorageError
 from manor.kernel.file_systems import sync_file_system
-from manor.kernel.files import remove_tree, sync_directory, write_whole
+from manor.kernel.files import remove_tree, write_whole
 from manor.lithos.instance.data_volumes import make_volumes_dir
 from manor.storage.file_system_check import ImageDamaged
 from manor.volumes.damage import Damage
-from manor.volumes.disk.volume import Volume
-from manor.volumes.presence import remove_label
+from manor.volumes.disk.volume import Volume, rename_durably
 from manor.volumes.replication import format_capacity
 from manor.volumes.space import Space, require_space
 
@@ -52,25 +50,15 @@ def unhide(local: Volume) -> None:
     """Undo the first step of `Conversion.switch_in`."""
     hidden = local.hidden(".replicating")
     if hidden.exists() and local.path.exists():  # it was restored since
-        _keep(hidden, local)
+        local.set_aside(hidden)
     elif hidden.exists():
-        _rename(hidden, local.path)
+        rename_durably(hidden, local.path)
 
 
 def discard_copy_out(local: Volume) -> None:
     """Only while the image is live."""
     for kind in (".unreplicating", ".keeping"):
         remove_tree(local.hidden(kind))
-
-
-def _keep(directory: Path, local: Volume) -> None:
-    _rename(directory, Path(f"{local.hidden('.replaced')}.{time.time_ns()}"))
-
-
-def _rename(source: Path, target: Path) -> None:
-    source.rename(target)
-    sync_directory(source.parent)
-    sync_directory(target.parent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,12 +110,12 @@ class Conversion:
 
     def _move_in(self) -> None:
         hidden = Volume(self.local.hidden(".replicating"))
-        _rename(self.local.path, hidden.path)
+        rename_durably(self.local.path, hidden.path)
         try:
             hidden.require_unused()
             self._fill_image(hidden, final=True)
             self._mark("complete")
-            _keep(hidden.path, self.local)
+            self.local.set_aside(hidden.path)
         finally:
             unhide(self.local)
 
@@ -152,7 +140,7 @@ class Conversion:
             target = self.local.hidden(".replaced").with_name(kept.name)
             if kept.is_dir() and not target.exists():
                 self._copy_to_disk(Volume(kept), self.local.hidden(".keeping"), final=True)
-                _rename(self.local.hidden(".keeping"), target)
+                rename_durably(self.local.hidden(".keeping"), target)
 
     def _copy_to_disk(self, source: Volume, directory: Path, *, final: bool) -> None:
         needed = source.size() - (Volume(directory).size() if directory.exists() else 0)
@@ -168,9 +156,8 @@ class Conversion:
         staged = self.local.hidden(".unreplicating")
         if staged.exists():
             if self.local.path.exists():  # a stale copy from before it was replicated
-                _keep(self.local.path, self.local)
-            remove_label(self.local.path)
-            _rename(staged, self.local.path)
+                self.local.set_aside(self.local.path)
+            self.local.swap_in(staged)
 
     def _mark(self, name: str) -> None:
         write_whole(self.root / name, self.node.encode(), durable=True)

@@ -19,7 +19,7 @@ from manor.volumes.disk.volume import Volume
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes, require_current, require_disk
 from manor.volumes.request import FileOperation, VolumeRequest
 
-_ON_LOCAL_COPY: Final = ("remove", "remove-with-images")
+_ON_LOCAL_COPY: Final = ("remove", "remove-earlier-content", "remove-with-images")
 
 
 def own_volumes_file(master: Path) -> Path:
@@ -39,10 +39,12 @@ def find_current_local_volume(master: Path, key: str) -> Volume:
 
 
 def delete_volume(master: Path, key: str, *, wait: bool = True) -> None:
-    """Delete a volume that the leader has forgotten, with its images. Raises ManorError, OSError."""
+    """Delete a forgotten volume, with its images and earlier content. Raises ManorError, OSError."""
     from manor.ceph.pool import remove_images_of
 
-    _find_local_volume(master, key).remove(wait=wait)
+    volume = _find_local_volume(master, key)
+    volume.remove(wait=wait)
+    volume.remove_earlier_content(wait=wait)
     remove_images_of(key)
 
 
@@ -85,6 +87,7 @@ def respond(request: VolumeRequest, master: Path = Path(lithos.DEFAULT_MASTER_CO
         "reinstate": Volume.reinstate,
         "discard-retired": Volume.discard_retired,
         "remove": Volume.remove,
+        "remove-earlier-content": Volume.remove_earlier_content,
         "remove-with-images": lambda _: delete_volume(master, request.volume),
     }
     find = _find_local_volume if request.operation in _ON_LOCAL_COPY else find_volume

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Final
 from urllib.parse import urlencode
+
+import msgspec
 
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.node_features import require_feature
 from manor.deployment.replicated_volumes import fetch_storage, wait_until_unlisted
-from manor.features import Feature
+from manor.features import Feature, has_feature
 from manor.http.client import NotAuthorised, Refused
 from manor.trust.tokens import CLUSTER, Identity
-from manor.verwalter.models import Caller
+from manor.verwalter.models import Caller, NodeInfo
 from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import POLL_S, VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
@@ -109,7 +112,35 @@ def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str],
             report(f"{plan.subject if plan.volume.replicated else key} is deleted on {host}")
         else:
             report(f"{host} is dead and keeps its copy")
+    if not plan.is_stale:
+        _delete_earlier_content(access, removal, plan)
     _wait_for_reports(access, plan)
+
+
+def _delete_earlier_content(access: VolumeAccess, removal: VolumeRemoval, plan: RemovalPlan) -> None:
+    """Delete what was set aside on any node, because that stays behind when a volume moves. Warn of what is left."""
+    sandbox, _, name = plan.volume.name.partition("/")
+    nodes = msgspec.convert(retrying(lambda: access.agent.get("/v1/nodes")), dict[str, NodeInfo])
+    hosts = [host for host in nodes if plan.node in (None, host)]
+
+    def delete_on(host: str) -> str | None:
+        report = nodes[host].report
+        if nodes[host].state == "dead" or report is None:
+            return "it does not respond"
+        if sandbox not in report.sandboxes or report.sandboxes[sandbox].volumes is None:
+            return None
+        if not has_feature(report, Feature.EARLIER_CONTENT):
+            return "its manor is older"
+        try:
+            removal.delete_earlier_content(host)
+        except ManorError as error:
+            return str(error)
+        return None
+
+    with ThreadPoolExecutor(4) as pool:
+        for host, obstacle in zip(hosts, pool.map(delete_on, hosts), strict=True):
+            if obstacle is not None:
+                access.say(f"warning: {host} keeps any earlier content in {sandbox}/.replaced/{name}.*: {obstacle}")
 
 
 def _wait_for_reports(access: VolumeAccess, plan: RemovalPlan) -> None:
@@ -174,6 +205,12 @@ class VolumeRemoval:
                 self._transfer.say(f"warning: Ceph is down, so any old images of {self._key} stay; {remedy}")
             return
         wait_until_unlisted(self._transfer.agent, lambda image: volume_of(image) == self._key)
+
+    def delete_earlier_content(self, host: str) -> None:
+        if self._uses_api:
+            self._request(host)
+        else:
+            self._transfer.on_node(host, "remove-earlier-content", self._key)
 
     def _require_root(self, host: str) -> None:
         try:

@@ -27,6 +27,7 @@ FileOperation = Literal[
     "reinstate",
     "discard-retired",
     "remove",
+    "remove-earlier-content",
     "remove-with-images",
 ]
 

@@ -167,7 +167,7 @@ def test_the_next_node_finishes_a_committed_load(deployed, tmp_path):
     bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz")
     bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
     load = partial(bed.manor, "volumes", "load", "files", tmp_path / "files.tar.gz")
-    with dying_before(bed, "volumes/disk/sealed_copy", "remove_label(live)", load) as node:
+    with dying_before(bed, "volumes/disk/sealed_copy", "self.volume.swap_in(self._path)", load) as node:
         survivor = bed.cluster.address(bed.others(node)[0])
         assert bed.traffic.lost(survivor) == bed.traffic.acknowledged[-1:]
         assert "a load is complete" in bed.manor("volumes", "wait", "files")
@@ -176,7 +176,7 @@ def test_the_next_node_finishes_a_committed_load(deployed, tmp_path):
         assert bed.traffic.lost(survivor) == []
 
 
-@pytest.mark.parametrize(("line", "fails_over"), [("self.copy_out(final=True)", True), ("remove_label(self", False)])
+@pytest.mark.parametrize(("line", "fails_over"), [("self.copy_out(final=True)", True), ("self.local.swap_in(", False)])
 def test_a_node_dies_while_the_volume_switches_to_its_disk(bed, line, fails_over):
     with dying_before(bed, "storage/conversion", line, partial(bed.deploy, {"replicated": False})) as node:
         if fails_over:

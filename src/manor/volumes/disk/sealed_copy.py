@@ -7,8 +7,6 @@ node of a replicated volume.
 
 from __future__ import annotations
 
-import os
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,7 +14,7 @@ from manor.config.errors import ManorError
 from manor.kernel.file_systems import exchange
 from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
 from manor.volumes.disk.volume import Volume
-from manor.volumes.presence import Label, remove_label, write_label
+from manor.volumes.presence import Label, write_label
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,10 +79,7 @@ class SealedCopy:
     def _exchange(self, inode: int) -> None:
         live = self.volume.path
         if _inode(self._path) == inode:
-            self.volume.require_unused()
-            remove_label(live)
-            (exchange if live.exists() else os.rename)(self._path, live)
-            sync_directory(live.parent)
+            self.volume.swap_in(self._path)
         elif _inode(live) != inode:
             raise ManorError(f"the new content of {live} is gone; mount its disk, or restore it again")
 
@@ -98,9 +93,7 @@ class SealedCopy:
     def _keep_previous(self) -> Path | None:
         if not self._path.exists():
             return None
-        replaced = self._path.rename(f"{self.volume.hidden('.replaced')}.{time.time_ns()}")
-        sync_directory(replaced.parent)
-        return replaced
+        return self.volume.set_aside(self._path)
 
 
 def _inode(path: Path) -> int | None:

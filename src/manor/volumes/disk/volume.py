@@ -6,7 +6,7 @@ volume. Beside the volumes of a sandbox:
     .incoming/NAME/data      being loaded or received; `complete` beside it holds the id of the finished transfer
     .moved/NAME              the source of a move, from just before the target becomes visible until the move ends
     .[un]replicating/NAME    a part of a conversion, as is `.keeping/NAME`; see `storage/conversion.py`
-    .replaced/NAME.TIME      what `load` has replaced; never deleted automatically
+    .replaced/NAME.TIME      what a load, a restore or a conversion has replaced; deleted only with the volume
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import contextlib
 import fcntl
 import hashlib
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -37,6 +38,7 @@ _RSYNC: Final = ("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--
 _RSYNC_FILES_CHANGED: Final = (23, 24)  # exit statuses that are normal while the volume is in use
 _RELAY: Final = "sh -c 'exec 5<&0 2>&-; cat <&5 >&4 & exec cat <&3'"  # in place of ssh; it exits with the peer
 _LOCKS: Final = Path("/run/manor-volume-locks")  # a full or read-only data disk must not prevent a backup
+_UNFINISHED: Final = (".incoming", ".moved", ".replicating", ".unreplicating", ".keeping")
 _RSYNC_DAEMON: Final = """log file = /dev/null
 reverse lookup = no
 [volume]
@@ -222,18 +224,35 @@ class Volume:
 
     def activate(self, id: str) -> Path | None:
         """Make the staged content the volume. Returns where its previous content is now, if it had any."""
-        staging, replaced = self.hidden(".incoming"), None
+        staging = self.hidden(".incoming")
         with self.locked(), locked_directory(staging):
             self.require_staged(id)
-            remove_label(self.path)
-            if self.path.exists():
-                self.require_unused()
-                replaced = Path(f"{self.hidden('.replaced')}.{time.time_ns()}")
-                exchange((staging / "data").rename(replaced), self.path)
-            else:
-                (staging / "data").rename(self.path)
-            sync_directory(self.path.parent)
-        return replaced
+            self.require_unused()
+            staged = staging / "data"
+            if self.path.exists():  # first, because no journal would find the previous content after a power loss
+                staged = self.set_aside(staged)
+            self.swap_in(staged)
+        return staged if staged.exists() else None
+
+    def swap_in(self, staged: Path) -> None:
+        """Make a flushed directory the volume, atomically. The previous content, if any, takes its place.
+
+        Every move, restore, load and conversion to this disk ends here.
+        """
+        self.require_unused()
+        remove_label(self.path)
+        if self.path.exists():
+            exchange(staged, self.path)
+        else:
+            staged.rename(self.path)
+        sync_directory(staged.parent)
+        sync_directory(self.path.parent)
+
+    def set_aside(self, directory: Path) -> Path:
+        """Move a directory to `.replaced/`, and return its new path."""
+        kept = Path(f"{self.hidden('.replaced')}.{time.time_ns()}")
+        rename_durably(directory, kept)
+        return kept
 
     def keep_shipped(self) -> None:
         """Turn this node's copy of a release's files into the volume, as lithos does at the first write."""
@@ -264,9 +283,21 @@ class Volume:
     def remove(self, *, wait: bool = True) -> None:
         with self.locked(wait=wait):
             self.require_unused()
-            for kind in (".incoming", ".moved", ".replicating", ".unreplicating", ".keeping"):
+            for kind in _UNFINISHED:
                 self._delete(self.path.parent / kind / self.path.name)
             self.delete_copy()
+
+    def remove_earlier_content(self, *, wait: bool = True) -> None:
+        """Delete what was staged or set aside for a volume that no longer exists."""
+        parent = self.path.parent
+        name = self.path.name
+        kept = [path for path in parent.glob(".replaced/*") if re.fullmatch(rf"{re.escape(name)}\.[0-9]+", path.name)]
+        unfinished = [parent / kind / name for kind in _UNFINISHED]
+        with self.locked(wait=wait):
+            for path in (*kept, *unfinished, parent / ".shipped" / name / "replaced"):
+                if path.exists():
+                    Volume(path).require_unused()
+                    self._delete(path)
 
     def delete_copy(self) -> None:
         """Needs `locked`."""
@@ -279,6 +310,12 @@ class Volume:
         remove_tree(trash := self.hidden(".trash"))
         if path.exists():
             remove_tree(path.rename(trash))
+
+
+def rename_durably(source: Path, target: Path) -> None:
+    source.rename(target)
+    sync_directory(source.parent)
+    sync_directory(target.parent)
 
 
 def _has_hard_links(directory: Path) -> bool:
