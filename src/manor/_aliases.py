@@ -10,6 +10,10 @@ CONFIGURE_COMMAND: Final = "exec /usr/lib/manor/bin/python3 -Im manor.cli.on_nod
 STORE_COMMAND: Final = "/usr/lib/manor/bin/python3 -Im manor.provision.node_store"
 VOLUME_COMMAND: Final = "/usr/lib/manor/bin/python3 -Im manor.verwalter.volume_files"
 
+# Released constants of the wait for `ssh -L`, which no command runs any more.
+TRY_EVERY_S: Final = 0.05
+TUNNEL_WITHIN_S: Final = 120.0
+
 # Old module or package -> current one. A package's entry covers those of its modules that have none of their own.
 MODULES: Final[dict[str, str]] = {
     "backup.watchdog": "kernel.watchdog",
@@ -350,10 +354,13 @@ NAMES: Final[dict[str, str]] = {
     "cli.logs:Line": "OutputLine",
     "cli.logs:Part": "verwalter.api.output_page:OutputPage",
     "cli.logs:PAGES_PORT": "cli.tunnel:PAGES_PORT",
-    "cli.logs:TRY_EVERY_S": "cli.tunnel:TRY_EVERY_S",
-    "cli.logs:TUNNEL_WITHIN_S": "cli.tunnel:TUNNEL_WITHIN_S",
+    "cli.logs:TRY_EVERY_S": "_aliases:TRY_EVERY_S",
+    "cli.logs:TUNNEL_WITHIN_S": "_aliases:TUNNEL_WITHIN_S",
     "cli.logs:pages": "cli.pages:pages",
     "cli.logs:run": "cli.run:run",
+    "cli.logs:tunnel": "cli.tunnel:tunnel",
+    "cli.tunnel:TRY_EVERY_S": "_aliases:TRY_EVERY_S",
+    "cli.tunnel:TUNNEL_WITHIN_S": "_aliases:TUNNEL_WITHIN_S",
     "config.plain_data:Trouble": "ValueErrors",
     "config.problem_log:Budget": "NodeBudget",
     "config.problem_log:Stop": "ParseAborted",

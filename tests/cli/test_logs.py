@@ -1,6 +1,5 @@
 """`manor logs` against the real request handler and real log files."""
 
-import contextlib
 import json
 import random
 import time
@@ -86,8 +85,8 @@ def run(nodes, monkeypatch, capsys):
         out, err = capsys.readouterr()
         return [json.loads(line)["text"] for line in out.splitlines()], err
 
-    monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: None)
-    monkeypatch.setattr(logs, "tunnel", lambda _: contextlib.nullcontext(SimpleNamespace(get=get)))
+    cluster = SimpleNamespace(any_agent=lambda: SimpleNamespace(get=get), another_agent=None)
+    monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: cluster)
     return run
 
 
@@ -290,3 +289,12 @@ def test_follow_joins_the_pieces_of_a_line(nodes, run, capsys, monkeypatch, writ
     monkeypatch.setattr(logs, "_follow", follow)
     assert logs.logs(["shop", "-f"]) == 0
     assert capsys.readouterr().out == "".join(f"{name} shop/web-a.0 | {text}\n" for name, text in rows)
+
+
+def test_a_service_may_have_the_name_of_its_project(node, run, tmp_path, monkeypatch):
+    (tmp_path / "compose.yaml").write_text("name: shop\nservices: {shop: {image: a}, db: {image: b}}")
+    monkeypatch.chdir(tmp_path)
+    node.write("from shop\n", name="shop-a.0", age_s=20)
+    node.write("from db\n", name="db-a.0", age_s=10)
+    assert run("shop")[0] == run("-p shop shop")[0] == ["from shop"]
+    assert run("")[0] == ["from shop", "from db"]

@@ -22,7 +22,7 @@ import msgspec
 from manor.cli.local import add_local_option, local_run, local_services, print_output
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser, discard_closed_stdout
-from manor.cli.tunnel import tunnel
+from manor.cli.tunnel import responds
 from manor.compose.local.background import BackgroundRun
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
@@ -54,14 +54,8 @@ def _run(context: Context) -> None:
     try:
         cluster = context.cluster
         preload_msgspec_types()
-        with contextlib.ExitStack() as connection, contextlib.closing(_Printer(options)) as printer:
-            agent = connection.enter_context(tunnel(cluster))
-
-            def reconnect() -> Client:
-                connection.close()
-                cluster.another_agent()
-                return connection.enter_context(tunnel(cluster))
-
+        with contextlib.closing(_Printer(options)) as printer:
+            agent = cluster.any_agent()
             known = sorted(agent.get("/v1/nodes"))
             chosen = [name for name in known if options.node in (None, name)]
             nodes = [_NodeLog(name, role, query, access=options.access) for role, query in sources for name in chosen]
@@ -74,7 +68,7 @@ def _run(context: Context) -> None:
             for role, query in sources:
                 _report_omissions([node for node in nodes if node.source == (role, query)], query)
             if options.follow:
-                _follow(agent, nodes, printer, reconnect)
+                _follow(agent, nodes, printer, cluster.another_agent)
     except BrokenPipeError:
         discard_closed_stdout()
 
@@ -123,8 +117,8 @@ def _sources(context: Context) -> list[tuple[str, OutputQuery]]:
 
 def _locate(selection: ProjectSelection, name: str) -> tuple[str, str]:
     """A bare name is a service of the selected project if it has one of that name, and else a project."""
-    project, services = selection.local_services() or (None, [])
-    if name != project and ("/" in name or name in services or selection.chosen_name is not None):
+    _, services = selection.local_services() or (None, [])
+    if "/" in name or name in services or selection.chosen_name not in (None, name):
         return selection.service(name)
     return name, ""
 
@@ -260,9 +254,9 @@ class _NodeLog:
 
 
 def _follow(agent: Client, nodes: Sequence[_NodeLog], printer: _Printer, reconnect: Callable[[], Client]) -> None:
-    """Poll for ever. `reconnect` opens a tunnel to another node when the current one is gone."""
+    """Poll for ever. `reconnect` returns a client for another node when the current one is gone."""
     while True:
-        if any(isinstance(node.error, NoConnection) and not isinstance(node.error, NoAnswer) for node in nodes):
+        if any(isinstance(node.error, NoConnection) for node in nodes) and not responds(agent):
             agent = reconnect()
         time.sleep(POLL_INTERVAL_S)
         _print_available(agent, nodes, printer)

@@ -16,6 +16,8 @@ def _arguments(parser: Parser) -> None:
 
 
 def _run(context: Context) -> None:
+    if not 0 <= context.options.port <= 65_535:
+        context.usage_error("--port takes a number from 1 to 65535")
     with contextlib.suppress(KeyboardInterrupt), tunnel(context.cluster, context.options.port) as agent:
         print(f"{agent.url}/#token={context.cluster.token or ''}", flush=True)
         signal.pause()

@@ -1,85 +1,127 @@
-"""An SSH port forward to the verwalter API of one node."""
+"""A local port that leads to the verwalter API of a live node.
+
+This process owns the port for as long as the tunnel exists. With `ssh -L`, nothing would tell whose port it is, and
+a token could go to another command's cluster.
+"""
 
 from __future__ import annotations
 
 import contextlib
-import shlex
-import signal
 import socket
-import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
-from manor.cli.clusters import VERWALTER_PORT, Cluster
+from manor.cli import port_relay
+from manor.cli.clusters import Cluster
+from manor.cli.service_tunnel import LOOPBACK, listen
 from manor.http.client import Client, NoConnection
-from manor.http.ssh import tunnel_command
+from manor.http.cookie_filter import CookieFilter
+from manor.provision.clusters import QUICK_S
 
-TUNNEL_WITHIN_S: Final = 120.0  # includes the login, which is slow on a busy node
-TRY_EVERY_S: Final = 0.05
 PAGES_PORT: Final = 8380
+CHECK_EVERY_S: Final = 1.0  # often enough for the checks to share one ssh process
 
 
 @contextlib.contextmanager
 def tunnel(cluster: Cluster, port: int = 0) -> Iterator[Client]:
     """Forward a local port (0: any free one) to a live node, and yield a client for it."""
     agent = cluster.any_agent()
-    login = agent.through
-    if login is None:
+    if agent.through is None:
         yield agent
         return
-    port = port or _free_port()
-    target = f"127.0.0.1:{port}:127.0.0.1:{VERWALTER_PORT}"
-    words = [
-        *tunnel_command(shlex.split(cluster.file.ssh)),
-        "-N",
-        "-o",
-        "ExitOnForwardFailure=yes",
-        "-L",
-        target,
-        "--",
-        str(login),
-    ]
-    with _unwinding_on_signals(), subprocess.Popen(words, stdin=subprocess.DEVNULL) as ssh:
-        try:
-            agent = Client(f"http://127.0.0.1:{port}", token=cluster.token)
-            deadline = time.monotonic() + TUNNEL_WITHIN_S
-            while not _answers(agent):
-                if ssh.poll() is not None:
-                    raise NoConnection(f"{login}: cannot forward port {port}; is it in use?")
-                if time.monotonic() > deadline:
-                    raise NoConnection(f"{login}: no response through the SSH tunnel in {TUNNEL_WITHIN_S:.0f} s")
-                time.sleep(TRY_EVERY_S)
-            yield agent
-        finally:
-            ssh.terminate()
+    with listen(port or None, PAGES_PORT) as listener, contextlib.closing(_Forwarder(cluster, agent, listener)):
+        yield Client(f"http://{LOOPBACK}:{listener.getsockname()[1]}", token=cluster.token)
 
 
-@contextlib.contextmanager
-def _unwinding_on_signals() -> Iterator[None]:
-    """Exit by an exception at SIGTERM and SIGHUP. `ssh -N` would not notice that this process has gone."""
-    with contextlib.ExitStack() as restore:
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            if threading.current_thread() is threading.main_thread() and signal.getsignal(number) == signal.SIG_DFL:
-                signal.signal(number, lambda received, _frame: sys.exit(128 + received))
-                restore.callback(signal.signal, number, signal.SIG_DFL)
-        yield
-
-
-def _answers(agent: Client) -> bool:
+def responds(agent: Client) -> bool:
+    """Return whether the node sends any response within a few seconds."""
     try:
-        agent.ask("GET", "/v1/health")
+        replace(agent, answer_within_s=QUICK_S).ask("GET", "/v1/health")
     except NoConnection:
         return False
     return True
 
 
-def _free_port() -> int:
-    with socket.socket() as probe:
-        try:
-            probe.bind(("127.0.0.1", PAGES_PORT))
-        except OSError:
-            probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+class _Forwarder:
+    """Relays a listener's connections to one node, and moves to another node when that stops responding."""
+
+    def __init__(self, cluster: Cluster, agent: Client, listener: socket.socket) -> None:
+        self._cluster = cluster
+        self._agent = agent
+        self._listener = listener
+        self._cookies = CookieFilter(cluster.token)
+        self._upstreams: set[socket.socket] = set()
+        self._closed = threading.Event()
+        self._acceptor = threading.Thread(target=self._accept, daemon=True)
+        self._acceptor.start()
+        threading.Thread(target=self._watch_node, daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+        with contextlib.suppress(OSError), socket.create_connection(self._listener.getsockname()):  # wakes `accept`
+            self._acceptor.join()
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        for upstream in self._upstreams.copy():
+            _shut_down(upstream)
+
+    def _watch_node(self) -> None:
+        is_reported = False
+        while not self._closed.wait(CHECK_EVERY_S):
+            try:
+                if not responds(self._agent):
+                    self._fail_over()
+                is_reported = False
+            except NoConnection as error:
+                if not is_reported:
+                    print(f"{error}; still trying", file=sys.stderr)
+                is_reported = True
+
+    def _fail_over(self) -> None:
+        previous = self._agent
+        self._agent = self._cluster.any_agent()
+        if self._agent.through != previous.through:
+            self._disconnect()
+
+    def _accept(self) -> None:
+        while True:
+            try:
+                client, _ = self._listener.accept()
+            except OSError:  # the client has gone, or descriptors have run out
+                if self._closed.wait(CHECK_EVERY_S):
+                    return
+                continue
+            if self._closed.is_set():
+                client.close()
+                return
+            threading.Thread(target=self._relay, args=[client], daemon=True).start()
+
+    def _relay(self, client: socket.socket) -> None:
+        with client, contextlib.suppress(OSError, NoConnection), self._agent.keep_alive() as agent:
+            assert agent.connection is not None
+            upstream = agent.connection.sock
+            upstream.settimeout(None)
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._upstreams.add(upstream)
+            sender = threading.Thread(target=self._send_requests, args=[client, upstream], daemon=True)
+            sender.start()
+            port_relay.copy(upstream.fileno(), client.fileno())
+            _shut_down(client)
+            _shut_down(upstream)
+            sender.join()
+            self._upstreams.remove(upstream)
+
+    def _send_requests(self, client: socket.socket, upstream: socket.socket) -> None:
+        with contextlib.suppress(OSError), client.makefile("rb") as requests:
+            for chunk in self._cookies.filter_requests(requests):
+                upstream.sendall(chunk)
+        _shut_down(upstream, socket.SHUT_WR)
+
+
+def _shut_down(connection: socket.socket, direction: int = socket.SHUT_RDWR) -> None:
+    with contextlib.suppress(OSError):  # it is closed already
+        connection.shutdown(direction)

@@ -42,7 +42,7 @@ def session_command(ssh: Sequence[str], login: str | None) -> list[str]:
 
 
 def tunnel_command(ssh: Sequence[str]) -> list[str]:
-    """Add the options for `ssh -N -L`. On a shared connection the forward would outlive the command."""
+    """Add the options for an `ssh -N -L` that shares no connection. Kept for existing callers."""
     return [*ssh, *OVERRIDES, "-Snone", "-oServerAliveInterval=5"] if is_openssh(ssh) else list(ssh)
 
 
