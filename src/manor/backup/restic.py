@@ -30,6 +30,16 @@ LOCK_WITHIN_S: Final = 120.0
 SOME_FILES_UNREAD: Final = 3
 _BLOCK_BYTES: Final = 4096
 _STACK_FRAME: Final = re.compile(r"(?m)^\S+\n\t\S+:\d+$\n?")
+_SSH_OUTPUT: Final = "subprocess ssh: "  # restic's prefix for banners and warnings as well as errors
+_SSH_FAILED: Final = "unable to start the sftp session"
+_USERS_NAMES: Final = re.compile(
+    r"\b(?:s3|sftp|https?):\S.*?(?=: |$)"  # a location
+    r"|(?<!\S)/.*?(?=: |$)"  # an absolute path
+    r"|(?<=: )(?:open|[Ll]?stat|read|lookup) .*?(?=: )"  # the file or host in one of Go's errors
+    r"|(?<!\S)[a-z0-9-]+(?:\.[a-z0-9-]+)+"  # a domain
+    r"|(?<!\S)\S+@\S+|\bhost(?:name)? (?!key )\S+"  # a login or host in one of ssh's errors
+)
+_CAUSE_OF_STATUS: Final[dict[int, FailureCause]] = {10: "missing", 11: "locked", 12: "wrong_key"}
 # Before 0.17, restic exits with 1 whatever went wrong, so its messages are all there is. The first match counts.
 _CAUSES: Final[Sequence[tuple[FailureCause, str, str]]] = (
     ("wrong_key", "wrong password", "the recovery key does not open the repository"),
@@ -41,7 +51,11 @@ _CAUSES: Final[Sequence[tuple[FailureCause, str, str]]] = (
         "access denied|access key|signature|permission denied|host key verification",
         "the repository refuses the credentials; run `manor backup enable` with valid ones",
     ),
-    ("unreachable", "dial tcp|ssh: |connection re|timeout|x509", "the repository is unreachable"),
+    (
+        "unreachable",
+        f"dial tcp|connection (re|lost)|timeout|x509|ssh command exited|{_SSH_FAILED}",
+        "the repository is unreachable",
+    ),
     ("missing", "does not exist|no such file.*\n.*is there a repo", "there is no repository at this location"),
 )
 _DAMAGE: Final = re.compile(
@@ -73,15 +87,40 @@ class _Stats(msgspec.Struct):
     total_file_count: int = 0
 
 
-def classify(errors: str) -> BackupFailed:
-    lines = _STACK_FRAME.sub("", errors).strip().splitlines() or ["no message"]
+def classify(errors: str, status: int = 1) -> BackupFailed:
+    """Return the failure that restic's exit status names, or else its messages without the user's own names."""
+    lines = _error_lines(errors)
+    for cause, _, text in _CAUSES:
+        if cause == _CAUSE_OF_STATUS.get(status):
+            line = next((line for line in lines if line.startswith("Fatal: ")), lines[0])
+            return BackupFailed(cause, f"{text} (restic: {_shortened(line)})")
+    searched = "\n".join(_USERS_NAMES.sub("", line) for line in lines)
+
+    def line_of(found: re.Match[str]) -> str:
+        return _shortened(lines[searched.count("\n", 0, found.start())])
+
     for cause, pattern, text in _CAUSES:
-        if cause == "missing" and (found := _DAMAGE.search(errors)):  # any earlier cause would explain it
-            return RepositoryDamaged(found[0])
-        if found := re.search(pattern, errors, re.IGNORECASE):
-            line = errors.split("\n")[errors.count("\n", 0, found.start())]
-            return BackupFailed(cause, f"{text} (restic: {line.strip()[:200]})")
-    return BackupFailed("other", f"restic: {'; '.join(lines[-3:])[:400]}")
+        if cause == "missing" and (found := _DAMAGE.search(searched)):  # any earlier cause would explain it
+            return RepositoryDamaged(line_of(found))
+        if found := re.search(pattern, searched, re.IGNORECASE):
+            return BackupFailed(cause, f"{text} (restic: {line_of(found)})")
+    return BackupFailed("other", f"restic: {'; '.join(map(_shortened, lines[-3:]))}")
+
+
+def _error_lines(errors: str) -> list[str]:
+    """Return restic's own messages. If ssh could not log in, return its last line, which says why."""
+    lines = _STACK_FRAME.sub("", errors).strip().splitlines()
+    of_restic = [line for line in lines if not line.startswith(_SSH_OUTPUT)]
+    of_ssh = [line.removeprefix(_SSH_OUTPUT) for line in lines if line.startswith(_SSH_OUTPUT)]
+    if of_ssh and any(_SSH_FAILED in line for line in of_restic):
+        return [f"{_SSH_FAILED}: {of_ssh[-1]}"]
+    return of_restic or ["no message"]
+
+
+def _shortened(line: str) -> str:
+    """Cut out the middle of a long line. Go puts an error's cause last."""
+    line = line.strip()
+    return line if len(line) <= 200 else f"{line[:80]}...{line[-117:]}"
 
 
 def tags_of(snapshot: Snapshot) -> list[str]:
@@ -218,7 +257,7 @@ class Restic:
                 raise BackupFailed("killed", f"restic was killed by signal {-child.returncode}")
             if child.returncode == 0 or (child.returncode == SOME_FILES_UNREAD and words[0] == "backup"):
                 return output.read() + (text.encode() if child.returncode else b"")
-            raise classify(text)
+            raise classify(text, child.returncode)
 
     @contextlib.contextmanager
     def _command(self) -> Iterator[tuple[list[str], dict[str, str]]]:

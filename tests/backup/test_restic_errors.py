@@ -1,0 +1,49 @@
+"""The cause of restic's failures does not depend on banners, warnings or the user's names."""
+
+import pytest
+
+from manor.backup.config import Repository
+from manor.backup.model import BackupFailed
+from manor.backup.restic import Restic, classify
+
+BANNER = "subprocess ssh: ** WARNING: no post-quantum key exchange\nsubprocess ssh: Over quota? Access denied!\n"
+NO_SESSION = "\nFatal: unable to open repository at sftp:a@b:/c: unable to start the sftp session, error: EOF"
+QUESTION = "\nIs there a repository at the following location?\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "rest", "cause"),
+    [
+        ("Fatal: unable to open config file: Lstat: file does not exist", f"{QUESTION}sftp:quota@b:c", "missing"),
+        ("Fatal: Stat: The specified key does not exist.", f"{QUESTION}s3:https://b.test/signatures", "missing"),
+        ("subprocess ssh: quota@b: Permission denied (publickey).", NO_SESSION, "credentials"),
+        ("subprocess ssh: Host key verification failed.", NO_SESSION, "credentials"),
+        ("subprocess ssh: ssh: connect to host quota port 22: No route to host", NO_SESSION, "unreachable"),
+        ('Fatal: Get "https://quota.test/b": dial tcp: lookup quota.test: no such host', "", "unreachable"),
+        ("Save(<data/64e2>) returned error: ssh command exited: exit status 255", "", "unreachable"),
+        ("Fatal: write /srv/wrong password/data: disk quota exceeded", "", "full"),
+        ("error: open timeout: input/output error", "", "other"),
+    ],
+)
+def test_the_error_line_decides_and_is_shown(line, rest, cause):
+    failure = classify(BANNER + line + rest)
+    assert failure.cause == cause
+    assert line.removeprefix("subprocess ssh: ") in str(failure)
+    assert "WARNING" not in str(failure)
+
+
+def test_an_exit_status_decides_before_any_text():
+    causes = [classify("retrying: timeout\nFatal: reworded", status).cause for status in (1, 10, 11, 12)]
+    assert causes == ["unreachable", "missing", "locked", "wrong_key"]
+
+
+def test_a_long_path_does_not_hide_the_reason():
+    assert str(classify(f"Fatal: mkdir {'/long' * 200}: read-only file system")).endswith("read-only file system")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", ["quota", "storage/full", "e-signature", "timeout", "verification failed"])
+def test_a_repository_of_any_name_can_be_missing(tmp_path, name):
+    with pytest.raises(BackupFailed) as raised:
+        Restic(Repository(location=str(tmp_path / name), key="key"), tmp_path).repository_id()
+    assert raised.value.cause == "missing"
