@@ -88,3 +88,10 @@ def test_a_receiver_is_added_only_if_it_works(agent, monkeypatch, capsys):
     assert mail_id in alerts("remove", broken, status=1)
     alerts("remove", mail_id)
     assert alerts("list").split()[2:] == [broken_id, f"webhook:{agent.address}"]
+
+
+@pytest.mark.parametrize("client", ["ptb", "canary"])
+def test_a_webhook_from_a_beta_client_of_discord_is_recognised(client):
+    address = f"discord.com/api/webhooks/{'1' * 18}/{'a' * 64}"
+    expected = AlertReceiver("apprise", f"https://{address}")
+    assert parse_receiver(f"https://{client}.{address}", None) == ("discord", expected)

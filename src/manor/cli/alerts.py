@@ -28,6 +28,7 @@ def parse_receiver(url: str, kind: str | None) -> tuple[str, AlertReceiver]:
     if kind in (None, "apprise"):
         import apprise  # deferred: it is slow to import
 
+        url = re.sub(r"^https://(?:ptb|canary)\.(?=discord(?:app)?\.com/)", "https://", url)  # from its beta clients
         if (service := apprise.Apprise.instantiate(url)) is not None:
             return re.sub("[^a-z0-9]", "", str(service.service_name).lower()), AlertReceiver("apprise", url)
         if kind or not url.startswith(("http://", "https://")):
@@ -54,6 +55,8 @@ def _add(context: Context) -> None:
     options = context.options
     url = sys.stdin.readline() if options.url == "-" else options.url
     service, receiver = parse_receiver(url.strip(), options.type)
+    if options.type is None and service == "webhook" and re.match(r"\s*https?://ntfy\.", url):
+        context.warn("warning: this URL gets Alertmanager's JSON; for an ntfy server, write `ntfys://HOST/TOPIC`")
     receivers = ClusterReceivers(context.cluster, context.warn)
     known_id = receivers.find(receiver)
     id = known_id or f"{service}-{secrets.token_hex(3)}"

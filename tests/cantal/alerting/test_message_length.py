@@ -82,3 +82,12 @@ def test_one_alert_and_an_sms_are_one_message(send):
 def test_the_url_can_choose_another_overflow_mode(send):
     (message,) = send(f"{DISCORD}?overflow=truncate", 40)
     assert len(shown(message)) <= 2000
+
+
+@pytest.mark.parametrize("summary", ["is slow " * 10, "не отвечает " * 3, "🔥" * 15])
+def test_ntfy_counts_bytes(send, summary):
+    bodies = send("ntfy://127.0.0.1/shop?mode=private", 40, summary)
+    messages = [json.loads(body)["message"] for body in bodies]
+    assert max(len(message.encode()) for message in messages) < 4096
+    assert max(map(len, bodies)) < 8192
+    assert "".join(messages).count(summary.strip()) == 40
