@@ -1,18 +1,23 @@
 """The ingress with a real nginx."""
 
+import contextlib
 import json
+import shutil
 import socket
 import ssl
 import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import pytest
 from prometheus_client import CollectorRegistry
 from prometheus_client.multiprocess import MultiProcessCollector
 
 from manor.lithos.formats.ingress_ports import read_ingress_ports
+from manor.verwalter.ingress import nginx
 from manor.verwalter.ingress.routes import declared_routes
+from manor.verwalter.ingress.runner import Nginx
 from manor.verwalter.ingress.status import routes_digest
 from tests.lithos.machine import PATIENCE_S, wait_until
 from tests.verwalter.ingress.nginx import Ingress
@@ -161,3 +166,35 @@ def test_it_lists_only_the_public_ports_that_it_holds(ingress):
         ("tcp", 25): 2525,
         ("udp", 53): 53,
     }
+
+
+def test_warnings_do_not_hide_why_nginx_rejects_a_configuration(tmp_path):
+    warned = "types { text/a x; text/b x; }\n" * 5
+    reason = Nginx(tmp_path)._rejection(f"events {{}} http {{ {warned} misspelt on; }}")
+    assert reason.startswith('unknown directive "misspelt"')
+
+
+def test_a_reload_gives_nginx_an_updated_library_and_closes_no_connection():
+    with Ingress() as ingress:
+        original = nginx.STREAM_MODULE
+        library = Path(shutil.copy(original, ingress.directory))
+        server = "http { access_log off; server { listen 80; return 404; } }"
+        config = f"load_module {library}; pid nginx.pid; error_log stderr; events {{}} {server}"
+        (ingress.directory / "nginx.conf").write_text(config)
+        ingress.network.call(subprocess.check_call, Nginx(ingress.directory)._command("nginx.conf"))
+        assert ingress.request("other.test")[0] == 404
+
+        def reload():
+            ingress.enter_context(contextlib.closing(Nginx(ingress.directory))).adopt()
+            return int((ingress.directory / "nginx.pid").read_text())
+
+        assert reload() == reload()
+        library.unlink()
+        shutil.copy(original, library)
+        with ingress.network.socket() as connection:
+            connection.connect(("127.0.0.1", 80))
+            connection.sendall(b"GET / HTTP/1.1\r\n")
+            assert ingress.request("other.test")[0] == 404
+            assert f"{library}\n" in Path(f"/proc/{reload()}/maps").read_text()
+            connection.sendall(b"Host: other.test\r\n\r\n")
+            assert connection.recv(1000).startswith(b"HTTP/1.1 404")

@@ -144,12 +144,12 @@ class Nginx:
         return self._master is not None and pidfds.wait_readable(self._master, 0)
 
     def adopt(self) -> None:
-        """Take over the nginx of a previous runner, and upgrade it if its executable was replaced."""
+        """Take over the nginx of a previous runner, and upgrade it if its executable or a library was replaced."""
         if (pid := self._read_pid()) is None:
             return
         self._master, self._config = pidfds.open_pidfd(pid), (self._directory / "nginx.conf").read_text()
         self._bound = _listeners_in(self._config)
-        if NGINX.exists() and not NGINX.samefile(f"/proc/{pid}/exe"):
+        if NGINX.exists() and _runs_replaced_code(pid):
             with locked_directory(self._directory):
                 self._upgrade(pid, self._master)
 
@@ -224,7 +224,13 @@ class Nginx:
         """Write next.conf, and return nginx's objection to it."""
         (self._directory / "next.conf").write_text(config)
         checked = subprocess.run([*self._command("next.conf"), "-tq"], capture_output=True, text=True)
-        return " ".join(checked.stderr.split())[:300] or "no reason given" if checked.returncode else None
+        if checked.returncode == 0:
+            return None
+        errors = re.findall(r"(?m)^[^\[\n]*\[emerg\] (?:\d+#\d+: )?(.*)", checked.stderr)  # warnings may come first
+        reason = " ".join((errors[0] if errors else checked.stderr).split())
+        if len(reason) > 400:
+            return f"{reason[:200]}...{reason[-200:]}"
+        return reason or "no reason given"
 
     def close(self) -> None:
         if self._master is not None and not self.has_exited:
@@ -295,6 +301,13 @@ class Nginx:
                 raise OSError(f"cannot make {path.name}: {made.stderr.decode(errors='replace')[-200:]}")
             write_whole(path, made.stdout, mode=0o600)
         return path.name
+
+
+def _runs_replaced_code(pid: int) -> bool:
+    """Return whether an update has replaced nginx, or a library that this process has loaded."""
+    if not NGINX.samefile(f"/proc/{pid}/exe"):
+        return True
+    return re.search(rb"(?m)\.so\b[^/\n]* \(deleted\)$", Path(f"/proc/{pid}/maps").read_bytes()) is not None
 
 
 def _accepting_workers(master: int | None) -> set[str]:
