@@ -9,8 +9,12 @@ so it imports only what the interpreter has loaded already; the alias table is r
 
 from __future__ import annotations
 
-import posix
 import sys
+
+if sys.platform == "win32":
+    sys.exit("manor does not run on Windows itself; run `wsl --install`, and install manor in WSL")
+
+import posix
 from _frozen_importlib_external import PathFinder, SourceFileLoader
 
 TYPE_CHECKING = False
