@@ -1,6 +1,6 @@
 /** A simulated cluster that produces the API's response types, for developing and testing the UI. */
 import type { Labels, Processes } from "../src/api/cantal.ts"
-import type { Decision, InstanceInfo, NodeInfo, Problem, RoleInfo, Status } from "../src/api/types.ts"
+import type { ActionResult, Decision, InstanceInfo, NodeInfo, Problem, RoleInfo, Status } from "../src/api/types.ts"
 import type { Action } from "../src/api/verwalter.ts"
 import { chance, wave } from "./metrics.ts"
 
@@ -54,6 +54,7 @@ export class World {
   readonly removed = new Set<string>()
   readonly manualCounts = new Map<string, number>() // by ROLE/DAEMON
   readonly actions: Action[] = []
+  hazards: string[] = [] // of any change of version
   placed: Placed[] = []
   unplaced: Record<string, Record<string, number>> = {} // role -> daemon -> count
   leader: string | null
@@ -320,7 +321,10 @@ export class World {
     return Object.fromEntries(this.nodes.map((name, index) => [name, describe(name, index)]))
   }
 
-  act(action: Action): { ok: boolean; message?: string; error?: string } {
+  act(action: Action & { accepted_hazards?: string[] }): ActionResult {
+    const accepted = action.accepted_hazards
+    if (accepted && this.hazards.some((hazard) => !accepted.includes(hazard)))
+      return { ok: false, error: this.hazards[0], hazards: this.hazards }
     this.actions.push(action)
     if (action.role === "_cluster" && "node" in action) {
       this.modes.set(action.node, action.action.replace("_node", ""))

@@ -107,8 +107,34 @@ test("a service is scaled, stopped and started, and the project is rolled back",
   await act(page, "Roll back to the release v1", "manor rollback -p shop v1")
   await row(page, "Releases", "v1").getByText("deploying").waitFor()
   await page.getByText("from v3 to v1: 0 new instances of web ready, 3 old left").waitFor()
-  assert.deepEqual(world.actions.at(-1), { role: "shop", action: "rollback", version: "v1", exact: true })
+  assert.deepEqual(world.actions.at(-1), {
+    role: "shop",
+    action: "rollback",
+    version: "v1",
+    exact: true,
+    accepted_hazards: [],
+  })
   assert.equal(await page.getByRole("table", { name: "Releases" }).getByRole("button").count(), 0)
+})
+
+test("a rollback to another volume shows the hazard and asks again", async (t) => {
+  const { page, world } = await visit(t, "/", PROJECT)
+  world.hazards = [
+    "`db` would start on the volume `old` at /data instead of the volume `data`, which has its current data; " +
+      "to keep using the data, deploy the earlier code with the current mounts",
+  ]
+  await page.getByRole("region", { name: "Projects" }).getByRole("link", { name: "shop", exact: true }).click()
+  await page.getByRole("button", { name: "Roll back to the release v1" }).click()
+  const dialog = page.getByRole("dialog")
+  const confirm = dialog.getByRole("button", { name: "Roll back" })
+  await confirm.click()
+  await dialog.getByRole("alert").getByText("which has its current data").waitFor()
+  assert.deepEqual([world.actions.length, await confirm.isDisabled()], [0, true])
+  await accessible(page)
+  await dialog.getByLabel("Roll back anyway").check()
+  await confirm.click()
+  await dialog.waitFor({ state: "detached" })
+  assert.equal(world.actions.length, 1)
 })
 
 test("failing requests and a crash loop are at the top of a project", async (t) => {

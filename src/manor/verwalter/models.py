@@ -501,6 +501,7 @@ class ActionResult(Ok, kw_only=True):
     message: str | UnsetType = UNSET
     error: str | UnsetType = UNSET
     volumes: list[str] | UnsetType = UNSET  # for `check_volume_move`: those that move together
+    hazards: list[str] | UnsetType = UNSET  # what it would do to volumes, if `accepted_hazards` lacks any of that
 
 
 class ActionQueued(Struct, kw_only=True):

@@ -65,6 +65,7 @@ export type ActionResult = {
   message?: string
   error?: string
   volumes?: Array<string>
+  hazards?: Array<string>
 }
 
 export type Allowances = {
@@ -319,6 +320,7 @@ export type HeldVolume = {
   used_percent?: number
   swapped?: string
   kept?: string
+  damage?: number
 }
 
 export type ImageSource = {

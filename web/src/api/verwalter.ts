@@ -56,8 +56,11 @@ export type Action =
   | { role: string; action: "scale"; daemon: string; count: number | "auto" }
   | { role: "_cluster"; action: NodeAction; node: string }
 
-/** Resolves once a scheduling round has handled the action. */
-export const act = (action: Action) => post<ActionResult>("/v1/action", action)
+/** Resolves once a scheduling round has handled the action. A change of version with other hazards is refused. */
+export function act(action: Action, acceptedHazards: string[] = []) {
+  const changesVersion = "version" in action || action.action === "revert"
+  return post<ActionResult>("/v1/action", changesVersion ? { ...action, accepted_hazards: acceptedHazards } : action)
+}
 
 export const login = (token: string) => post<Caller>("/v1/login", { token, per_port: true })
 export const whoami = () => poll("your permissions", "/v1/whoami", {}, 10_000)

@@ -5,6 +5,7 @@ import { refreshAll, useData } from "../api/polling.ts"
 import { act, status, whoami, type Action } from "../api/verwalter.ts"
 import { commandOf, forCluster, mayActOn } from "../lib/commands.ts"
 import { useProjects } from "./projects.tsx"
+import { Prose } from "./prose.tsx"
 
 type Confirmation = { action: Action; title: string; text: string; confirm: string; warning?: string; danger?: boolean }
 type Props = Confirmation & { children: ComponentChildren; primary?: boolean; label?: string; disabled?: boolean }
@@ -29,6 +30,9 @@ export function ActionButton({ children, primary, label, disabled, ...confirmati
 function Dialog({ action, title, text, confirm, warning, danger, close }: Confirmation & { close: () => void }) {
   const dialog = useRef<HTMLDialogElement>(null)
   const [{ busy, error }, setState] = useState<{ busy?: boolean; error?: string }>({})
+  const [hazards, setHazards] = useState<string[]>([])
+  const [accepted, setAccepted] = useState(false)
+  const hasHazards = hazards.length > 0
   const cluster = useData(status())?.cluster
   const projects = useProjects()
   const command = projects && commandOf(action, projects.has(action.role))
@@ -38,7 +42,12 @@ function Dialog({ action, title, text, confirm, warning, danger, close }: Confir
     event.preventDefault()
     setState({ busy: true })
     try {
-      const result = await act(action)
+      const result = await act(action, hazards)
+      if (result?.hazards && dialog.current !== null) {
+        setHazards(result.hazards)
+        setAccepted(false)
+        return setState({})
+      }
       if (result?.ok === false) throw new Error(result.error ?? "the scheduler refused")
       notice(result?.message ?? "The scheduler has received the action.")
       refreshAll()
@@ -67,13 +76,30 @@ function Dialog({ action, title, text, confirm, warning, danger, close }: Confir
             <Command line={command} />
           </div>
         )}
+        {hasHazards && (
+          <>
+            <div role="alert">
+              <p class="critical">
+                <strong>This changes which data the services see. Nothing has been done yet.</strong>
+              </p>
+              {hazards.map((hazard) => (
+                <p key={hazard}>
+                  <Prose text={hazard} />
+                </p>
+              ))}
+            </div>
+            <label class="check">
+              <input type="checkbox" checked={accepted} onChange={() => setAccepted(!accepted)} /> {confirm} anyway
+            </label>
+          </>
+        )}
         {error && (
           <p class="critical" role="alert">
             {error}
           </p>
         )}
         <div class="row">
-          <button class={danger ? "danger" : "main"} disabled={busy}>
+          <button class={danger || hasHazards ? "danger" : "main"} disabled={busy || (hasHazards && !accepted)}>
             {busy ? "Waiting for the scheduler …" : confirm}
           </button>
           <button type="button" autofocus onClick={dismiss}>

@@ -69,6 +69,7 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
     resources: Needs = Needs()
     named_volumes: tuple[str, ...] = ()  # that its container config mounts
     shipped_volumes: tuple[str, ...] = ()  # likewise, but they have no node until they are written to
+    volume_mounts: Any = None  # unparsed; see `volumes/mounts.py`
     exposed_ports: tuple[str, ...] = ()  # that its container config exposes, such as `5432/tcp`
     min_age_once: bool = False  # after one instance has reached `min-age`, the others count as soon as they are ready
     start_ahead: bool = False  # while new instances wait for `min-age`, further ones start, up to one for each node

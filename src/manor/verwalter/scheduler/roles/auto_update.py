@@ -6,10 +6,11 @@ from collections.abc import Mapping
 
 import msgspec
 
-from manor.verwalter.scheduler.roles import jobs, slots
+from manor.verwalter.scheduler.roles import jobs, rollback, slots
 from manor.verwalter.scheduler.roles.declaration import Pin
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Slot
+from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, is_earlier
 
 
 def follow_policy(this: RoleRound) -> None:
@@ -73,6 +74,17 @@ def _begin_when_idle(this: RoleRound, version: str, why: str, *, auto: bool) -> 
         this.say(f"update {state.version} -> {version} ({why})")
         state.failed.pop(version, None)
         slots.begin(this, version, auto=auto)
+        if auto:
+            _pause_hazardous_rollback(this, version)
+
+
+def _pause_hazardous_rollback(this: RoleRound, version: str) -> None:
+    """Pause an update that has just begun, if a lowered pin or a deleted release would take data from a service."""
+    if this.state.update is None or not is_earlier(this, version):
+        return
+    if hazards := hazards_of_change(this, version):
+        remedy = f"`verwalter-ctl update {this.name} resume` continues anyway, and `revert` keeps {this.state.version}"
+        rollback.pause_update(this, f"{hazards[0].consequence}; {remedy}")
 
 
 def _is_migrating(this: RoleRound) -> bool:

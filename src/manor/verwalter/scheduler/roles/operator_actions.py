@@ -15,6 +15,7 @@ from manor.verwalter.scheduler.roles import backups, jobs, rollback, slots
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import ClusterState, Failure, Mode, Override, RoleState, Update
+from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_action
 from manor.verwalter.scheduler.versions import version_key
 
 Action = Mapping[str, Any]
@@ -22,6 +23,14 @@ Action = Mapping[str, Any]
 
 class ActionRefused(Exception):
     """Produces the response `{"ok": false, "error": …}`. No state has changed."""
+
+
+class HazardsNotAccepted(ActionRefused):
+    """Adds `hazards` to the response. The client may repeat the action with them as `accepted_hazards`."""
+
+    def __init__(self, hazards: list[str]) -> None:
+        super().__init__(hazards[0])
+        self.hazards = hazards
 
 
 def apply(this: RoleRound, action: Action) -> str:
@@ -33,7 +42,18 @@ def apply(this: RoleRound, action: Action) -> str:
     for key in ("daemon", "version", "command", "node"):
         if not isinstance(action.get(key, ""), str | None):
             raise ActionRefused(f"`{key}` has to be a string")
+    if "accepted_hazards" in action:  # a client without it has checked for itself, or cannot ask its user
+        _require_accepted_hazards(this, action)
     return handler(this, action)
+
+
+def _require_accepted_hazards(this: RoleRound, action: Action) -> None:
+    accepted = action["accepted_hazards"]
+    if not isinstance(accepted, list):
+        raise ActionRefused("`accepted_hazards` has to be a list: empty, or the `hazards` of an earlier response")
+    hazards = [hazard.message for hazard in hazards_of_action(this, action, rollback.rollback_target(this))]
+    if any(hazard not in accepted for hazard in hazards):
+        raise HazardsNotAccepted(hazards)
 
 
 def _start_update(this: RoleRound, action: Action) -> str:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from manor.verwalter.scheduler.roles import jobs, slots
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Failure
+from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, hazards_of_revert
 
 
 def rollback_target(this: RoleRound) -> str | None:
@@ -49,10 +50,13 @@ def roll_back_to(this: RoleRound, version: str, failure: Failure | None = None) 
 
     Without `failure`, an operator asked for it.
     """
-    linked = [one for one in this.partners if one.state.version == this.state.version and one.state.update is None]
-    for role in [this, *linked]:
-        if can_return_to(role, version):
-            _return_to(role, version, failure)
+    for role in _returning_roles(this, version):
+        _return_to(role, version, failure)
+
+
+def _returning_roles(this: RoleRound, version: str) -> list[RoleRound]:
+    linked = [role for role in this.partners if role.state.version == this.state.version and role.state.update is None]
+    return [role for role in [this, *linked] if can_return_to(role, version)]
 
 
 def _return_to(this: RoleRound, version: str, failure: Failure | None = None) -> None:
@@ -83,13 +87,45 @@ def pause_update(this: RoleRound, why: str) -> None:
 
 
 def revert_update(this: RoleRound, why: str | None, entries: Sequence[str] = ()) -> None:
-    """Undo the running update, and those of the role's partners. `why` is None if an operator asked for it."""
-    version = this.incoming_version
+    """Undo the running update, and those of the role's partners. `why` is None if an operator asked for it.
+
+    Only an operator may take data away from a service, so otherwise such an update is paused instead.
+    """
+    obstacle = None if why is None else volume_obstacle(this, this.state.version)
+    if obstacle is not None:
+        pause_update(this, f"{why}; it is not rolled back, because {obstacle}; {_describe_choices(this)}")
+        return
+    partners = _updating_partners(this)
     _revert(this, why, entries)
+    for partner in partners:
+        _revert(partner, None if why is None else f"{this.name} failed: {why}", ())
+
+
+def _describe_choices(this: RoleRound) -> str:
+    update = this.state.update
+    assert update is not None
+    undo = f"verwalter-ctl update {this.name} revert" if update.rollback else f"manor rollback -p {this.name}"
+    keep = f"verwalter-ctl update {this.name} force {this.incoming_version}"
+    return f"`{undo}` rolls back anyway; to deploy a fix instead, first run `{keep}`"
+
+
+def volume_obstacle(this: RoleRound, version: str) -> str | None:
+    """Return what a rollback would do to data: that of the running update, or without one, that to `version`."""
+    if this.state.update is not None:
+        hazards = [hazard for role in [this, *_updating_partners(this)] for hazard in hazards_of_revert(role)]
+    else:
+        hazards = [hazard for role in _returning_roles(this, version) for hazard in hazards_of_change(role, version)]
+    return hazards[0].consequence if hazards else None
+
+
+def _updating_partners(this: RoleRound) -> list[RoleRound]:
+    version = this.incoming_version
+    partners = []
     for partner in this.partners if version is not None else ():
         theirs = partner.incoming_version
         if theirs is not None and (theirs == version or theirs != partner.state.version):
-            _revert(partner, None if why is None else f"{this.name} failed: {why}", ())
+            partners.append(partner)
+    return partners
 
 
 def _revert(this: RoleRound, why: str | None, entries: Sequence[str]) -> None:

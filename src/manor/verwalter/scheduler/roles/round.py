@@ -277,6 +277,8 @@ class _Round:
             with self.isolated(name) if isinstance(name, str) and name in self.rounds else contextlib.nullcontext():
                 try:
                     self.answers[key] = self._respond(given[key])
+                except operator_actions.HazardsNotAccepted as refused:
+                    self.answers[key].update(error=str(refused), hazards=refused.hazards)
                 except ActionRefused as refused:
                     self.answers[key]["error"] = str(refused)
 

@@ -84,6 +84,7 @@ class Update(_State, kw_only=True):
     auto: bool = False
     rollback: bool = False  # it leads to the previous version, at the request of an operator or a watch
     names_in_use: bool = False  # a node still has failing instances of an earlier release under the new entry names
+    served: list[str] = []  # the target's changed daemons that have been ready on a volume
 
     @property
     def growing(self) -> str:

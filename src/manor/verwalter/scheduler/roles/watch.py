@@ -17,6 +17,7 @@ from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 from manor.verwalter.scheduler.roles.starts import reported_instances
 from manor.verwalter.scheduler.roles.state import Baseline, Fallback, Update, Watch
+from manor.verwalter.scheduler.roles.volume_hazards import record_served
 from manor.verwalter.scheduler.roles.watch_judge import conclude, gather_evidence
 from manor.verwalter.scheduler.roles.watch_pauses import down_daemons, interrupt, reachable_roles
 from manor.verwalter.scheduler.roles.watch_queries import SAMPLE_MS
@@ -31,6 +32,8 @@ def follow_updates(this: RoleRound, roles: Iterable[RoleRound]) -> None:
     """Bring the watch in line with what has happened to the role's versions. Idempotent."""
     state = this.state
     update = state.update
+    if update is not None and this.incoming_version is not None:
+        record_served(this, update)
     if update is not None and this.incoming_version is not None and not update.rollback:
         is_watched = state.watch is not None and state.watch.verdict.since == update.started_ts
         if not is_watched and update.switched_ts is None:

@@ -177,6 +177,8 @@ def _obstacle(this: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
         return "its watch is set to `alert`"
     if this.state.update is None and not rollback.can_return_to(this, fallback.version):
         return f"the nodes no longer keep {fallback.version}"
+    if obstacle := rollback.volume_obstacle(this, fallback.version):
+        return obstacle
     if watch.settings.action == "rollback":
         return None
     if this.role.update.on_failure == "pause":

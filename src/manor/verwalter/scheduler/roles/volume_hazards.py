@@ -1,0 +1,98 @@
+"""Apply `volumes/hazards.py` to the changes of version that the scheduler or the web UI starts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from manor.delivery.releases import MOUNTS_KEY
+from manor.verwalter.scheduler.roles import slots
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Update
+from manor.verwalter.scheduler.versions import Version, version_key
+from manor.volumes.hazards import HazardKind, VolumeHazard, find_hazards
+
+_SERVED_AFTER_MS: Final = 3_000  # without a health check, even an instance that crashes at its start is briefly ready
+
+
+def is_earlier(this: RoleRound, version: str) -> bool:
+    """Return whether a change to the version would be a rollback."""
+    return version in slots.history(this) or version_key(version) < version_key(this.state.version)
+
+
+def hazards_of_change(this: RoleRound, version: str) -> list[VolumeHazard]:
+    """Return the hazards of going from the current version to another."""
+    current = _metadata(this, this.state.version)
+    wanted = _metadata(this, version)
+    return find_hazards(this.sandbox or "", current, wanted, _existing(this), is_rollback=is_earlier(this, version))
+
+
+def hazards_of_revert(this: RoleRound) -> list[VolumeHazard]:
+    """Return the hazards of undoing the running update.
+
+    Only a daemon that has served has new data. One that the update adds may be removed again, which keeps its volume:
+    a new cache must not keep a broken site from being rolled back.
+    """
+    update = this.state.update
+    if update is None or update.backward or not update.served:
+        return []
+    source = this.state.slots[update.source]
+    target = this.state.slots[update.target]
+
+    def has_new_data(hazard: VolumeHazard) -> bool:
+        if hazard.kind is HazardKind.DELETED or hazard.service not in update.served:
+            return False
+        is_added = hazard.kind is HazardKind.UNMOUNTED and hazard.service not in source.daemons
+        return not is_added
+
+    current = _metadata(this, target.version)
+    wanted = _metadata(this, source.version)
+    hazards = find_hazards(this.sandbox or "", current, wanted, _existing(this), is_rollback=True)
+    return list(filter(has_new_data, hazards))
+
+
+def hazards_of_action(this: RoleRound, action: Mapping[str, Any], rollback_target: str | None) -> list[VolumeHazard]:
+    """Return the hazards of an operator's action, also for the linked roles that would go along."""
+    name = action.get("action")
+    if name not in ("start_update", "force_version", "rollback", "revert"):
+        return []
+    version = action.get("version") or rollback_target
+    update = this.state.update
+    roles = [this, *this.partners]
+    if update is not None and (name == "revert" or version == this.state.slots[update.source].version):
+        return [hazard for role in roles for hazard in hazards_of_revert(role)]
+    if not isinstance(version, str):
+        return []
+    return [hazard for role in roles if version in role.versions.usable for hazard in hazards_of_change(role, version)]
+
+
+def record_served(this: RoleRound, update: Update) -> None:
+    """Note which new daemons have served. By the time that the update fails, they may be down."""
+    for daemon in this.changed_daemons(update.target):
+        setup = this.state.slots[update.target].daemons[daemon]
+        if daemon in update.served or not (setup.volumes or setup.shipped_volumes):
+            continue
+        hosts = this.placed(daemon, update.target)
+        if this.ready(daemon, update.target, hosts, age_ms=_SERVED_AFTER_MS):
+            update.served = [*update.served, daemon]
+
+
+def _metadata(this: RoleRound, version: str) -> dict[str, Any]:
+    """Return the part of a release that concerns volumes, including those that only the role declares."""
+    slot = this.new_slot(version)
+    release = this.versions.usable.get(version) or Version()
+    processes = release.commands | release.daemons
+    services = {}
+    for name, setup in (slot.commands | slot.daemons).items():
+        services[name] = {"named_volumes": setup.volumes, "shipped_volumes": setup.shipped_volumes}
+        if name in processes:
+            services[name][MOUNTS_KEY] = processes[name].volume_mounts
+    return {"daemons": services}
+
+
+def _existing(this: RoleRound) -> set[str]:
+    prefix = f"{this.sandbox}/"
+    names = {key.removeprefix(prefix) for key, pin in this.pins.items() if key.startswith(prefix) and pin.has_existed}
+    for node in this.nodes.values():
+        names.update(node.sandboxes.get(this.sandbox or "", {}).get("volumes") or ())
+    return names

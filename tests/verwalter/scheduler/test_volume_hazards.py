@@ -1,0 +1,118 @@
+"""The scheduler does not take data away from a service unless an operator has agreed."""
+
+import copy
+
+import pytest
+
+from manor.verwalter.scheduler.simulation import NewVersion
+from tests.verwalter.scheduler.simulated_cluster import answer_to
+from tests.verwalter.scheduler.test_watch import HALF, problems, report
+from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
+
+OUTDATED = "`db` would start on the volume `old` at /data instead of the volume `new`, which has its current data"
+
+
+def mounting(volume, image="db.v2", path="/data"):
+    return {"image": image, "named_volumes": [volume], "volume_mounts": {path: {"volume": volume}}}
+
+
+@pytest.fixture
+def shop():
+    first = copy.deepcopy(FIRST)
+    first["daemons"]["db"] = mounting("old", "db.v1")
+    first["role"]["update"] = {"up-timeout": "30s"}
+    shop = WatchedProject(first)
+    shop.play._versions["broken"] = NewVersion(role="shop", name="", like="", broken=True)
+
+    def report_volumes(document):
+        pins = shop.play.schedule["state"]["_cluster"]["volumes"]
+        for host, node in document["nodes"].items():
+            own = [key.removeprefix("shop/") for key, pin in pins.items() if pin["host"] == host]
+            node["report"]["sandboxes"]["shop"]["volumes"] = own
+
+    shop.edit = report_volumes
+    return shop
+
+
+def deploy(shop, daemons, **keys):
+    shop.deploy("v2", daemons=shop.play.runtime["shop"]["v1"]["daemons"] | daemons, **keys)
+    return shop.run(120)
+
+
+def databases(shop):
+    instances = (item for machine in shop.play.machines.values() for item in machine.instances.items())
+    return [instance.image for name, instance in instances if name.startswith("shop/db")]
+
+
+@pytest.mark.parametrize("update", [{}, {"on-failure": "pause", "pause-limit": "20s"}])
+def test_a_failed_update_is_paused_once_a_service_has_served_on_another_volume(shop, update):
+    deploy(shop, {"db": mounting("new"), "web": {"image": "broken"}}, role={"update": {"up-timeout": "30s"} | update})
+    assert f"it is not rolled back, because {OUTDATED}" in shop.state.update.reason
+    assert databases(shop) == ["db.v2"]
+    assert "update_stuck" in problems(shop)
+    assert OUTDATED in answer_to(shop.play, role="shop", action="rollback", accepted_hazards=[])["error"]
+    shop.act("rollback")
+    assert (shop.run(60), databases(shop)) == ("v1", ["db.v1"])
+
+
+def test_a_fix_can_follow_on_the_new_mounts(shop):
+    deploy(shop, {"db": mounting("old", path="/moved"), "web": {"image": "broken"}})
+    assert "`verwalter-ctl update shop force v2`" in shop.state.update.reason
+    shop.act("force_version", version="v2")
+    shop.deploy("v3", "web")
+    assert (shop.run(60), databases(shop)) == ("v3", ["db.v2"])
+
+
+def test_a_service_that_has_served_and_then_failed_keeps_its_volume(shop):
+    shop.deploy("v2", daemons=FIRST["daemons"] | {"db": mounting("new"), "web": {"image": "broken"}})
+    shop.run(25)
+    report_volumes = shop.edit
+
+    def fail(document):
+        report_volumes(document)
+        report(document, "shop/db", "failed")
+
+    shop.edit = fail
+    shop.run(5)
+    assert OUTDATED in shop.state.update.reason
+
+
+@pytest.mark.parametrize(
+    "daemons",
+    [
+        {"db": mounting("new", "broken")},
+        {"db": mounting("old"), "web": {"image": "broken"}},
+        {"cache": mounting("new", "cache"), "web": {"image": "broken"}},
+    ],
+    ids=["never served", "same volume", "added service"],
+)
+def test_other_failed_updates_are_rolled_back(shop, daemons):
+    assert (deploy(shop, daemons), shop.state.update, databases(shop)) == ("v1", None, ["db.v1"])
+
+
+@pytest.mark.parametrize(("volume", "version", "kept_because"), [("new", "v2", OUTDATED), ("old", "v1", None)])
+def test_a_watch_alerts_instead_of_returning_to_an_outdated_volume(shop, volume, version, kept_because):
+    deploy(shop, {"db": mounting(volume), "web": {"image": "web.v2"}}, update_watch={"action": "rollback"})
+    shop.failing = HALF
+    assert (shop.run(120), shop.verdict.kept_because) == (version, kept_because)
+
+
+def test_an_automatic_update_to_an_earlier_release_waits_for_an_operator(shop):
+    deploy(shop, {"db": mounting("new")})
+    shop.act("auto_update", on=True)
+    del shop.play.runtime["shop"]["v2"]
+    assert (shop.run(60), databases(shop)) == ("v2", ["db.v2"])
+    assert "would start on the volume `old`" in shop.state.update.reason
+    shop.act("resume")
+    assert (shop.run(60), databases(shop)) == ("v1", ["db.v1"])
+
+
+@pytest.mark.parametrize("action", ["rollback", "start_update", "force_version"])
+def test_a_client_that_can_ask_must_accept_the_hazards(shop, action):
+    deploy(shop, {"db": mounting("new")})
+    for accepted in (True, [], ["another hazard"]):
+        refusal = answer_to(shop.play, role="shop", action=action, version="v1", accepted_hazards=accepted)
+        assert (refusal["ok"], shop.state.version, shop.state.update) == (False, "v2", None)
+    assert [hazard.partition(";")[0] for hazard in refusal["hazards"]] == [OUTDATED]
+    shop.act(action, version="v1", accepted_hazards=refusal["hazards"])
+    assert shop.run(60) == "v1"
