@@ -49,8 +49,7 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
     web = first.metadata["daemons"]["web"]
     assets, kept = web["named_volumes"]
     assert assets == "assets" and len(web["shipped_volumes"]) == 1
-    writable, notice = sorted(review_volumes(spec, first, {}, ()))
-    assert "/pages is writable" in writable
+    (notice,) = review_volumes(spec, first, {}, ())
     assert f"/var/lib/app is kept in the volume `{kept}`" in notice and "keep-image-volumes: false" in notice
 
     spec, checked_out_again = build(b"old", 2000)

@@ -22,15 +22,22 @@ from tests.compose.test_compiler import Compiled, directory  # noqa: F401 (a fix
 def project(tmp_path):
     """Returns a function that writes files, and compiles services that are given by their mounts."""
 
-    def compile_mounts(services, files=(), at=tmp_path, **target):
+    def compile_mounts(services, files=(), at=tmp_path, extension="{}", **target):
         for name in files:
             (at / name).parent.mkdir(parents=True, exist_ok=True)
             (at / name).write_text(files[name] if isinstance(files, dict) else "text")
         at.mkdir(parents=True, exist_ok=True)
         lines = (f"  {name}: {{image: x, volumes: {mounts}}}\n" for name, mounts in services.items())
-        return Compiled(at, "services:\n" + "".join(lines), **target)
+        return Compiled(at, "services:\n" + "".join(lines) + f"x-manor: {extension}\n", **target)
 
     return compile_mounts
+
+
+def after(compiled, is_written=True):
+    """Return what the compiler knows about a cluster that runs this."""
+    volumes = list(compiled.native.volumes)
+    existing = [name for name in volumes if is_written or "ship" not in compiled.native.volumes[name]]
+    return {"volumes": existing, "mounted_volumes": volumes, "mounts": compiled.native.sources.records()}
 
 
 def shipped(compiled, service):
@@ -123,12 +130,12 @@ def test_the_journal_of_a_local_sqlite_database_is_not_shipped(project):
 
 @pytest.mark.parametrize("change", ["rm -r data", "rm data/*; touch data/.gitkeep", "echo data > .gitignore"])
 def test_a_written_volume_gets_no_more_updates_once_its_directory_is_local_data(project, change):
-    """An update from an empty directory would delete every file that the service has not changed."""
     services = {"db": ["./data:/data"]}
-    first = project(services, ["data/table"]).config("db").volumes["/data"]
-    assert project(services, volumes=[first.name]).config("db").volumes["/data"] == first
+    deployed = project(services, ["data/table"])
+    first = deployed.config("db").volumes["/data"]
+    assert project(services, **after(deployed)).config("db").volumes["/data"] == first
     subprocess.run(["sh", "-ec", f"git init -q; {change}"], check=True)
-    compiled = project(services, volumes=[first.name])
+    compiled = project(services, **after(deployed))
     volume = compiled.config("db").volumes["/data"]
     assert (volume.name, volume.ship, shipped(compiled, "db")) == (first.name, None, set())
 

@@ -11,6 +11,7 @@ from typing import IO, Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.delivery.project_section import MountRecord
 from manor.verwalter.backup_status import BackupFailure, FailureCause
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Setup
@@ -54,6 +55,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     volume_id: str = ""  # this and the generation are those of the volume's pin; older releases record neither
     generation: int = 0
     size: int | None = None  # in bytes: of the volume on disk, or of a stored file
+    mount: MountRecord | None = None  # that of its pin
     stale: bool = False  # set by `history.trace`
 
     def apply_owner(self, directory: Path) -> None:

@@ -15,12 +15,14 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import IO, Final
+from urllib.parse import quote, unquote
 
 import msgspec
 
 from manor.backup import history
 from manor.backup.config import S3_KEYS, TRANSFER_WITHIN_S, Repository, sftp_destination
 from manor.backup.model import BackupFailed, Snapshot
+from manor.delivery.project_section import MountRecord
 from manor.kernel.process import set_parent_death_signal
 from manor.verwalter.backup_status import FailureCause
 from manor.volumes.pin import VolumePin
@@ -130,6 +132,8 @@ def tags_of(snapshot: Snapshot) -> list[str]:
     tags += [f"volume-id={snapshot.volume_id}", f"generation={snapshot.generation}"]
     if snapshot.size is not None:
         tags.append(f"size={snapshot.size}")
+    if snapshot.mount is not None:
+        tags.append(f"mount={quote(msgspec.json.encode(snapshot.mount))}")  # a comma would separate tags
     return [*tags, "restored"] if snapshot.restored else tags
 
 
@@ -156,7 +160,15 @@ def _snapshot_of(listed: _Listed) -> Snapshot:
         volume_id=tags.get("volume-id", ""),
         generation=int(tags.get("generation", 0)),
         size=int(tags["size"]) if "size" in tags else None,
+        mount=_mount_of(tags.get("mount", "")),
     )
+
+
+def _mount_of(tag: str) -> MountRecord | None:
+    try:
+        return msgspec.json.decode(unquote(tag), type=MountRecord)
+    except msgspec.DecodeError:  # the backup is usable without it
+        return None
 
 
 class Restic:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from manor.backup import history
 from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time, short_id
 from manor.backup.model import STORED, Snapshot
+from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
 from manor.config.errors import ManorError
+from manor.delivery.project_section import MountRecord
 from manor.verwalter.ctl.tables import span_ms
 from manor.verwalter.projects.volumes import Inventory
 from manor.volumes.pin import State, VolumePin
@@ -49,6 +51,7 @@ class ClusterFacts:
     excluded: Collection[str] = ()
     draining: Collection[str] = ()  # or in maintenance
     move_sources: Mapping[str, str] = field(default_factory=dict)  # volume -> the source of its unfinished move
+    mounts: Sequence[MountRecord] = ()  # of the running release of the project that is restored into
 
     def condition(self, key: str) -> _Condition:
         if key not in self.pins:
@@ -82,6 +85,7 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
     live_nodes = facts.inventory.live_nodes
     if request.node is not None and request.node not in live_nodes:
         raise ManorError(f"`{request.node}` is not a live node; choose one of {', '.join(sorted(live_nodes))}")
+    request, facts = _with_present_names(request, facts)
     snapshots = _matching_snapshots(request, facts)
     sources = {snapshot.volume for snapshot in snapshots}
     if request.snapshot is None:
@@ -99,6 +103,8 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
         raise NoBackup(f"no backup of `{request.name}` matches")
     for key, node in sorted(_place(chosen, request, facts).items()):
         snapshot = chosen[key]
+        if snapshot is not None:
+            require_same_layout(snapshot, key.partition("/")[0], facts.mounts)
         plan.steps.append(RestoreStep(volume=key, node=node, snapshot=snapshot, replaces=facts.condition(key)))
         if snapshot is not None and snapshot.volume != key and snapshot.method not in _WITHOUT_ACCOUNTS:
             source = snapshot.volume.partition("/")[0]
@@ -106,6 +112,25 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
     if request.at is not None and (warning := _split_run(list(filter(None, chosen.values())), snapshots)):
         plan.warnings.append(warning)
     return plan
+
+
+def _with_present_names(request: RestoreRequest, facts: ClusterFacts) -> tuple[RestoreRequest, ClusterFacts]:
+    """Return the request and the backups with the volume names that the target project has for its paths."""
+    project = request.name.partition("/")[0]
+    target = request.into or project
+    snapshots = [snapshot for snapshot in facts.snapshots if is_selected(snapshot.volume, project)]
+    used = {key.partition("/")[2] for key in (*facts.pins, *facts.inventory.unwritten) if is_selected(key, target)}
+    pins = dict(facts.pins)
+    for old_name, new_name in find_renames(snapshots, facts.mounts, used).items():
+        old_key = f"{project}/{old_name}"
+        new_key = f"{project}/{new_name}"
+        if request.name == old_key:
+            request = replace(request, name=new_key)
+            snapshots = [snapshot for snapshot in snapshots if snapshot.volume == old_key]
+        snapshots = rename_snapshots(snapshots, old_key, new_key)
+        if old_key in pins:  # of the project that is copied: it tells which backups are stale
+            pins.setdefault(new_key, pins[old_key])
+    return request, replace(facts, snapshots=snapshots, pins=pins)
 
 
 def _split_run(chosen: Sequence[Snapshot], snapshots: Sequence[Snapshot]) -> str | None:

@@ -74,6 +74,7 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
         restored=status.restored or (pin is not None and pin.restored),
         volume_id="" if pin is None else pin.id,
         generation=0 if pin is None else pin.generation,
+        mount=None if pin is None else pin.mount,
         size=Volume(target.path).size(),
     )
     words = ["backup", "--json", "--quiet", f"--host={node.name}", f"--tag={','.join(tags_of(snapshot))}"]

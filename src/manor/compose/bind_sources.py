@@ -1,5 +1,8 @@
 """Decide what each path that a project mounts becomes on a cluster, where the deploying machine's files are absent.
 
+A path is files or data: as `x-manor` says, or else as the cluster has recorded, or else by a guess from the project.
+Its volume has the same name either way.
+
 The decision is per path, not per mount, so all services that mount a path share its files. Where paths overlap, the
 inner one is a part of the outer one's volume, or else is mounted inside it as well.
 """
@@ -7,22 +10,25 @@ inner one is a part of the outer one's volume, or else is mounted inside it as w
 from __future__ import annotations
 
 import enum
-import hashlib
 import os
 import re
-import shutil
-import subprocess
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from manor.compose.parser.model import Project
+from manor.compose.git_files import is_ignored
+from manor.compose.mount_history import MountHistory
+from manor.compose.mount_options import declared_kinds
+from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.service import Target
 from manor.compose.source_trees import image_has_files
 from manor.compose.spec import Mount
+from manor.delivery.project_section import DATA, FILES, MountRecord
 from manor.verwalter.allowances import Allowances
+from manor.volumes.path_volumes import volume_for as volume_for
+from manor.volumes.path_volumes import volume_names
 
 PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore"})
 SECRET_NAME: Final = re.compile(r"(^|\.)env($|\.)|\.(key|pem)$")
@@ -56,21 +62,24 @@ class Source:
     path: Path
     key: str
     kind: Kind
+    name: str = ""  # of its volume, if that is not the one of a new directory
+    is_file: bool = False
 
     @property
     def volume(self) -> str:
-        return volume_for(self.key, shipped=self.kind is Kind.SHIPPED)
+        return self.name or volume_names(self.key)[0]
 
     @property
     def is_volume(self) -> bool:
         return self.kind in (Kind.SHIPPED, Kind.DATA)
 
+    @property
+    def files_or_data(self) -> str:
+        return DATA if self.kind is Kind.DATA else FILES
 
-def volume_for(key: str, *, shipped: bool = False) -> str:
-    """The digest keeps `./a/b`, `./a-b` and a declared volume `a-b` apart."""
-    words = "-".join(re.findall("[A-Za-z0-9]+", key))[:50] or ("project" if shipped else "data")
-    digest = hashlib.sha256(os.fsencode(f"{key}\0shipped" if shipped else key))
-    return f"{words}-{digest.hexdigest()[:6]}"
+
+def _storable(path: str) -> str:
+    return os.fsencode(path).decode(errors="backslashreplace")
 
 
 def _is_missing_file(path: Path) -> bool:
@@ -84,12 +93,30 @@ def _is_database(directory: Path, names: set[str]) -> bool:
     return any(map(_DATABASE_FILE.fullmatch, names)) or (has_one_entry and any(nested))
 
 
+def _sign_of_data(root: Path, path: Path) -> str | None:
+    try:
+        names = set(os.listdir(path))
+        if names <= PLACEHOLDERS:
+            return "it is empty"
+        if _is_database(path, names):
+            return "it holds a database"
+    except NotADirectoryError:
+        return None
+    except FileNotFoundError:
+        return "it is missing"
+    except OSError:
+        return "it is unreadable"
+    return "git ignores it" if is_ignored(root, path) else None
+
+
 class BindSources:
     """The sources of a project's bind mounts. `root` is the directory whose files can be shipped."""
 
-    def __init__(self, project: Project, target: Target, root: Path) -> None:
+    def __init__(self, project: Project, target: Target, root: Path, diagnostics: Diagnostics | None = None) -> None:
         self._project, self._target, self._root = project, target, root
-        self._existing = frozenset(target.volumes or ())
+        self._history = MountHistory(target)
+        self._declared = declared_kinds(project, root, diagnostics or Diagnostics())
+        self._signs_of_data: dict[Path, str | None] = {}
         self.mounts = [
             (service, mount)
             for service in project.spec.services.values()
@@ -103,19 +130,69 @@ class BindSources:
     def owner(self, source: Source) -> Source:
         """The source that holds this one's files: itself, or the volume of which it is a part."""
         outer = self.volume_around(source)
-        if outer is None or (source.is_volume and source.volume in self._existing) or not self._joins(source, outer):
+        if (
+            outer is None
+            or (source.is_volume and self._history.exists(source.volume))
+            or not self._joins(source, outer)
+        ):
             return source
         return self.owner(outer)
 
+    def records(self) -> list[MountRecord]:
+        """Return the decisions, as a release stores them."""
+        owners = {source: self.owner(source) for source in self._sources.values()}
+        absolute = {
+            Path(mount.source): os.path.normpath(mount.written)
+            for _, mount in self.mounts
+            if mount.written.startswith(("/", "~"))
+        }
+        records = []
+        for source in dict.fromkeys(owners.values()):
+            if source.kind is Kind.HOST:
+                continue
+            parts = [part for part, owner in owners.items() if owner == source and part != source]
+            written = absolute.get(source.path, "")
+            record = MountRecord(
+                path=_storable(source.key),
+                kind=source.files_or_data,
+                volume=source.volume if source.is_volume else "",
+                is_file=source.is_file,
+                parts={_storable(part.key): part.files_or_data for part in parts},
+                absolute="" if written == source.key else _storable(written),
+            )
+            records.append(record)
+        return records
+
+    def is_declared(self, source: Source) -> bool:
+        return source.path in self._declared
+
+    def is_guessed(self, source: Source) -> bool:
+        """Return whether this deployment is the one that guesses a source's kind."""
+        if source.is_volume:
+            return not self.is_declared(source) and not self._history.knows(source.volume)
+        return all(record.path != source.key for record in self._target.mounts)
+
     def is_no_longer_shipped(self, source: Source) -> bool:
-        """Whether a volume that was written to has lost its local files. An update would delete the unchanged ones."""
-        return source.kind is Kind.SHIPPED and self._holds_data(source.path) and not _is_missing_file(source.path)
+        """Return whether this checkout has no files for a volume that was written to, which then stays as it is."""
+        if source.kind is not Kind.SHIPPED or not self._history.exists(source.volume):
+            return False
+        if source.is_file:
+            return not os.path.exists(source.path) and self._history.has_file(source.key)
+        if self.is_declared(source):
+            return not os.path.exists(source.path)
+        return self.sign_of_data(source.path) is not None
+
+    def sign_of_data(self, path: Path) -> str | None:
+        """Return why a project directory looks like data, or None if it looks like files."""
+        if path not in self._signs_of_data:
+            self._signs_of_data[path] = _sign_of_data(self._root, path)
+        return self._signs_of_data[path]
 
     def unshipped_file(self, source: Source) -> Path | None:
         """A local file in a project directory whose volume gets no files. Other mounts and databases do not count."""
         owner = self.owner(source)
         is_shipped = owner.kind is not Kind.DATA and not self.is_no_longer_shipped(owner)
-        if is_shipped or not source.path.is_relative_to(self._root):
+        if is_shipped or self._declared.get(owner.path) == DATA or not source.path.is_relative_to(self._root):
             return None
         if os.path.isfile(source.path):
             return source.path
@@ -151,25 +228,36 @@ class BindSources:
             return not self._must_be_on_host(inner.path, inner.key) and not inner.path.is_relative_to(self._root)
         if inner.kind is Kind.SECRET or (is_file and inner.kind is Kind.CONTENT):
             return False
+        if outer.kind is Kind.DATA and self._declared.get(inner.path) == FILES:
+            return False
+        if self._history.kind_of_part(inner.key, outer.volume) is not None and not is_file:
+            return True
         if outer.kind is Kind.DATA:
-            return inner.kind is Kind.DATA or self._holds_data(inner.path)
-        if outer.volume in self._existing:  # the service may have written there
+            return inner.kind is Kind.DATA or (inner.kind is Kind.CONTENT and self.sign_of_data(inner.path) is not None)
+        if self._history.exists(outer.volume):  # the service may have written there
             return True
         return inner.kind is not Kind.DATA and os.path.exists(inner.path)
 
     @cached_property
     def _sources(self) -> dict[Path, Source]:
         written = {mount.source for _, mount in self.mounts if not mount.read_only}
-        sources = {}
+        sources: dict[Path, Source] = {}
         for _, mount in sorted(self.mounts, key=lambda pair: (pair[1].source, pair[1].written)):
-            path, key = Path(mount.source), self._key(mount)
-            sources[path] = Source(path, key, self._kind(path, key, is_written=mount.source in written))
+            path = Path(mount.source)
+            key = self._key(mount)
+            for former in self._volumes_formerly_around(path, key):
+                sources.setdefault(former.path, former)
+            around = [sources[parent] for parent in path.parents if parent in sources]
+            sources[path] = self._decide(path, key, around, is_written=mount.source in written)
         self._add_unwritten_data(sources)
-        for source in list(sources.values()):  # data stays in its volume when the mount of the whole is removed
-            for path, outer in zip(source.path.parents, map(str, PurePosixPath(source.key).parents), strict=False):
-                if volume_for(outer) in self._existing:
-                    sources.setdefault(path, Source(path, outer, Kind.DATA))
         return sources
+
+    def _volumes_formerly_around(self, path: Path, key: str) -> Iterator[Source]:
+        """Yield the data volumes above a path: data stays in its volume when the mount of the whole is removed."""
+        for parent, outer in zip(path.parents, map(str, PurePosixPath(key).parents), strict=False):
+            record = self._history.find(outer)
+            if record is not None and record.kind == DATA and self._history.exists(record.volume):
+                yield Source(parent, outer, Kind.DATA, record.volume)
 
     def _add_unwritten_data(self, sources: dict[Path, Source]) -> None:
         """A read-only directory beside the project's data is data too, such as that of an optional service."""
@@ -181,28 +269,60 @@ class BindSources:
                 continue
             is_inside_data = any(path.is_relative_to(other) for other in data)
             if not is_inside_data and any(other.parent == path.parent for other in data):
-                sources[path] = Source(path, source.key, Kind.DATA)
+                sources[path] = replace(source, kind=Kind.DATA)
 
     def _key(self, mount: Mount) -> str:
-        if mount.written.startswith(("/", "~")) and not Path(mount.source).is_relative_to(self._root):
-            return os.path.normpath(mount.written)
-        return os.path.relpath(mount.source, self._project.directory)
+        relative = os.path.relpath(mount.source, self._project.directory)
+        if not mount.written.startswith(("/", "~")):
+            return relative
+        absolute = os.path.normpath(mount.written)
+        return self._history.key_of(absolute) or (
+            relative if Path(mount.source).is_relative_to(self._root) else absolute
+        )
 
-    def _kind(self, path: Path, key: str, *, is_written: bool) -> Kind:
-        # A file that was once missing has left a volume, which is a directory and cannot stand for it.
-        is_project_file = path.is_relative_to(self._root) and os.path.isfile(path)
-        is_shipped_file = _is_missing_file(path) and volume_for(key, shipped=True) in self._existing
-        if volume_for(key) in self._existing and not (is_project_file or is_shipped_file):
-            return Kind.DATA
+    def _decide(self, path: Path, key: str, around: list[Source], *, is_written: bool) -> Source:
+        """Return what a path becomes. `around` has the mounted directories that contain it, innermost first."""
+        record = self._history.find(key)
+        volume = "" if record is None else record.volume
+        if self._declared.get(path) == DATA:
+            return Source(path, key, Kind.DATA, volume)
         if not path.is_relative_to(self._root):
-            return Kind.DATA if is_written and not self._must_be_on_host(path, key) else Kind.HOST
-        if is_written and volume_for(key, shipped=True) in self._existing:
-            return Kind.SHIPPED
-        if is_written and self._holds_data(path):
-            return Kind.DATA
-        if os.path.isfile(path) and SECRET_NAME.search(path.name):
-            return Kind.SECRET
-        return Kind.SHIPPED if is_written else Kind.CONTENT
+            is_data = self._history.exists(volume) or (is_written and not self._must_be_on_host(path, key))
+            return Source(path, key, Kind.DATA if is_data else Kind.HOST, volume)
+        if self._is_file(path, key):
+            return self._decide_file(path, key, is_written=is_written)
+        if path in self._declared:
+            kind = self._declared[path]
+        elif record is not None:
+            kind = record.kind
+        else:
+            kind = self._default_kind(path, key, around, is_written=is_written)
+        if kind == DATA:
+            return Source(path, key, Kind.DATA, volume, is_file=_is_missing_file(path))
+        return Source(path, key, Kind.SHIPPED if is_written else Kind.CONTENT, volume)
+
+    def _is_file(self, path: Path, key: str) -> bool:
+        if os.path.exists(path):
+            return os.path.isfile(path)
+        was_shipped = self._history.knows(volume_for(key, shipped=True))
+        return self._history.has_file(key) or (was_shipped and _is_missing_file(path))
+
+    def _decide_file(self, path: Path, key: str, *, is_written: bool) -> Source:
+        """Return what a single file becomes. It never gets the volume of a directory that once stood in for it."""
+        volume = volume_for(key, shipped=True)
+        if SECRET_NAME.search(path.name) and not (is_written and self._history.exists(volume)):
+            return Source(path, key, Kind.SECRET, is_file=True)
+        return Source(path, key, Kind.SHIPPED if is_written else Kind.CONTENT, volume, is_file=True)
+
+    def _default_kind(self, path: Path, key: str, around: list[Source], *, is_written: bool) -> str:
+        """Return the kind of a project directory that is not declared and has no volume of its own."""
+        for outer in around:
+            recorded = self._history.kind_of_part(key, outer.volume)
+            if recorded is not None:
+                return recorded
+        if around and around[0].kind is Kind.DATA and (is_written or self.is_declared(around[0])):
+            return DATA
+        return DATA if is_written and self.sign_of_data(path) else FILES
 
     def _must_be_on_host(self, path: Path, key: str) -> bool:
         """Whether the project's sandbox mounts it, or it is a file or belongs to the system."""
@@ -213,14 +333,3 @@ class BindSources:
             return True
         is_file = os.path.isfile(path) or (_FILE_NAME.fullmatch(path.name) and not os.path.isdir(path))
         return bool(is_file or _SYSTEM_PATH.fullmatch(key))
-
-    def _holds_data(self, path: Path) -> bool:
-        """Whether a project directory is missing, empty, or was filled by a local run."""
-        try:
-            names = set(os.listdir(path))
-            if names <= PLACEHOLDERS or _is_database(path, names):
-                return True
-        except OSError as error:
-            return not isinstance(error, NotADirectoryError)
-        ignored = ["git", "-C", str(self._root), "check-ignore", "--quiet", "--no-index", "--", f"{path}/"]
-        return bool(shutil.which("git")) and subprocess.run(ignored, capture_output=True).returncode == 0

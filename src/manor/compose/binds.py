@@ -11,15 +11,19 @@ from pathlib import Path
 from typing import Final
 
 from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source, volume_for
+from manor.compose.git_files import tracked_files
+from manor.compose.mount_notices import setting_for
 from manor.compose.parser.resolve import shown_path
 from manor.compose.secret_files import secret_files
 from manor.compose.service import KeyPath, Service
 from manor.compose.source_trees import image_has_files, is_source_tree
 from manor.compose.spec import Mount
 from manor.compose.yaml_output import Tagged, given
+from manor.delivery.project_section import DATA, FILES
+from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY as CONTENT_DIRECTORY
+from manor.lithos.formats.tracked_files import TRACKED_SUFFIX, format_tracked
 from manor.verwalter.allowances import Allowances
 
-CONTENT_DIRECTORY: Final = "/.manor/mounts"
 EMPTY_DIRECTORY: Final = "/.manor/empty"
 TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
 
@@ -43,9 +47,11 @@ EncryptFile = Callable[[KeyPath, str, Path], Tagged | None]  # the key, a name f
 class Binds:
     """The bind mounts of one service. `steps` grows as they are translated."""
 
-    def __init__(self, service: Service, root: Path, encrypt_file: EncryptFile) -> None:
+    def __init__(
+        self, service: Service, root: Path, encrypt_file: EncryptFile, sources: BindSources | None = None
+    ) -> None:
         self._service, self._root, self._encrypt_file = service, root, encrypt_file
-        self._sources = BindSources(service.project, service.target, root)
+        self._sources = sources or BindSources(service.project, service.target, root)
         self._copied: dict[Path, str] = {}
         self.steps: list[Tagged] = []
         self.empty: list[str] = []  # the mount points of missing directories
@@ -100,14 +106,11 @@ class Binds:
         service, outer = self._service, self._sources.volume_around(source)
         shown = shown_path(source.path)
         if owner.kind is Kind.DATA and owner.volume not in (service.target.volumes or ()):
-            load = f"`manor volumes load {service.project.name}/{owner.volume} DIRECTORY` fills it"
-            ship = "; to ship its files instead, add `:ro`" if source.path.is_relative_to(self._root) else ""
-            what = "the" if owner == source else "a part of the"
-            fate = f"it becomes {what} volume `{owner.volume}`, which starts empty"
-            service.warn(key, f"{shown} is data: {fate}; {load}{ship}")
+            self._explain_new_data(key, source, owner)
         elif (file := self._sources.unshipped_file(source)) is not None:
             cause = f"{shown} is kept in the volume `{owner.volume}`, so local files such as {shown_path(file)}"
-            service.warn(key, f"{cause} are not shipped; `manor cp` copies them there")
+            remedy = f"write {setting_for(FILES, source)} to ship them, or {setting_for(DATA, owner)} if that is right"
+            service.warn(key, f"{cause} are not shipped; {remedy}")
         elif owner == source and outer is not None and outer.kind is Kind.DATA and self._is_apart(source):
             service.warn(key, f"{shown} is shipped from here, and is not shared with the volume `{outer.volume}`")
         elif owner.kind is Kind.SECRET and not mount.read_only:
@@ -115,6 +118,17 @@ class Binds:
         elif owner.kind is not Kind.HOST and is_source_tree(service.spec.build, mount):
             cause = f"the Dockerfile does not copy all of it to {mount.target}"
             service.warn(key, f"{shown} is shipped with each release, because {cause}")
+
+    def _explain_new_data(self, key: KeyPath, source: Source, owner: Source) -> None:
+        sign = self._sources.sign_of_data(owner.path)
+        what = "the" if owner == source else "a part of the"
+        fate = f"it becomes {what} volume `{owner.volume}`, which starts empty"
+        remedy = f"`manor volumes load {self._service.project.name}/{owner.volume} DIRECTORY` fills it"
+        cause = ""
+        if sign and self._sources.is_guessed(owner) and owner.path.is_relative_to(self._root):
+            cause = f", because {sign}"
+            remedy += f"; to ship its files instead, write {setting_for(FILES, source)}"
+        self._service.warn(key, f"{shown_path(source.path)} is data{cause}: {fate}; {remedy}")
 
     @staticmethod
     def _is_apart(source: Source) -> bool:
@@ -127,9 +141,15 @@ class Binds:
             return self._host_path(key, source.path, read_only=read_only)
         subpath = None if owner == source else str(source.path.relative_to(owner.path))
         options = {"name": owner.volume, "read-only": read_only or None, "subpath": subpath, "owned": True}
+        if owner.kind is Kind.SHIPPED and owner.is_file:
+            options["subpath"] = owner.path.name
         if owner.kind is Kind.DATA or self._sources.is_no_longer_shipped(owner):
             return Tagged("Volume", given(options))
         real = Path(os.path.realpath(owner.path))
+        if owner.kind is Kind.SHIPPED and not owner.is_file and not os.path.lexists(owner.path):
+            remedy = f"deploy from a checkout that has it, or start it empty with {setting_for(DATA, owner)}"
+            self._service.error(key, f"{shown_path(owner.path)} is files, but does not exist here; {remedy}")
+            return None
         if not os.path.exists(real) or not real.is_relative_to(self._root.resolve()):
             shown = shown_path(owner.path)
             self._service.error(key, f"{shown} does not exist or leads out of the project; create it, or fix the path")
@@ -140,7 +160,7 @@ class Binds:
         if owner.kind is Kind.CONTENT:
             return Tagged("ImagePath", inside)
         if os.path.isfile(real):
-            inside, options["subpath"] = posixpath.split(inside)
+            inside = posixpath.dirname(inside)
         return Tagged("Volume", given(options | {"ship": inside}))
 
     def _host_path(self, key: KeyPath, path: Path, *, read_only: bool) -> Tagged:
@@ -172,6 +192,9 @@ class Binds:
         yield from (Tagged("EnsureDir", f"{inside}/{path}") for path in volumes)
         if secrets:
             yield Tagged("Text", {f"{inside}/{path}": "" for path in secrets})
+        tracked = tracked_files(source.path) if source.kind is Kind.SHIPPED else []
+        if tracked:
+            yield Tagged("Text", {inside + TRACKED_SUFFIX: format_tracked(tracked)})
 
     def _covered(self, source: Source) -> set[str]:
         """The subdirectories that another volume hides wherever this source is mounted, such as node_modules."""

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.compose import scheduling
+from manor.compose.bind_sources import BindSources
 from manor.compose.container import NO_HEALTH_CHECK, container_config, extension_command, image_overrides
 from manor.compose.hooks import hook_options
 from manor.compose.images import base_containers, project_root
@@ -69,6 +70,7 @@ class NativeProject:
     configs: dict[str, ContainerConfig] = field(
         default_factory=dict, compare=False
     )  # likewise; without the image's part
+    sources: BindSources | None = field(default=None, compare=False)
 
     @property
     def role(self) -> Data:
@@ -100,7 +102,9 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     containers, bases = base_containers(services.values(), root)
     containers = {name: container | {"layered": True} for name, container in containers.items()}
     role: Data = {"daemons": {}, "commands": {}}
-    native = NativeProject(project.name, root, containers, {"daemons": {}, "commands": {}, "role": role}, {})
+    release = {"daemons": {}, "commands": {}, "role": role}
+    sources = BindSources(project, target, root, diagnostics)
+    native = NativeProject(project.name, root, containers, release, {}, sources=sources)
     for service in services.values():
         check_keys(service)
         check_usage(service)
@@ -165,7 +169,7 @@ def _check_name(service: Service, services: dict[str, Service]) -> None:
 
 def _add_service(native: NativeProject, service: Service, services: dict[str, Service], base: str) -> None:
     _check_name(service, services)
-    mounts = native.mounts[service.name] = Mounts(service, native.root)
+    mounts = native.mounts[service.name] = Mounts(service, native.root, native.sources)
     overrides, config = image_overrides(service), container_config(service, mounts.volumes)
     config |= mounts.container_options
     if mounts.needs_stable_hostname:

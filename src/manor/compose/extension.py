@@ -66,6 +66,8 @@ class UpdateOptions(_Keys, frozen=True, kw_only=True):
 
 class ProjectExtension(_Keys, frozen=True, kw_only=True):
     update: UpdateOptions | None = None
+    files: Annotated[list[str], "Mounted paths whose files come with each release."] = []
+    data: Annotated[list[str], "Mounted directories that stay on the node, and get no files from the project."] = []
 
 
 def keys_of(mapping: type[msgspec.Struct]) -> tuple[str, ...]:

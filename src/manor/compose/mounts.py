@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from manor.compose.bind_sources import BindSources
 from manor.compose.binds import EMPTY_DIRECTORY, Binds
 from manor.compose.network_mode import anchor_volume
 from manor.compose.parser.model import Data, Project
@@ -73,12 +74,13 @@ def file_uses(service: Service) -> Iterator[tuple[KeyPath, str, FileUse, FileSpe
 class Mounts:
     """A service's `volumes` by mount point, and the build steps that copy project files into its image."""
 
-    def __init__(self, service: Service, root: Path) -> None:
+    def __init__(self, service: Service, root: Path, sources: BindSources | None = None) -> None:
         self._service = service
         self._anonymous: list[str] = []  # mount points that are treated like the image's VOLUMEs
         self.steps: list[Tagged] = []
         self.volumes = {"/dev/shm": _tmpfs(service.spec.shm_size or SHM_BYTES)}
-        binds, own_targets = Binds(service, root, self._encrypted_file), [one.target for one in service.spec.volumes]
+        binds = Binds(service, root, self._encrypted_file, sources)
+        own_targets = [mount.target for mount in service.spec.volumes]
         for index, mount in enumerate(service.spec.volumes):
             if mount.type != "bind":
                 self._add(mount.target, self._mount(("volumes", index), mount))

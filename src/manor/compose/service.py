@@ -10,6 +10,7 @@ from typing import Any, Final
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.resolve import lookup
 from manor.compose.spec import Condition, ServiceSpec
+from manor.delivery.project_section import MountRecord
 from manor.verwalter.allowances import Allowances
 from manor.verwalter.ingress.routes import Route
 
@@ -28,6 +29,8 @@ class Target:
     own_sandbox: bool = False  # an administrator has written a sandbox for the project
     allowances: Allowances | None = None  # of the project's sandbox; None if unknown
     volumes: Collection[str] | None = None  # those that exist; None if unknown
+    mounted_volumes: Collection[str] = ()  # by the running release
+    mounts: Sequence[MountRecord] = ()  # earlier decisions; of two for one volume, the later counts
     kept_hostnames: Mapping[str, str] = field(default_factory=dict)  # by service, from before host names were set
     check_routes: RouteCheck | None = None  # None: only conflicts within the project are found
     empty_mounts: Mapping[str, Collection[str]] = field(default_factory=dict)  # of each service that runs

@@ -12,6 +12,7 @@ from manor.compose.parser.model import Located
 from manor.compose.parser.readers import suggest
 from manor.compose.privileges import NO_NEW_PRIVILEGES
 from manor.compose.service import KeyPath, Service
+from manor.delivery.project_section import DATA, FILES
 
 SUPPORTED: Final = frozenset(keys_treated(Treatment.SUPPORTED, Treatment.CLUSTER_ONLY))
 HARMLESS: Final = frozenset(keys_treated(Treatment.HARMLESS))
@@ -73,8 +74,16 @@ def check_usage(service: Service) -> None:
     for key in service.extension:
         if key == "update":
             service.error(("x-manor", key), "a project is updated as a whole; move `update` to a top-level `x-manor`")
+        elif key in (FILES, DATA):
+            service.error(
+                ("x-manor", key), f"a path is the same for all services; move `{key}` to a top-level `x-manor`"
+            )
         elif key not in EXTENSIONS:
             service.error(("x-manor", key), f"unknown key `{key}`; {suggest(key, EXTENSIONS)}")
+    for index, mount in enumerate(service.data.get("volumes") or ()):
+        if "x-manor" in mount:
+            remedy = "list its path in `files` or `data` of a top-level `x-manor`"
+            service.warn(("volumes", index, "x-manor"), f"`x-manor` is ignored on a mount; {remedy}")
     for name, value in service.spec.variables.items():
         if re.search("(PASSWORD|PASSWD|SECRET|SECRET_KEY)$", name) and getattr(value, "literal", False) and value[3:]:
             service.warn(("environment", name), f"a password is in this file; write `${{{name}}}` and set it in .env")

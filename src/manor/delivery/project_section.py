@@ -8,19 +8,33 @@ from typing import Any, Final, Literal
 import msgspec
 
 PROJECT_KEY: Final = "project"
+FILES: Final = "files"  # they come with the release
+DATA: Final = "data"  # it stays on the node
 
 
-class ProjectSection(msgspec.Struct, frozen=True, kw_only=True):
+class MountRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What was decided about a mounted path. The pin of its volume and its backups have a copy."""
+
+    path: str  # relative to the project, or as it is written if it is an absolute one outside
+    kind: str  # FILES or DATA
+    volume: str = ""  # read-only files have none
+    is_file: bool = False  # rather than a directory; as DATA, it was missing and is only named like one
+    parts: dict[str, str] = {}  # the mounted paths inside it that share its volume, with their kinds
+    absolute: str = ""  # how the Compose file writes it, if that is an absolute path into the project
+
+
+class ProjectSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The project that a release was compiled from."""
 
     name: str
     kind: Literal["compose"]
+    mounts: list[MountRecord] = []
 
 
 def read_project_section(value: object) -> ProjectSection | None:
     """None for anything else: release files are free-form, so the key may be a user's own."""
     try:
-        return msgspec.convert(value, ProjectSection)
+        return msgspec.convert(value, ProjectSection, strict=False)
     except msgspec.ValidationError:
         return None
 

@@ -21,6 +21,7 @@ from manor.compose.current_tags import CurrentTags
 from manor.compose.encryption import Encryptor
 from manor.compose.image_choice import choose_images
 from manor.compose.images import project_root
+from manor.compose.mount_notices import describe_guesses
 from manor.compose.mounts import external_volumes
 from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
 from manor.compose.parser.config_json import format_config
@@ -29,7 +30,7 @@ from manor.compose.parser.model import Diagnostics
 from manor.compose.service import RouteCheck, Service, Target
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
-from manor.delivery.project_section import ProjectSection
+from manor.delivery.project_section import MountRecord, ProjectSection
 from manor.deployment import architectures
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.directory_lock import make_directories
@@ -40,6 +41,7 @@ from manor.deployment.image_pins import ImagePins
 from manor.deployment.image_sources import image_source, known_images
 from manor.deployment.image_volumes import find_image_volumes
 from manor.deployment.manifest import ProjectRole
+from manor.deployment.mount_records import fetch_pins, known_mounts, mounted_volumes
 from manor.deployment.published_routes import is_in_roles_file, refuse_routes_of_orphans, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
 from manor.deployment.shipped_notices import review_shipped_files
@@ -65,6 +67,7 @@ class _ClusterFacts(msgspec.Struct, kw_only=True):
     own_sandbox: bool = False
     allowances: Allowances | None = None
     volumes: list[str] | None = None
+    mounts: list[MountRecord] = []
     kept_hostnames: dict[str, str] = {}
     current: dict[str, Any] = {}  # the release that runs
 
@@ -126,6 +129,8 @@ class ComposeDeployment:
             own_sandbox=facts.own_sandbox,
             allowances=facts.allowances,
             volumes=facts.volumes,
+            mounted_volumes=mounted_volumes(facts.current),
+            mounts=facts.mounts,
             kept_hostnames=facts.kept_hostnames,
             check_routes=check_routes,
             empty_mounts={name: daemon.empty_mounts for name, daemon in running.daemons.items()},
@@ -149,6 +154,7 @@ class ComposeDeployment:
 
     def _describe(self, native: NativeProject) -> ProjectRelease:
         """What later deployments, other commands and the web UI need to know without the Compose file."""
+        assert native.sources is not None
         facts = self._facts
 
         def record(name: str) -> ServiceRecord:
@@ -160,7 +166,7 @@ class ComposeDeployment:
             )
 
         return ProjectRelease(
-            project=ProjectSection(name=str(self.name), kind="compose"),
+            project=ProjectSection(name=str(self.name), kind="compose", mounts=native.sources.records()),
             container_format=CONTAINER_FORMAT,
             encrypted=facts.encryptor.used,
             external_volumes=[str(volume) for volume in external_volumes(self.project)],
@@ -176,7 +182,6 @@ class ComposeDeployment:
         nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
         self._choose_architecture(nodes, present, display)
         self._tags = CurrentTags(self.root)
-        self._removed = {} if self._facts.current else self._removed_release(agent, present)
         native = self.compile(None if is_in_roles_file(present) else partial(route_problems, agent, [self.name]))
         self.native = native
         require_current_nodes(nodes)
@@ -271,7 +276,9 @@ class ComposeDeployment:
             if not takes_over_volumes(name, named, current):
                 native.volumes.update({volume: {} for volume in named - native.volumes.keys()})
         self._refuse_shared_volumes({"daemons": daemons})
+        assert native.sources is not None
         self._announced = [
+            *describe_guesses(self.project, native.sources),
             *preview_volumes(self.project, native, expected, current, self._facts.volumes or ()),
             *self._hostname_notices({"daemons": daemons}),
         ]
@@ -293,6 +300,8 @@ class ComposeDeployment:
             raise DeployFailed(f"this cluster does not accept Compose projects yet; an administrator runs `{ENABLE}`")
         base = agent.get(f"/v1/delivery/base/{self.name}" + (f"/{version}" if version else ""))
         known = self._facts.encryptor.used | (ProjectRelease.read(base["release"]).encrypted or {})
+        self._removed = {} if base["release"] else self._removed_release(agent, present)
+        pins = fetch_pins(agent, self.project)
         self._facts = _ClusterFacts(
             encryptor=Encryptor(
                 role=self.name, public_key=default.public_key, fingerprint_key=base["fingerprint_key"], known=known
@@ -300,7 +309,8 @@ class ComposeDeployment:
             architecture=None if base["machine"] == os.uname().machine else ARCHITECTURES.get(base["machine"]),
             own_sandbox=self.name in default.own_sandboxes,
             allowances=default.allowances_of(self.name),
-            volumes=sorted(present.get("volumes") or ()),
+            volumes=sorted({*pins, *(present.get("volumes") or ())}),
+            mounts=known_mounts(pins, base["release"], self._removed),
             kept_hostnames=find_kept_hostnames(agent, self.name, self.project.spec, present, base["release"]),
             current=base["release"],
         )

@@ -34,7 +34,7 @@ def preview_volumes(
     """Yield those notices of `review_volumes` that are known before the build."""
     known = _mounted(current)
     for name in filter(expected.__contains__, native.release["daemons"]):
-        yield from _mount_notices(project, name, expected[name], known, existing)
+        yield from _mount_notices(project, name, expected[name], existing)
     mounted = {volume.name for volumes in expected.values() for volume in volumes.values()} | _mounted(native.release)
     for unused in sorted(known.intersection(existing) - mounted):
         if not any(is_image_volume(unused, service) for service in expected):
@@ -48,7 +48,7 @@ def review_volumes(
     known = _mounted(current)
     for name, daemon, root, config in _daemons(release):
         volumes = {path: volume for path, volume in config.volumes.items() if isinstance(volume, DataVolume)}
-        yield from _mount_notices(project, name, volumes, known, existing)
+        yield from _mount_notices(project, name, volumes, existing)
         before = ((current.get("daemons") or {}).get(name) or {}).get(SEEDS) or {}
         for path, volume in volumes.items():
             is_seeded = volume.seed and not (volume.ship or volume.subpath)
@@ -88,7 +88,7 @@ def _daemons(release: Release) -> Iterator[tuple[str, dict[str, Any], Path, Cont
 
 
 def _mount_notices(
-    project: Project, name: str, volumes: Mapping[str, DataVolume], known: Collection[str], existing: Collection[str]
+    project: Project, name: str, volumes: Mapping[str, DataVolume], existing: Collection[str]
 ) -> Iterator[str]:
     at = project.at("services", name)
     for path, volume in volumes.items():
@@ -96,11 +96,6 @@ def _mount_notices(
             yield (
                 f"{at}: warning: {name}: volume `{path}` is anonymous: its data is lost when the instance is replaced"
                 f" or moved; to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume"
-            )
-        elif volume.ship and not volume.read_only and volume.name not in known:
-            yield (
-                f"{at}: {name}: {path} is writable. Its first write creates the volume `{volume.name}`,"
-                " which ties the service to one node; `:ro` prevents that"
             )
         elif volume.adopts and volume.name not in existing:
             yield (

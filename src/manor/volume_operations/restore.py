@@ -30,6 +30,7 @@ from manor.volume_operations import legacy
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.verify import verify_operation
 from manor.volumes.operation import Operation, Step
+from manor.volumes.path_volumes import deployed_mounts
 from manor.volumes.pin import read_pins
 from manor.volumes.space import Space, require_space, require_space_inside
 
@@ -56,7 +57,7 @@ class Restore:
     def plan(self) -> CheckedPlan:
         """Choose the backups and the nodes. It changes nothing."""
         nodes = self.nodes
-        facts = _gather_facts(nodes, self.request.name, stored_only=self.stored_only)
+        facts = _gather_facts(nodes, self.request, stored_only=self.stored_only)
         try:
             plan = plan_restore(self.request, facts)
         except NoBackup as error:
@@ -130,11 +131,13 @@ def _operation_step(step: RestoreStep, facts: ClusterFacts) -> Step:
         generation=generation,
         lost=step.replaces == "lost",
         empty=step.snapshot is None,
+        mount=None if step.snapshot is None else step.snapshot.mount,
     )
 
 
-def _gather_facts(nodes: BackupNodes, name: str, *, stored_only: bool) -> ClusterFacts:
-    listing = nodes.list_all(name, stored_only=stored_only)
+def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: bool) -> ClusterFacts:
+    project = request.name.partition("/")[0]  # a volume may have been backed up under another name
+    listing = nodes.list_all(project, stored_only=stored_only)
     members = nodes.transfer.agent.get("/v1/nodes", dict[str, NodeInfo])
     schedule = nodes.transfer.schedule()
     pins = read_pins(schedule)
@@ -149,6 +152,7 @@ def _gather_facts(nodes: BackupNodes, name: str, *, stored_only: bool) -> Cluste
         pins=pins,
         inventory=inventory,
         move_sources=move_sources,
+        mounts=deployed_mounts(schedule, request.target_of(project)),
         excluded=excluded_volumes(schedule),
         draining={host for host, member in members.items() if member.mode.mode != "active"},
     )

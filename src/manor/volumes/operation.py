@@ -9,6 +9,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from manor.delivery.project_section import MountRecord
 from manor.volumes.pin import VolumePin, cluster_state
 
 WORKERS_DIRECTORY: Final = Path("/run/manor-transfer")  # has their orders and sockets
@@ -52,6 +53,7 @@ class Step(_Record, frozen=True, kw_only=True):
     generation: int = 0  # that the plan replaces; 0 if there was no such volume
     lost: bool = False  # the plan assumed so
     empty: bool = False  # it has no backup
+    mount: MountRecord | None = None  # from the backup
 
 
 class Progress(_Record, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from manor.delivery.project_section import MountRecord
 from manor.volumes.replication import Replication
 
 
@@ -90,6 +91,7 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     off_site: OffSiteBackup | None = None
     saved: SavedCopy | None = None
     replication: Replication | None = None
+    mount: MountRecord | None = None  # if it holds a path of a Compose project
 
     @property
     def generation(self) -> int:

@@ -181,6 +181,7 @@ class Model:
     def __init__(self):
         self.files, self.release = {}, {}
         self.set_aside = set()
+        self.offered = set()  # shipped, and not removed by a release since
         self.is_written = False
 
     def deploy(self, release):
@@ -194,14 +195,16 @@ class Model:
                 continue
             if DATABASE_OF.get(path) in live:
                 databases.add(DATABASE_OF[path])
-            elif present is not None and present.endswith(b"service"):
+            elif (present is not None and present.endswith(b"service")) or (present is None and path in self.offered):
                 conflicts.add(path)
             else:
+                self.offered.discard(path)
                 if self.files.pop(path, None) is not None and self.is_written:
                     self.set_aside.add((path, present))
                 if wanted is not None:
                     self.files[path] = wanted
         self.release = release
+        self.offered.update(release)
         return databases, conflicts
 
 
@@ -257,6 +260,7 @@ def test_random_deployments_rollbacks_and_writes(tmp_path, seed):
         (Databases, "_is_main_file", False),
         (Databases, "_is_database_directory", False),
         (shipped_files.Update, "_set_aside", None),
+        (shipped_files.Update, "_was_deleted", False),
         (shipped_files.Update, "_holds", True),
         (shipped_files.Update, "_has_new_writes", True),
     ],

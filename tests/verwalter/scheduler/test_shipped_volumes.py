@@ -2,6 +2,9 @@
 
 import pytest
 
+from manor.delivery.project_section import MountRecord
+from manor.volumes.path_volumes import deployed_mounts
+from manor.volumes.pin import read_pins
 from tests.verwalter.scheduler.simulated_cluster import after, edit_input, role, running, settle
 from tests.verwalter.scheduler.test_releases import deploy, disks, play  # noqa: F401 (fixtures)
 
@@ -38,3 +41,14 @@ def test_a_new_volume_goes_where_its_daemon_runs_even_if_the_image_comes_there_l
     play.round()
     is_late = False
     assert role(settle(play))["volumes"] == {"kept": host}
+
+
+def test_a_pin_records_what_its_path_is(play, disks):  # noqa: F811
+    record = {"path": "pages", "kind": "files", "volume": "files"}
+    release = play.runtime["site"]["v1"]
+    release["project"] = {"name": "site", "kind": "compose", "mounts": [record]}
+    release["daemons"]["web"]["shipped_volumes"] = ["files"]
+    assert deployed_mounts(settle(play).outcome.data, "site") == [MountRecord(**record)]
+    disks["n3"].add("files")
+    mounts = {key: pin.mount for key, pin in read_pins(after(play, 1).outcome.data).items()}
+    assert mounts == {"site/data": None, "site/files": MountRecord(**record)}

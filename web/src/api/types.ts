@@ -757,6 +757,8 @@ export type ShippedUpdate = {
   conflicts?: Array<string>
   unlisted?: number
   replaced_dir?: string | null
+  left?: Array<string>
+  left_count?: number
 }
 
 export type Status = {

@@ -23,6 +23,7 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
         conflicts: files that both the release and the service have changed; the service's version stays.
         unlisted: how many more of those two kinds there are.
         replaced_dir: the directory on the node that has the files which were replaced or deleted.
+        left: the first of the `left_count` files that stay although the release no longer has them.
     """
 
     volume: str
@@ -31,6 +32,8 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
     conflicts: list[str] = []
     unlisted: int = 0
     replaced_dir: str | None = None
+    left: list[str] = []
+    left_count: int = 0
 
     def describe_skipped(self) -> Iterator[str]:
         for path in self.databases:
@@ -40,6 +43,11 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
             yield f"`{path}` is not updated, because the service or a restore has changed it; `manor cp` replaces it"
         if self.unlisted:
             yield f"{self.unlisted} more files are not updated"
+        if self.left:
+            names = ", ".join(f"`{path}`" for path in self.left[:3])
+            if self.left_count > 3:
+                names += f" and {self.left_count - 3} more"
+            yield f"untracked files that this release lacks are kept: {names}; `manor run SERVICE rm FILE` deletes one"
 
     def describe_replaced(self) -> Iterator[str]:
         if self.replaced_dir is not None:

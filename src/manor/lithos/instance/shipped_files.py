@@ -3,7 +3,9 @@
 A three-way merge of what was shipped before, what is shipped now, and what the directory holds:
 
 - A file that the service has created or changed is never replaced or deleted.
-- Once the service has written anything, no file of an existing database is replaced, deleted or added,
+- A file that it has deleted stays deleted.
+- Once it has written anything, no file of an existing database is replaced, deleted or added,
+- a file that the checkout may merely lack is not deleted,
 - and every other file that is replaced or deleted is set aside.
 
 Containers may be using the directory, so no symlink is followed.
@@ -30,6 +32,7 @@ from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.instance.database_files import Databases, is_open_in_wal_mode, marks_database_directory
 from manor.lithos.instance.live_tree import opened_path, walk_tree
 from manor.lithos.instance.own_ids import closing_fd
+from manor.lithos.instance.shipped_marks import ShippedMarks
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -80,6 +83,10 @@ def give_to(top: int, paths: Collection[str], owner: tuple[int, int]) -> None:
                 os.chown(f"/proc/self/fd/{fd}", *owner)
 
 
+def mark_as_shipped(top: int, shipped: Mapping[str, Entry]) -> None:
+    ShippedMarks(top).add(shipped, (path for path, entry in shipped.items() if entry.kind == "directory"))
+
+
 @dataclass
 class Update:
     """One merge from `source` into `target`, through the directory `scratch` on the same filesystem.
@@ -96,6 +103,8 @@ class Update:
     mount_points: Collection[str] = ()  # created by lithos, so not the service's writes
     replaced_dir: Path | None = None  # created when the first file is set aside
     databases: set[str] = field(default_factory=set)  # those whose changes were skipped
+    removable: Collection[str] | None = None  # the paths of `before` that a release deletes by lacking them; None: all
+    left: Listing = field(default_factory=dict)  # shipped once, and left in place since; the merge adds to it
 
     def run(self, before: Listing, wanted: Listing) -> Listing:
         """Return the `before` of the next update. Raises OSError."""
@@ -111,6 +120,8 @@ class Update:
             self._stage(path, wanted[path], self.scratch / str(number))
         sync_file_system(self.scratch)  # a file that a power loss has truncated would pass for the service's own
         self.is_written = self.is_written or self._has_new_writes(before, wanted)
+        if self.is_written:
+            removed = self._without_lacking(removed, before, wanted)
         protected = self._find_databases([*removed, *changed]) if self.is_written else {}
         for path, database in protected.items():
             if path not in unchanged and database not in self.databases and not self._holds(path, wanted.get(path)):
@@ -119,11 +130,33 @@ class Update:
             if path not in protected:
                 self._remove(path, before[path], wanted.get(path))
         for number, path in enumerate(changed):
-            if path not in protected:
-                self._install(path, before.get(path), wanted[path], self.scratch / str(number))
+            if path in protected:
+                continue
+            if not self._was_deleted(path, before, wanted[path]):
+                self._install(path, before.get(path) or self.left.get(path), wanted[path], self.scratch / str(number))
+            elif wanted[path].kind != "directory":
+                self.kept.append(path)
+        self.left = {path: entry for path, entry in self.left.items() if path not in wanted}
+        mark_as_shipped(self.target, wanted | self.left)
         remove_tree(self.scratch)
         sync_file_system(self.scratch.parent)
         return wanted | unchanged
+
+    def _without_lacking(self, removed: list[str], before: Listing, wanted: Listing) -> list[str]:
+        """Return the paths that the release really deletes or replaces, and add the others to `left`."""
+        if self.removable is None:
+            return removed
+        lacking = {path: before[path] for path in removed if path not in wanted and path not in self.removable}
+        self.left = self.left | lacking
+        return [path for path in removed if path not in lacking]
+
+    def _was_deleted(self, path: str, before: Listing, wanted: Entry) -> bool:
+        """Return whether the service has deleted a shipped path, here or where this directory was copied from."""
+        if not self.is_written or not self._holds(path, None):
+            return False
+        if path in before:
+            return not _must_be_removed(before[path], wanted)
+        return path in self.left or ShippedMarks(self.target).has(path, if_unknown=not before)
 
     def _has_new_writes(self, before: Listing, wanted: Listing) -> bool:
         """Whether the service has written while the files were staged, or since a merge was interrupted."""
@@ -170,6 +203,10 @@ class Update:
                 if successor is None:  # otherwise `_install` decides
                     self.kept.append(path)
                 return
+            marks = ShippedMarks(self.target)
+            if self.is_written and successor is None and marks.has_any_in(path):  # they tell what must stay deleted
+                return
+            marks.discard(path)  # first, or a crash would make this the service's deletion
             if shipped.kind != "directory":
                 self._set_aside(path, parent)
                 os.unlink(posixpath.basename(path), dir_fd=parent)

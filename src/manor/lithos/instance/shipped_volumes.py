@@ -26,9 +26,12 @@ from manor.kernel.files import locked_directory, sync_directory, write_whole
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.shipped_updates import PATHS_MAX, ShippedUpdate, append_shipped_update
+from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY, TRACKED_BYTES_MAX, TRACKED_SUFFIX, select_tracked
 from manor.lithos.instance.data_volumes import make_volumes_dir
+from manor.lithos.instance.live_tree import opened_file, opened_path
 from manor.lithos.instance.own_ids import closing_fd
-from manor.lithos.instance.shipped_files import Listing, Update, give_to, has_changes, list_tree
+from manor.lithos.instance.shipped_files import Listing, Update, give_to, has_changes, list_tree, mark_as_shipped
+from manor.lithos.instance.shipped_marks import ShippedMarks
 from manor.lithos.log import log
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 
@@ -40,12 +43,29 @@ class _User(msgspec.Struct, frozen=True, kw_only=True):
     image: str
     source: str
 
+    @property
+    def ships_checkout(self) -> bool:
+        """Whether its files are a copy of someone's checkout, rather than the result of a build."""
+        return posixpath.dirname(self.source) == CONTENT_DIRECTORY
+
+    def tracked(self, paths: Iterable[str]) -> set[str]:
+        """Return those of its files that are under version control."""
+        with (
+            closing_fd(os.open(self.image, os.O_PATH)) as image,
+            opened_file(image, self.source.lstrip("/") + TRACKED_SUFFIX) as fd,
+        ):
+            if fd is None:
+                return set()
+            return select_tracked(paths, os.read(fd, TRACKED_BYTES_MAX).decode(errors="replace"))
+
 
 class _Record(msgspec.Struct, kw_only=True):
     """VOLUMES_DIR/.shipped/NAME/record.json. Without it, files that equal the shipped ones count as shipped."""
 
     inode: int = 0  # of the directory that it describes, which `manor volumes` may replace
     shipped: Listing = {}
+    tracked: set[str] = set()  # those of `shipped` that were under version control
+    left: Listing = {}  # see `Update`
     is_updating: bool = False
     mount_points: set[str] = set()  # created by lithos, so not the service's writes
     users: list[_User] = []  # oldest first
@@ -93,8 +113,15 @@ class _ShippedVolume:
             self.directory.rename(self.named)
             sync_directory(self.named.parent)
 
+    def ensure_marks(self, record: _Record) -> None:
+        """Mark the files that an older lithos has shipped."""
+        with closing_fd(os.open(self.directory, os.O_PATH)) as top:
+            if record.shipped and not record.is_updating and not ShippedMarks(top).exist():
+                mark_as_shipped(top, record.shipped)
+
     def update(self, record: _Record, user: _User) -> ShippedUpdate:
         """Install a container's files."""
+        self.ensure_marks(record)
         now = datetime.now(UTC)
         replaced_dir = self.state / "replaced" / f"{now:%Y%m%dT%H%M%S.%fZ}"
         with (
@@ -112,8 +139,13 @@ class _ShippedVolume:
                 is_written=self.named.exists(),
                 mount_points=record.mount_points,
                 replaced_dir=replaced_dir,
+                removable=record.tracked if user.ships_checkout else None,
+                left=record.left,
             )
             record.shipped = update.run(record.shipped, list_tree(source))
+            newly_left = [path for path in update.left.keys() - record.left.keys() if _has_file(target, path)]
+        record.tracked = user.tracked(record.shipped)
+        record.left = update.left
         record.is_updating = False
         self.write(record)
         return ShippedUpdate(
@@ -123,7 +155,14 @@ class _ShippedVolume:
             conflicts=_first_paths(update.kept),
             unlisted=sum(max(0, len(paths) - PATHS_MAX) for paths in (update.databases, update.kept)),
             replaced_dir=str(replaced_dir) if replaced_dir.exists() else None,
+            left=_first_paths(newly_left),
+            left_count=len(newly_left),
         )
+
+
+def _has_file(top: int, path: str) -> bool:
+    with opened_path(top, path) as fd:
+        return fd is not None and not os.path.isdir(fd)
 
 
 def _first_paths(paths: Iterable[str]) -> list[str]:
@@ -234,6 +273,7 @@ def _check(volume: _ShippedVolume) -> bool:
     record = volume.read()
     users = _existing(record.users)  # first, so that the last writes of the others are seen below
     volume.keep_if_written(record)
+    volume.ensure_marks(record)
     if users and (users[-1] != record.users[-1] or record.is_updating):
         record.users = users
         volume.update(record, users[-1])

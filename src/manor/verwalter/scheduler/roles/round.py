@@ -41,6 +41,7 @@ from manor.verwalter.scheduler.roles.declaration import (
     read_declaration,
 )
 from manor.verwalter.scheduler.roles.failover import Failover
+from manor.verwalter.scheduler.roles.mount_records import record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions
 from manor.verwalter.scheduler.roles.nodes import Node, read_nodes
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
@@ -420,6 +421,7 @@ class _Round:
             majority=self.majority,
             deleted=self.cluster.deleted_volumes,
         )
+        record_mounts(this, self.cluster.volumes)
         if state.preparing_ts is None:
             jobs.start_due(this)
         placed = self.allocator.place(this)

@@ -1,0 +1,43 @@
+"""Collect what a cluster has recorded about a project's mounted paths, also if the project is only restored."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from manor.compose.parser.model import Project
+from manor.delivery.project_section import PROJECT_KEY, MountRecord, read_project_section
+from manor.deployment.cached_reads import CachedReads
+from manor.deployment.services import schedule_of
+from manor.http.client import Client
+from manor.volumes.pin import VolumePin, read_pins
+
+
+def fetch_pins(agent: Client | CachedReads, project: Project) -> dict[str, VolumePin]:
+    """Return the project's volumes by name, mounted or not. One that mounts no path does without the request."""
+    if not any(mount.type == "bind" for service in project.spec.services.values() for mount in service.volumes):
+        return {}
+    prefix = f"{project.name}/"
+    pins = read_pins(schedule_of(agent.get("/v1/schedule")))
+    return {key.removeprefix(prefix): pin for key, pin in pins.items() if key.startswith(prefix)}
+
+
+def known_mounts(
+    pins: Mapping[str, VolumePin], running: Mapping[str, Any], removed: Mapping[str, Any]
+) -> list[MountRecord]:
+    """Return the records in rising precedence. A volume may have been restored since its project was removed."""
+    of_volumes = [pin.mount for pin in pins.values() if pin.mount is not None]
+    return [*mounts_of(removed), *of_volumes, *mounts_of(running)]
+
+
+def mounts_of(release: Mapping[str, Any]) -> list[MountRecord]:
+    section = read_project_section(release.get(PROJECT_KEY))
+    return [] if section is None else section.mounts
+
+
+def mounted_volumes(release: Mapping[str, Any]) -> set[str]:
+    """Return the volumes that a release's daemons and commands mount."""
+    volumes: set[str] = set()
+    for process in (*(release.get("daemons") or {}).values(), *(release.get("commands") or {}).values()):
+        volumes.update(process.get("named_volumes", ()), process.get("shipped_volumes", ()))
+    return volumes

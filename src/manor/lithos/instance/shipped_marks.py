@@ -1,0 +1,84 @@
+"""Record in a volume itself which paths were shipped to it, so that its copies know what the service has deleted.
+
+Each shipped directory has an extended attribute with short digests of its shipped entries. Moves, archives and backups
+carry it, and the service sees no extra file. A container can change it, which affects only that volume's updates.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import posixpath
+from collections.abc import Iterable
+from typing import Final
+
+from manor.lithos.instance.live_tree import opened_path
+
+_ATTRIBUTE: Final = "user.manor.shipped"
+_LISTED: Final = b"1"  # the digests follow
+_TOO_MANY: Final = b"*"
+_DIGEST_BYTES: Final = 4
+_DIGESTS_MAX: Final = 750  # ext4 stores all attributes of a directory in one block
+
+
+class ShippedMarks:
+    """The marks below the directory `top`. A filesystem without extended attributes has none."""
+
+    def __init__(self, top: int) -> None:
+        self._top = top
+
+    def exist(self) -> bool:
+        return bool(self._read(""))
+
+    def has(self, path: str, *, if_unknown: bool) -> bool:
+        """Return whether a path was shipped. That is unknown in a very large directory, or in a recreated one."""
+        directory = posixpath.dirname(path)
+        value = self._read(directory)
+        if value.startswith(_LISTED):
+            return _digest(path) in _digests(value)
+        if value:
+            return if_unknown
+        return if_unknown and directory != "" and self.has(directory, if_unknown=True)
+
+    def has_any_in(self, directory: str) -> bool:
+        return bool(_digests(self._read(directory)))
+
+    def add(self, paths: Iterable[str], directories: Iterable[str]) -> None:
+        """Mark paths as shipped. `directories` are those among them that get an attribute even if they are empty."""
+        added: dict[str, set[bytes]] = {directory: set() for directory in ("", *directories)}
+        for path in paths:
+            added.setdefault(posixpath.dirname(path), set()).add(_digest(path))
+        for directory in sorted(added, reverse=True):  # parents last, or a crash would leave "recreated" directories
+            value = self._read(directory)
+            self._replace(directory, value, _digests(value) | added[directory])
+
+    def discard(self, path: str) -> None:
+        directory = posixpath.dirname(path)
+        value = self._read(directory)
+        if value:
+            self._replace(directory, value, _digests(value) - {_digest(path)})
+
+    def _read(self, directory: str) -> bytes:
+        with contextlib.suppress(OSError), opened_path(self._top, directory or ".") as fd:
+            if fd is not None and os.path.isdir(fd):
+                return os.getxattr(f"/proc/self/fd/{fd}", _ATTRIBUTE)
+        return b""
+
+    def _replace(self, directory: str, previous: bytes, digests: set[bytes]) -> None:
+        value = _LISTED + b"".join(sorted(digests))
+        if previous == _TOO_MANY or len(digests) > _DIGESTS_MAX:
+            value = _TOO_MANY
+        if value == previous:
+            return
+        with contextlib.suppress(OSError), opened_path(self._top, directory or ".") as fd:  # the service still starts
+            if fd is not None and os.path.isdir(fd):
+                os.setxattr(f"/proc/self/fd/{fd}", _ATTRIBUTE, value)
+
+
+def _digest(path: str) -> bytes:
+    return hashlib.blake2b(os.fsencode(path), digest_size=_DIGEST_BYTES).digest()
+
+
+def _digests(value: bytes) -> set[bytes]:
+    return {value[start : start + _DIGEST_BYTES] for start in range(len(_LISTED), len(value), _DIGEST_BYTES)}

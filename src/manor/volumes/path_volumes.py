@@ -1,0 +1,34 @@
+"""The volume of a path that a Compose project mounts: its name, and what the cluster has recorded about it."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from manor.delivery.project_section import PROJECT_KEY, MountRecord, read_project_section
+
+
+def volume_for(key: str, *, shipped: bool = False) -> str:
+    """Return the name of a path's volume. The digest keeps `./a/b`, `./a-b` and a declared volume `a-b` apart.
+
+    The name with `shipped` is that of a single file. Older releases also gave it to directories that were files.
+    """
+    words = "-".join(re.findall("[A-Za-z0-9]+", key))[:50] or ("project" if shipped else "data")
+    digest = hashlib.sha256(os.fsencode(f"{key}\0shipped" if shipped else key))
+    return f"{words}-{digest.hexdigest()[:6]}"
+
+
+def volume_names(key: str) -> tuple[str, str]:
+    """Return both names that a directory's volume may have. A new one gets the first."""
+    is_project = key == "."
+    return volume_for(key, shipped=is_project), volume_for(key, shipped=not is_project)
+
+
+def deployed_mounts(schedule: Mapping[str, Any], project: str) -> list[MountRecord]:
+    """Return the records of the paths that have a volume in a project's running release."""
+    role = (schedule.get("roles") or {}).get(project) or {}
+    section = read_project_section((role.get("info") or {}).get(PROJECT_KEY))
+    return [] if section is None else [record for record in section.mounts if record.volume]

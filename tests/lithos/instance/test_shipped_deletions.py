@@ -1,0 +1,106 @@
+"""Who deletes a file in a written directory: the service or a commit, but not a checkout that lacks it."""
+
+import os
+
+import pytest
+
+from manor.lithos.formats.tracked_files import format_tracked
+from manor.lithos.instance.shipped_volumes import _check, _User
+from manor.volumes.disk.volume import Volume, unpack
+from tests.lithos.instance.test_shipped_files import Site, no_flushes, read, write  # noqa: F401 (a fixture)
+
+
+class Node(Site):
+    """A node's copy of a Compose project's directory."""
+
+    def deploy(self, files, tracked=()):
+        self.build({f".manor/mounts/0/{path}": content for path, content in files.items()})
+        if tracked:
+            (self.image / ".manor/mounts/0.tracked").write_text(format_tracked(tracked))
+        record = self.volume.read()
+        self.volume.keep_if_written(record)
+        return self.volume.update(record, _User(files="", image=str(self.image), source="/.manor/mounts/0"))
+
+
+@pytest.fixture
+def node(tmp_path):
+    return Node(tmp_path / "first")
+
+
+@pytest.fixture(params=["rsync", "tar"])
+def copy_of(request, tmp_path):
+    def copy(node):
+        other = Node(tmp_path / "second")
+        other.volume.named.mkdir()
+        if request.param == "rsync":
+            Volume(node.top).copy_to(other.top, final=True)
+            return other
+        with open(tmp_path / "archive", "w+b", buffering=0) as archive:
+            Volume(node.top).archive(archive)
+            archive.seek(0)
+            unpack(other.top, gzip=True, source=archive)
+        return other
+
+    return copy
+
+
+@pytest.mark.parametrize("tracked", [[], [".htaccess"]], ids=["no git", "git"])
+def test_a_clean_checkout_deletes_no_uploads(node, tracked):
+    clean = {".htaccess": b"deny"}
+    used = clean | {f"2026/{number}.jpg": b"picture" for number in range(50)}
+    node.deploy(used, tracked)
+    write(node.top, {"new.jpg": b"new"})
+    (notice,) = node.deploy(clean, tracked).describe_skipped()
+    assert "are kept: `2026/0.jpg`, `2026/1.jpg`, `2026/10.jpg` and 47 more" in notice
+    assert node.deploy(clean, tracked).left == []
+    assert read(node.top) == used | {"new.jpg": b"new"}
+
+    (node.top / "2026/0.jpg").unlink()
+    used["2026/1.jpg"] = b"edited"
+    node.deploy(used, tracked)
+    del used["2026/0.jpg"]
+    assert read(node.top) == used | {"new.jpg": b"new"}
+
+
+def test_a_commit_deletes_a_file_and_a_rollback_brings_it_back(node):
+    old = {"index": b"1", "plugin/code": b"1"}
+    node.deploy(old, tracked=old)
+    write(node.top, {"cache": b""})
+    node.deploy({"index": b"1"}, tracked=["index"])
+    assert sorted(os.listdir(node.top)) == ["cache", "index"]
+    node.deploy(old, tracked=old)
+    assert read(node.top) == old | {"cache": b""}
+
+
+def test_what_the_service_deleted_stays_deleted_in_a_copy_which_still_gets_new_files(node, copy_of):
+    deleted = ["install", "setup/run", "recreated/old", "many/0"]
+    staying = dict.fromkeys(["index", *(f"many/{number}" for number in range(1, 760))], b"1")
+    node.deploy(staying | dict.fromkeys(deleted, b"1"))
+    for path in deleted:
+        (node.top / path).unlink()
+    (node.top / "setup").rmdir()
+    (node.top / "recreated").rmdir()
+    (node.top / "recreated").mkdir()
+    other = copy_of(node)
+    staying |= {"new": b"2", "added/page": b"2"}
+    for holder in (node, other):
+        update = holder.deploy(staying | dict.fromkeys(deleted, b"2"))
+        assert (read(holder.top), update.conflicts) == (staying, sorted(deleted))
+        assert not (holder.top / "setup").exists()
+
+
+def test_a_volume_of_an_older_lithos_is_marked_without_a_restart(node, copy_of):
+    release = {"index": b"", "install": b""}
+    node.deploy(release)
+    os.removexattr(node.top, "user.manor.shipped")
+    (node.top / "install").unlink()
+    _check(node.volume)
+    other = copy_of(node)
+    other.deploy(release)
+    assert os.listdir(other.top) == ["index"]
+
+
+def test_loaded_content_gets_the_files_of_the_release(node):
+    write(node.volume.named, {"sub/upload": b""})
+    node.deploy({"sub/index": b""})
+    assert read(node.top).keys() == {"sub/index", "sub/upload"}
