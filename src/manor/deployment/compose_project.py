@@ -33,6 +33,7 @@ from manor.delivery.progress import Display
 from manor.delivery.project_section import MountRecord, ProjectSection
 from manor.deployment import architectures
 from manor.deployment.cached_reads import CachedReads
+from manor.deployment.databases import review_databases
 from manor.deployment.directory_lock import make_directories
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import describe_new_behavior, require_current_nodes
@@ -236,6 +237,8 @@ class ComposeDeployment:
             if notice not in self._announced:
                 display.say(notice)
         architectures.record_if_rebuilt(release.metadata, facts.current, self._node_architectures)
+        for warning in review_databases(self.project, release):
+            display.say(warning)
         extend_up_timeout(release)
         limit_patience(release)
         record_base_images(release, facts.current)

@@ -4,6 +4,7 @@ LithosError        exit status 1
   Fatal            the command cannot continue
     NotFound       exit status 127: bubblewrap or manor-init is missing
   StartRefused     one instance cannot start; retried after `restart-timeout`
+    DatabaseInUse  it has to wait for another container
   RecordError      a corrupt container record
   UsageError       exit status 2
 """
@@ -27,6 +28,14 @@ class NotFound(Fatal):
 
 class StartRefused(LithosError):
     """An instance cannot start. The message names file and option; the caller adds the instance's name."""
+
+
+class DatabaseInUse(StartRefused):
+    """Another container runs a database server on the instance's data directory."""
+
+    def __init__(self, message: str, volume: str) -> None:
+        super().__init__(message)
+        self.volume = volume
 
 
 class RecordError(LithosError):

@@ -33,6 +33,15 @@ class Launched:
 
 
 @dataclass(frozen=True, slots=True)
+class LaunchDeferred:
+    """Nothing was started, because another container runs a database server on this volume."""
+
+    id: str
+    reason: str
+    volume: str
+
+
+@dataclass(frozen=True, slots=True)
 class NotLaunched:
     """The start failed. `refused` means that it failed before the launch."""
 
@@ -134,6 +143,7 @@ class Hold:
 Event = (
     Found
     | Launched
+    | LaunchDeferred
     | NotLaunched
     | LaunchAdvanced
     | LaunchInterrupted

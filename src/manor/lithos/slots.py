@@ -98,6 +98,7 @@ class Slot:
     final_exit: FinalExit | None = None  # it stays stopped
     waits_for: str | None = None  # a service in `depends-on`
     hook_run: str | None = None  # the last one requested in this phase
+    awaited_database: str | None = None  # the volume on which another container runs the server
 
     @property
     def alive(self) -> bool:
@@ -133,7 +134,9 @@ class Slot:
     def step(self, step: Step, now: float) -> None:
         """Make a transition. One that is not in TRANSITIONS is a bug and raises AssertionError."""
         assert step in TRANSITIONS[self.phase], f"{self.name}: no `{step.value}` from `{self.phase.value}`"
-        if not (self.phase in STOPPING_PHASES and step in (Step.TERM, Step.KILL)):  # it is `stopping` all the time
+        is_still_stopping = self.phase in STOPPING_PHASES and step in (Step.TERM, Step.KILL)
+        is_still_waiting = self.awaited_database is not None and step is not Step.RUNS
+        if not (is_still_stopping or is_still_waiting):
             self.since = now
         self.phase = TRANSITIONS[self.phase][step]
         self.probe = None
@@ -160,6 +163,7 @@ class Slot:
         ports = {Address.parse(text): fd for text, fd in record.ports.items()} if record is not None else {}
         hosts = {address.host for address in ports}
         waits = self.phase is Phase.WAITING and self.not_before > now and not (self.final_exit or self.waits_for)
+        waits = waits and self.awaited_database is None
         check_cannot_run = self.phase is Phase.STARTING and self.probe is not None and self.probe.cannot_run
         hook_failure = record.hooks.failure if record is not None and self.awaits_hooks else None
         return InstanceStatus(
@@ -182,6 +186,7 @@ class Slot:
             check_cannot_run=check_cannot_run or UNSET,
             hook_failed=bool(hook_failure) or UNSET,
             writes_to_host=(instance is not None and instance.writes_to_host) or UNSET,
+            database=self.awaited_database or (record.database if record else None) or UNSET,
             drained=self.phase in (Phase.STOPPING, Phase.KILLED) or UNSET,
         )
 
@@ -203,6 +208,8 @@ class Slot:
             return "completed" if self.final_exit.error is None else "failed"
         if self.phase is Phase.WAITING:
             return "broken" if self.instance is None and self.broken is not None else "waiting"
+        if self.awaited_database is not None:  # also while it tries again
+            return "waiting"
         return "ready" if self.phase is Phase.READY else "starting"
 
 

@@ -187,6 +187,8 @@ class Supervisor:
             case e.Launched():
                 actions = starting.launched(slot, event.record, now)
                 return actions + (stopping.begin(slot, self._drains, now) if self.stopping else [])
+            case e.LaunchDeferred():
+                return starting.deferred(slot, event, now, self._removal)
             case e.NotLaunched():
                 return starting.not_launched(slot, event, now, self._removal)
             case e.LaunchAdvanced():
@@ -364,7 +366,7 @@ class Supervisor:
 
     def _waits_for_dependency(self, slot: Slot, instance: Instance, now: float) -> bool:
         """`depends-on` holds up the first start of an instance in this boot, and no restart."""
-        if slot.started_before or not instance.container.depends_on:
+        if slot.started_before or slot.awaited_database or not instance.container.depends_on:
             return False
         slot.waits_for = self._unready_dependency(instance, now - slot.since)
         slot.error = slot.waits_for and f"waits for {slot.waits_for}"

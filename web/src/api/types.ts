@@ -356,6 +356,7 @@ export type Instance = {
   check_cannot_run?: boolean
   writes_to_host?: boolean
   hook_failed?: boolean
+  database?: string
   drained?: boolean
   crash_loop?: boolean
 }

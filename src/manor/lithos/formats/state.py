@@ -80,6 +80,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     owner_start_time: int | None = None
     job: str | None = None  # of `lithos_cmd --job`
     label: str | None = None  # of `lithos_cmd --name`
+    database: str | None = None  # the volume on which its command starts a database server
     scratch: bool = False  # a backup runs it on a copy of the volumes
     init_pid: int | None = None
     init_start_time: int | None = None
@@ -289,6 +290,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         check_cannot_run: present while the program of its readiness check is missing or not executable.
         writes_to_host: present if it has a `!Persistent` volume.
         hook_failed: present while the last attempt of a `post-start` hook has failed.
+        database: the volume on which it runs a database server, or waits to; the mount point of a host path.
         drained: present once it has been sent its stop signal.
     """
 
@@ -313,6 +315,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     check_cannot_run: bool | msgspec.UnsetType = msgspec.UNSET
     writes_to_host: bool | msgspec.UnsetType = msgspec.UNSET
     hook_failed: bool | msgspec.UnsetType = msgspec.UNSET
+    database: str | msgspec.UnsetType = msgspec.UNSET
     drained: bool | msgspec.UnsetType = msgspec.UNSET
 
 

@@ -46,7 +46,7 @@ class Prepared:
 
     Attributes:
         files: the directory with `hosts`, `resolv.conf` and `secrets`.
-        covered: which of /etc/hosts and /etc/resolv.conf to mount.
+        covered: the paths, such as /etc/hosts, at which the file of that name in `files` is mounted.
         secrets: decrypted environment variables.
         terminal: the terminal shared with the caller.
     """

@@ -95,7 +95,7 @@ def assemble_rootfs(
                 in_image[volume.mount_point] = opened.enter_context(root.mount_point(volume.mount_point))
         for path in prepared.covered:
             with root.mount_point(path, is_file=True) as target:
-                _mount_etc_file(instance, prepared.files / posixpath.basename(path), stage, target)
+                _mount_runtime_file(instance, prepared.files / posixpath.basename(path), stage, target)
         for number, volume in enumerate(instance.volumes):
             mount = volume_mount(volume, number, prepared)
             if volume.mount_point in in_image:
@@ -156,13 +156,14 @@ def _mount_own_shm(stage: Path, shm: Mount, first_id: int) -> Mount:
     return ("writable", (str(stage), "shm"), place, 0, 0)
 
 
-def _mount_etc_file(instance: Instance, file: Path, stage: Path, target: int) -> None:
-    """Mount hosts, resolv.conf or hostname. As in Docker, a container in `networks` may change its own copy."""
+def _mount_runtime_file(instance: Instance, file: Path, stage: Path, target: int) -> None:
+    """Mount a runtime file, such as hosts. As in Docker, a container in `networks` may change its own copy."""
     if not (instance.container.networks and instance.container.writable_root and instance.limits.network == "routed"):
         bind_source((str(file.parent), file.name), target, read_only=True)
         return
     content, copy, first_id = file.read_bytes(), stage / file.name, instance.identity.uid_map[0].outside
     copy.write_bytes(content)
+    copy.chmod(file.stat().st_mode)
     os.chown(copy, first_id, first_id)
     if file.name == "hosts" and volume_above(instance.volumes, HOSTS, or_at=True) is None:
         file.with_name(COPIED).write_bytes(content)

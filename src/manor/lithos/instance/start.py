@@ -1,6 +1,6 @@
 """Start one container, and remove its files after it exits. Both block.
 
-    record -> log -> host checks -> cgroup -> secrets and directories -> network -> launch
+    record -> log -> host checks -> cgroup -> secrets and directories -> volumes -> network -> launch
 
 A failed start leaves no process. Its files are removed like those of any exited container.
 """
@@ -28,12 +28,15 @@ from manor.kernel.files import remove_tree
 from manor.kernel.low_ports import allow_low_ports
 from manor.kernel.process import is_alive as is_alive
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.lithos.databases.commands import Command
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import Persistent, Secret, SecretFile, Secrets, Statedir
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore
 from manor.lithos.instance.anonymous_volumes import adopt_volumes, follow_adoptions
+from manor.lithos.instance.database_claims import find_claims
+from manor.lithos.instance.database_lock import lock_databases
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
 from manor.lithos.instance.hostname import hostname_of, write_hostname
 from manor.lithos.instance.image_layers import prepared_layers, resolve_image
@@ -141,15 +144,19 @@ def start(request: Request, host: Host) -> Started:
                 _allow_low_ports(instance, born_in)
             record = msgspec.structs.replace(record, oom_count=cgroups.oom_kills(record.cgroup, at=host.layout))
             prepared = _prepare(request, record, host)
+            life = _own_file(files / "life", opened)
             around = LaunchOptions(
                 passed={fd: ours for fd, ours in request.sockets.items() if fd != 0},
                 groups=groups,
                 born_in=born_in,
-                life=_own_file(files / "life", opened),
+                life=life,
                 info=_own_file(files / "pid", opened),
                 control=_control(files, opened),
             )
             turn.close()
+            if not request.scratch_volumes:
+                request = replace(request, instance=require_volumes(instance, host))
+                record, prepared = _lock_databases(request, record, prepared, life, host)
             request = opened.enter_context(_with_volumes(request, prepared, output, host))
             around.network, record = _join_network(instance, record, host)
             if around.network is not None:
@@ -168,6 +175,20 @@ def start(request: Request, host: Host) -> Started:
     return Started(with_pids(record, container.pid), container, lacking)
 
 
+def _lock_databases(
+    request: Request, record: Record, prepared: Prepared, life: int, host: Host
+) -> tuple[Record, Prepared]:
+    """Return the record with the container's database, and `prepared` with the servers that it must not run."""
+    instance = request.instance
+    words = (instance.container.executable, *instance.arguments, *request.more_arguments)
+    environ = {**dict(instance.environ), **prepared.secrets}
+    command = Command(reveal_arguments(prepared.files, words), environ, instance.container.workdir)
+    claims = find_claims(instance, prepared.image, command)
+    programs = lock_databases(claims, record, life, host)
+    database = next((claim.volume for claim in claims if claim.is_certain), None)
+    return msgspec.structs.replace(record, database=database), replace(prepared, covered=(*prepared.covered, *programs))
+
+
 @contextlib.contextmanager
 def _with_volumes(request: Request, prepared: Prepared, output: int | None, host: Host) -> Iterator[Request]:
     """Yield the request with the present paths of its volumes, which stay valid inside the block."""
@@ -177,9 +198,8 @@ def _with_volumes(request: Request, prepared: Prepared, output: int | None, host
             with contextlib.suppress(OSError):
                 write_line(request.record.output, request.record.name, text, output)
 
-    instance = request.instance if request.scratch_volumes else require_volumes(request.instance, host)
-    adopt_volumes(instance, host.places.output)
-    instance = follow_adoptions(instance)
+    adopt_volumes(request.instance, host.places.output)
+    instance = follow_adoptions(request.instance)
     with with_shipped_files(
         instance, prepared.image, prepared.files, host.places.shipped, warn, host.places.shipped_updates
     ) as instance:

@@ -26,7 +26,7 @@ from manor.kernel.files import remove_tree
 from manor.kernel.sd_notify import notify, watchdog_interval_s
 from manor.lithos import events as e
 from manor.lithos.dependencies import unready_dependency
-from manor.lithos.errors import StartRefused
+from manor.lithos.errors import DatabaseInUse, StartRefused
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.final_exits import FinalExit, read_final_exits, write_final_exits
 from manor.lithos.formats.output import JOURNAL
@@ -74,7 +74,7 @@ UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progr
 LAST_SIGNALS_TURNS: Final = 0  # deprecated: signals that the loop does not read stay pending
 EXTEND_EVERY_S: Final = 10.0  # how often the service manager is asked for more time to stop
 
-_ENDINGS: Final = (e.Ended, e.NotLaunched, e.LaunchInterrupted, e.ProcessChanged)
+_ENDINGS: Final = (e.Ended, e.NotLaunched, e.LaunchDeferred, e.LaunchInterrupted, e.ProcessChanged)
 
 
 class Outcome(Enum):
@@ -500,6 +500,8 @@ class Master:
                 started.add_done_callback(self._kill_late_start)
                 raise LaunchFailed(f"it hangs: not started within {START_WITHIN_S:g} s")
             result = started.result()
+        except DatabaseInUse as error:
+            self._feed(e.LaunchDeferred(record.id, str(error), error.volume))
         except Exception as error:
             expected = isinstance(error, StartRefused | LaunchFailed)
             if not expected:

@@ -83,6 +83,8 @@ def new_record(instance: Instance, now: float, *, boot_id: str, cgroup: str, out
 def launched(slot: Slot, record: Record, now: float) -> Actions:
     slot.step(Step.RUNS, now)
     slot.record = changed(record, state="running")
+    if slot.awaited_database is not None:
+        slot.awaited_database = slot.error = None
     _count_start(slot)
     if slot.restarts >= _PACED_AFTER_RESTARTS:  # on a slow machine, a crash loop would starve its own rollback
         pause_s = min((now - record.started_at) * _PAUSE_PER_LAUNCH_SECOND_S, _PAUSE_MAX_S)
@@ -101,6 +103,7 @@ def not_launched(slot: Slot, event: e.NotLaunched, now: float, remove: Callable[
     assert record is not None
     slot.step(Step.ENDED, now)
     slot.record, slot.error = None, event.reason
+    slot.awaited_database = None
     text = f'Cannot start "{slot.name}": {event.reason}'
     actions: Actions = [e.Log("error", text), e.WriteOutput(record, text)]
     if event.refused:
@@ -110,6 +113,20 @@ def not_launched(slot: Slot, event: e.NotLaunched, now: float, remove: Callable[
         _count_start(slot)
     slot.upgrading = False
     return [*actions, e.Count(entry, "failures"), remove(record)]
+
+
+def deferred(slot: Slot, event: e.LaunchDeferred, now: float, remove: Callable[[Record], e.Remove]) -> Actions:
+    """Wait for the holder of a database. That counts as no failure, and is logged once."""
+    record = slot.record
+    assert record is not None
+    text = f'"{slot.name}" {event.reason}'
+    actions: Actions = [] if slot.error == event.reason else [e.Log("warn", text), e.WriteOutput(record, text)]
+    slot.step(Step.ENDED, now)
+    slot.record = None
+    slot.error = event.reason
+    slot.awaited_database = event.volume
+    slot.not_before = now + REFUSED_AGAIN_S
+    return [*actions, remove(record)]
 
 
 def launch_interrupted(slot: Slot, now: float, remove: Callable[[Record], e.Remove]) -> Actions:

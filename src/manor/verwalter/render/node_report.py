@@ -356,6 +356,7 @@ class Reporter:
                 check_cannot_run=status.check_cannot_run,
                 writes_to_host=status.writes_to_host,
                 hook_failed=status.hook_failed,
+                database=status.database,
                 drained=status.drained,
             )
             for status in (self._status.instances if self._status is not None else ())

@@ -53,6 +53,7 @@ class Instance(msgspec.Struct, kw_only=True):
     check_cannot_run: bool | msgspec.UnsetType = msgspec.UNSET  # so it will never be ready
     writes_to_host: bool | msgspec.UnsetType = msgspec.UNSET  # to a path that is no named volume
     hook_failed: bool | msgspec.UnsetType = msgspec.UNSET  # one of `post-start`
+    database: str | msgspec.UnsetType = msgspec.UNSET  # the volume on which it runs a database server, or waits to
     drained: bool | msgspec.UnsetType = msgspec.UNSET  # it has been sent its stop signal
     crash_loop: bool | msgspec.UnsetType = msgspec.UNSET  # whatever `state` is at this moment
 

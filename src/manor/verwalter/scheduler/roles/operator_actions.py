@@ -11,7 +11,7 @@ import msgspec
 from manor.config.units import parse_duration
 from manor.verwalter.ingress.maintenance import EVERY_SERVICE, PAGE_BYTES_MAX, Maintenance
 from manor.verwalter.schedule import COUNT_MAX
-from manor.verwalter.scheduler.roles import backups, jobs, rollback, slots
+from manor.verwalter.scheduler.roles import backups, jobs, one_writer, rollback, slots
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import ClusterState, Failure, Mode, Override, RoleState, Update
@@ -195,6 +195,9 @@ def _scale(this: RoleRound, action: Action) -> str:
         raise ActionRefused(f"unknown daemon `{name}`; known are {', '.join(this.role.daemons) or 'none'}")
     if count != "auto" and (isinstance(count, bool) or not isinstance(count, int) or not 0 <= count <= COUNT_MAX):
         raise ActionRefused(f"count `{count}` is not a number from 0 to {COUNT_MAX}, nor `auto`")
+    database = one_writer.pinned_database(this, name)
+    if database is not None and isinstance(count, int) and count > 1:
+        raise ActionRefused(one_writer.scaling_refusal(name, database))
     override = Override(count=None if count == "auto" else count, ts=this.now, by=str(action.get("by") or ""))
     this.state.overrides = {**this.state.overrides, name: override}
     return f"{name} as declared" if count == "auto" else f"{name} scaled to {count}"

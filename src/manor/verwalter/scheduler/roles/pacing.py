@@ -7,6 +7,7 @@ from enum import Enum
 
 from manor.verwalter.scheduler.roles.declaration import Update
 from manor.verwalter.scheduler.roles.handover import awaits_successor
+from manor.verwalter.scheduler.roles.one_writer import awaits_predecessor, must_stop_first, successors
 from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 
@@ -22,6 +23,8 @@ def update_order(this: RoleRound, daemon: str) -> Order:
     declared, strategy = this.role.daemons[daemon].update_order, this.role.update.strategy
     setups = [slot.daemons[daemon] for slot in this.state.slots.values() if daemon in slot.daemons]
     has_volume = any(binding_volumes(this, setup) for setup in setups)
+    if must_stop_first(this, daemon):
+        declared = "stop-first"
     if declared == "start-first" or (declared is None and not has_volume and strategy != "restart"):
         return Order.SIDE_BY_SIDE if strategy == "blue-green" else Order.START_FIRST
     shares_volume = has_volume and daemon not in this.hosts
@@ -107,10 +110,13 @@ def _split(
         if goal and update_order(this, daemon) is Order.STOP_ALL_FIRST:
             goal = wanted
         grows, shrinks = min(grown, wanted), wanted - goal
+        if update is not None and any(update.goals.get(successor) for successor in successors(this, daemon)):
+            shrinks = 0
         if (
             grows < goal
             and left <= shrinks
             and this.lingering(daemon, shrinking, host or _holder(this, daemon)) <= shrinks
+            and (grown or not awaits_predecessor(this, daemon))
         ):
             grows = goal
     elif update is None:

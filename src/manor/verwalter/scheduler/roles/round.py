@@ -44,6 +44,7 @@ from manor.verwalter.scheduler.roles.failover import Failover
 from manor.verwalter.scheduler.roles.mount_records import record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions
 from manor.verwalter.scheduler.roles.nodes import Node, read_nodes
+from manor.verwalter.scheduler.roles.one_writer import note_databases
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
@@ -400,6 +401,7 @@ class _Round:
         judge_release(this, self.rounds.values(), self.cluster.died)
 
     def _advance(self, this: RoleRound) -> None:
+        note_databases(this)
         undeployed = [name for name in this.role.with_ if name not in self.rounds]
         if undeployed and this.state.preparing_ts is not None:
             this.waits_for = f"the first version of {undeployed[0]}"

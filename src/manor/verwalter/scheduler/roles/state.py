@@ -208,6 +208,7 @@ class RoleState(_State, kw_only=True):
     dismissed_ts: int = 0  # when an operator settled for this version; earlier failures are no problem any more
     auto_update: tuple[bool, int] | None = None  # None: as declared
     overrides: dict[str, Override] = {}
+    databases: dict[str, str] = {}  # daemon -> the volume on which it runs a database server
     maintenance: Maintenance = Maintenance()
     scaling: dict[str, Scaling] = {}
     place: Places = {}

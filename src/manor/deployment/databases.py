@@ -1,0 +1,73 @@
+"""Catch settings that ask for two servers on one database, before the nodes have to refuse them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from manor.compose.parser.model import Project
+from manor.delivery.source import shared_layers
+from manor.deployment.release import DeployFailed, Release
+from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, Command
+from manor.lithos.databases.servers import databases_started_by
+from manor.lithos.formats.container import DataVolume
+
+
+def review_databases(project: Project, release: Release) -> Iterator[str]:
+    """Make databases with `start-first` stop first, and yield the warnings. Raises DeployFailed for replicas."""
+    for name, declared in release.metadata["role"]["daemons"].items():
+        if not declared or name not in project.spec.services:
+            continue
+        has_replicas = _most_instances(declared.get("instances")) > 1
+        if not has_replicas and declared.get("update-order") != "start-first":
+            continue
+        volume = _database_volume(project, release, name)
+        if volume is None:
+            continue
+        at = project.at("services", name)
+        if has_replicas:
+            from manor.verwalter.scheduler.roles.one_writer import scaling_refusal
+
+            raise DeployFailed(f"{at}: {scaling_refusal(name, volume)}")
+        del declared["update-order"]
+        yield (
+            f"{at}: warning: `{name}` stops before its successor starts, because two database servers would corrupt"
+            f" the volume `{volume}`; remove `order: start-first` from it"
+        )
+
+
+def _most_instances(instances: Any) -> int:
+    """Return how many instances could share one node's volume."""
+    if isinstance(instances, dict):
+        return int(instances.get("autoscale", {}).get("max", 1))
+    return int(instances or 1)
+
+
+def _database_volume(project: Project, release: Release, name: str) -> str | None:
+    """Return the named volume on which a service's command starts a database server."""
+    daemon = release.metadata["daemons"][name]
+    root = release.root_of(daemon["image"])
+    if root is None:
+        return None
+    config = release.read_config(root, daemon["config"]).value
+    environ = {**config.environ, **project.spec.services[name].variables}
+    command = Command([config.executable, *config.arguments], environ, config.workdir)
+    for database in databases_started_by(command, config.volumes, partial(_read_script, root)):
+        volume = config.volumes[database.mount_point]
+        if isinstance(volume, DataVolume):
+            return volume.name
+    return None
+
+
+def _read_script(root: Path, path: str) -> bytes | None:
+    """Return the start of a file of an image that was built on this computer."""
+    for layer in (root, *reversed(shared_layers(root).values())):
+        with contextlib.suppress(OSError, ValueError, RuntimeError):
+            file = (layer / path.lstrip("/")).resolve()
+            if file.is_relative_to(layer.resolve()) and file.is_file():
+                with file.open("rb") as opened:
+                    return opened.read(SCRIPT_BYTES_MAX)
+    return None

@@ -1,0 +1,142 @@
+"""Find the data directories on which a container that is about to start will, or could, run a database server."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import posixpath
+from collections.abc import Collection, Iterator
+from functools import partial
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+import msgspec
+
+from manor.delivery.layers import locate
+from manor.kernel.rooted_paths import open_inside
+from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, Command
+from manor.lithos.databases.servers import SERVERS, Database, Server, databases_started_by, is_shared_and_writable
+from manor.lithos.formats.container import DataVolume, ImagePath
+from manor.lithos.instance.live_tree import opened_path
+from manor.lithos.instance.own_ids import closing_fd
+from manor.lithos.validation.results import Instance, PlannedVolume
+
+_DEPTH_MAX: Final = 3  # of a data directory in its volume, as in postgres/18/docker
+_DIRECTORIES_MAX: Final = 200  # searched in a volume, which may hold millions of uploads
+_ENTRIES_MAX: Final = 500  # read of each
+_DEBIAN_POSTGRES: Final = "/usr/lib/postgresql"  # its versions are in no PATH
+
+
+class Claim(msgspec.Struct, frozen=True, kw_only=True):
+    """A data directory that a container can write to.
+
+    Attributes:
+        directory: on the host. It may not exist yet.
+        volume: its name, or the mount point of a host path.
+        is_certain: the container's command starts the server. Otherwise its image merely has the `programs`.
+    """
+
+    server: str
+    directory: str
+    volume: str
+    is_certain: bool
+    programs: tuple[str, ...] = ()
+
+
+def find_claims(instance: Instance, image: Path, command: Command) -> list[Claim]:
+    """Return a container's claims, the certain ones first."""
+    mounts = {planned.mount_point: planned for planned in instance.volumes}
+    shared = [planned for planned in instance.volumes if is_shared_and_writable(planned.volume)]
+    if not shared:
+        return []
+    volumes = {mount_point: planned.volume for mount_point, planned in mounts.items()}
+    started = list(databases_started_by(command, volumes, partial(_read_script, instance, image)))
+    claims = [_claim(database, mounts[database.mount_point], ()) for database in started]
+    others = [server for server in SERVERS if all(database.server != server for database in started)]
+    for planned in shared:
+        for database in _stored_databases(planned, others):
+            programs = _programs_in_image(database.server, image, command)
+            if programs:
+                claims.append(_claim(database, planned, programs))
+    return list(dict.fromkeys(claims))
+
+
+def _claim(database: Database, planned: PlannedVolume, programs: tuple[str, ...]) -> Claim:
+    base, mounted = _source(planned)
+    name = planned.volume.name if isinstance(planned.volume, DataVolume) else None
+    return Claim(
+        server=database.server.name,
+        directory=posixpath.normpath(posixpath.join(base, mounted, database.below)),
+        volume=name or planned.mount_point,
+        is_certain=not programs,
+        programs=programs,
+    )
+
+
+def _source(planned: PlannedVolume) -> tuple[str, str]:
+    """Return a trusted directory of the host, and the mounted path below it."""
+    assert planned.host is not None
+    subpath = planned.volume.subpath if isinstance(planned.volume, DataVolume) else None
+    return os.path.realpath(planned.host.base), str(PurePosixPath(planned.host.beneath, subpath or ""))
+
+
+def _read_script(instance: Instance, image: Path, path: str) -> bytes | None:
+    """Return the start of a regular file that the container gets from its image, or None."""
+    inside = _path_in_image(instance, PurePosixPath(path))
+    with contextlib.suppress(OSError, ValueError), closing_fd(open_inside(*locate(image, inside), os.O_PATH)) as found:
+        if os.path.isfile(found):
+            with open(f"/proc/self/fd/{found}", "rb") as file:
+                return file.read(SCRIPT_BYTES_MAX)
+    return None
+
+
+def _path_in_image(instance: Instance, path: PurePosixPath) -> str:
+    """Return where the image has a path of the container, which may be in a mounted part of the image."""
+    for planned in reversed(instance.volumes):
+        if not path.is_relative_to(planned.mount_point):
+            continue
+        volume = planned.volume
+        below = path.relative_to(planned.mount_point)
+        if isinstance(volume, ImagePath):
+            return str(volume.path / below)
+        if isinstance(volume, DataVolume) and volume.ship:
+            return str(PurePosixPath(volume.ship, volume.subpath or "", below))
+    return str(path)
+
+
+def _stored_databases(planned: PlannedVolume, servers: Collection[Server]) -> Iterator[Database]:
+    """Yield the data directories near the top of a mount. No symlink is followed."""
+    base, mounted = _source(planned)
+    waiting = [PurePosixPath()]
+    for below in itertools.islice(waiting, _DIRECTORIES_MAX):
+        entries = _list_directory(base, str(mounted / below))
+        found = [server for server in SERVERS if not entries.keys().isdisjoint(server.markers)]
+        yield from (Database(server, planned.mount_point, str(below)) for server in found if server in servers)
+        if not found and len(below.parts) < _DEPTH_MAX and len(waiting) < _DIRECTORIES_MAX:
+            waiting.extend(below / name for name, is_directory in entries.items() if is_directory)
+
+
+def _list_directory(base: str, path: str) -> dict[str, bool]:
+    """Return the first names in a directory, and whether each is a directory. A missing one has none."""
+    with contextlib.suppress(OSError), closing_fd(os.open(base, os.O_PATH)) as top, opened_path(top, path) as found:
+        if found is not None and os.path.isdir(found):
+            with os.scandir(f"/proc/self/fd/{found}") as entries:
+                first = itertools.islice(entries, _ENTRIES_MAX)
+                return {entry.name: entry.is_dir(follow_symlinks=False) for entry in first}
+    return {}
+
+
+def _programs_in_image(server: Server, image: Path, command: Command) -> tuple[str, ...]:
+    """Return one path for each file of the image that is this server."""
+    paths = [path for program in server.programs for path in command.paths_of(program)]
+    with contextlib.suppress(OSError):
+        layer, inside = locate(image, _DEBIAN_POSTGRES)
+        versions = _list_directory(str(layer), inside.lstrip("/"))
+        paths += [f"{_DEBIAN_POSTGRES}/{version}/bin/{server.programs[0]}" for version in versions]
+    by_inode: dict[int, str] = {}
+    for path in paths:
+        with contextlib.suppress(OSError), closing_fd(open_inside(*locate(image, path), os.O_PATH)) as found:
+            if os.path.isfile(found):
+                by_inode.setdefault(os.fstat(found).st_ino, posixpath.normpath(path))
+    return tuple(by_inode.values())

@@ -1,0 +1,119 @@
+"""lithos runs one real PostgreSQL on a directory, whatever its processes file and `lithos_cmd` ask for."""
+
+import json
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from manor.lithos.instance.database_lock import CLAIMS_FILE
+from tests.lithos.machine import wait_until
+from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+
+PSQL = "/usr/lib/postgresql/*/bin/psql -Atq postgres -c"
+UNREADABLE = "exec $(echo /entrypoints/post)gres"  # only a shell can tell what this starts
+
+
+def config(script, ready=f"{PSQL} 'select 1'", subpath="main"):
+    return f"""
+        executable: /bin/sh
+        arguments: [-c, {json.dumps(script)}]
+        environ: {{ PATH: /usr/sbin:/usr/bin:/sbin:/bin }}
+        writable-root: true
+        stop-signal: INT
+        kill-timeout: 100
+        readiness: {{ exec: [/bin/sh, -c, {json.dumps(ready)}], interval: 0.5, timeout: 60, deadline: 300 }}
+        volumes: {{ /data: !Volume {{ name: data, subpath: {subpath} }}, /archive: !Volume {{ name: archive }} }}
+    """
+
+
+@pytest.fixture(scope="module")
+def images():
+    configs = {
+        "config/plain.yaml": config("exec /entrypoints/postgres"),
+        "config/unreadable.yaml": config(UNREADABLE),
+        "config/neighbor.yaml": config("exec /entrypoints/postgres", subpath="other"),
+        "config/sidecar.yaml": config("exec sleep 900", ready="cp /data/PG_VERSION /archive && touch /data/saved"),
+    }
+    unpacked_packages()
+    with tempfile.TemporaryDirectory(dir=CACHE) as directory:
+        make_image(Path(directory, "v1"), configs)
+        yield directory
+
+
+@pytest.fixture
+def node(machine, images):
+    machine.default_sandbox(network="bridged")
+    (machine.images / "shop").symlink_to(images)
+    return machine
+
+
+def entry(name, instances=1):
+    return {"image": "v1", "config": f"/config/{name}.yaml", "instances": instances}
+
+
+def run(node, *words):
+    return node.run("lithos_cmd", "--master", node.config, *words, stdin=subprocess.DEVNULL)
+
+
+def sql(node, instance, text):
+    wait_until(lambda: node.states().get(instance) == "ready", node.describe)
+    done = run(node, "--in", instance, "sh", "-c", f"{PSQL} '{text}'")
+    assert done.returncode == 0, done.stderr
+    return done.stdout.split()
+
+
+def wait_for_waiting(node, instance, holder):
+    expected = f"waits for {holder}, which runs PostgreSQL on the volume `data`"
+    wait_until(lambda: node.error(instance) == expected, node.describe)
+    status = node.instances()[instance]
+    assert (status.state, status.database, status.pid) == ("waiting", "data", None)
+
+
+@pytest.mark.parametrize(
+    ("kind", "successor", "is_from_older_release"),
+    [("plain", "renamed", False), ("plain", "db-b", True), ("unreadable", "db-b", False)],
+)
+def test_the_successor_waits_also_after_lithos_was_killed(node, kind, successor, is_from_older_release):
+    node.processes({"db-a": entry(kind)})
+    node.start()
+    sql(node, "shop/db-a.0", "create table orders as select 1")
+    node.kill()
+    if is_from_older_release:
+        (claims,) = node.run_dir.rglob(CLAIMS_FILE)
+        claims.unlink()
+    node.processes({"db-a": entry(kind), successor: entry(kind)})
+    node.start()
+    wait_for_waiting(node, f"shop/{successor}.0", "shop/db-a.0")
+    sql(node, "shop/db-a.0", "insert into orders values (2)")
+
+    assert node.switch({successor: entry(kind)}).returncode == 0
+
+    assert sql(node, f"shop/{successor}.0", "table orders") == ["1", "2"]
+    assert node.error(f"shop/{successor}.0") == ""
+    assert not node.metric("failures_total")
+
+
+def test_one_replica_gets_a_new_directory_and_clients_and_other_databases_run_beside_it(node):
+    node.processes({"db": entry("plain", 2)})
+    node.start()
+    holder = wait_until(lambda: [name for name, state in node.states().items() if state == "ready"], node.describe)[0]
+    (other,) = {"shop/db.0", "shop/db.1"} - {holder}
+    wait_for_waiting(node, other, holder)
+    assert node.instances()[holder].database == "data"
+    lock_file = node.root / "volumes/shop/data/main/postmaster.pid"
+    before = lock_file.read_text()
+
+    node.switch({"db": entry("plain", 2), "backup": entry("sidecar", 2), "neighbor": entry("neighbor")})
+    wait_until(lambda: list(node.states().values()).count("ready") == 4, node.describe)
+
+    client = run(node, "--one-off", "shop", "db", "sh", "-c", "/usr/lib/postgresql/*/bin/psql --version")
+    assert client.stdout.startswith("psql (PostgreSQL)"), client.stderr
+    for words in ([], ["sh", "-c", UNREADABLE]):
+        server = run(node, "--one-off", "shop", "db", *words)
+        assert server.returncode != 0
+        assert f"{holder}, which runs PostgreSQL on the volume `data`; stop that one" in server.stderr
+    assert lock_file.read_text() == before
