@@ -159,6 +159,9 @@ MODULES: Final[dict[str, str]] = {
     "verwalter.own_metrics": "verwalter.daemon_metrics",
     "verwalter.running": "verwalter.service",
     "verwalter.runtime": "verwalter.metadata",
+    "verwalter.scheduler.roles.replication_stages": "volumes.policy.replication",
+    "verwalter.scheduler.roles.failover": "volumes.policy.failover",
+    "verwalter.scheduler.roles.volume_copies": "volumes.policy.copies",
     "transfer.sealed_copy": "volumes.disk.sealed_copy",
 }
 
@@ -199,6 +202,11 @@ NAMES: Final[dict[str, str]] = {
     "cli.backup_restore:wait_until_ready": "deployment.deprecated:wait_until_ready",
     "cli.volumes:BACKUPS_DIR": "volume_operations.save:BACKUPS_DIR",
     "cli.volumes:UNLISTED_WITHIN_S": "volume_operations.remove:UNLISTED_WITHIN_S",
+    "verwalter.scheduler.roles.volumes:moved": "volumes.policy.copies:moved",
+    "verwalter.scheduler.roles.volumes:confirm_pins": "volumes.policy.placement:confirm_pins",
+    "verwalter.scheduler.roles.volumes:merge_groups": "volumes.policy.placement:merge_groups",
+    "volumes.policy.failover:Failover": "verwalter.scheduler.roles.replication_round:Failover",
+    "volumes.policy.replication:ReplicationStages": "verwalter.scheduler.roles.replication_round:ReplicationStages",
     "cli.volume_transfer:ON_NODE": "_aliases:VOLUME_COMMAND",
     "cli.setup:configure": "provision.node_config:configure",
     "cli.setup:etc_files": "provision.node_config:etc_files",

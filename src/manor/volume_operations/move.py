@@ -11,6 +11,7 @@ from manor.volume_operations.access import VolumeAccess
 from manor.volumes.operation import Operation, Step
 from manor.volumes.pin import VolumePin
 from manor.volumes.space import Space, require_space
+from manor.volumes.status import Observation, VolumeStatus
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,16 +62,16 @@ def _plan_copy(access: VolumeAccess, plan: MovePlan, key: str, pin: VolumePin) -
     if pin.swap:
         raise ManorError(f"{key} waits for {source} to finish a move or restore; see `manor volumes`")
     on_source = access.on_node(source, "state", key)
-    is_intact = on_source == "present"
+    status = VolumeStatus(pin, Observation(has_copy=on_source == "present"))
     if source != target and access.on_node(target, "state", key) == "present":
-        if is_intact:
+        if status.is_live:
             raise ManorError(f"{target} has a stale copy; `manor volumes remove {key} --node {target}` deletes it")
         if target not in pin.empty_on:
             raise ManorError(f"{key} is gone from {source}; `manor volumes promote` uses the copy on {target}")
         return  # an interrupted move has put it there, and the scheduler follows
     if on_source == "moved":
         plan.hidden[key] = source
-    elif not is_intact:
+    elif not status.is_live:
         raise ManorError(f"{key} does not exist on {source}")
     if source != target:
         plan.copies.append(Step(volume=key, source=source, target=target, generation=pin.generation))

@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from manor.verwalter.scheduler.roles import volume_copies, volumes
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import ClusterState
+from manor.volumes.policy import copies, placement
 from tests.verwalter.scheduler.operator_sequences import (
     LOST_WRITE,
     NEEDLESS_RESTART,
@@ -27,14 +27,14 @@ def test_sequences_hold_the_invariants():
 
 
 def follow_any_copy(monkeypatch):
-    follow = volume_copies._follow
+    follow = copies._follow
     monkeypatch.setattr(
-        volume_copies, "_follow", lambda key, pin, nodes, now: follow(key, replace(pin, empty_on=[*nodes]), nodes, now)
+        copies, "_follow", lambda key, pin, nodes, now: follow(key, replace(pin, empty_on=[*nodes]), nodes, now)
     )
 
 
 def trust_a_reinstalled_node(monkeypatch):
-    monkeypatch.setattr(volumes, "is_gone", lambda _key, pin, nodes: pin.host not in nodes)
+    monkeypatch.setattr(placement, "is_gone", lambda _key, pin, nodes: pin.host not in nodes)
 
 
 def remove_a_node_with_volumes(monkeypatch):

@@ -116,3 +116,19 @@ def test_a_removed_project_still_lists_its_volumes(play):
     answer_to(play, role="site", action="remove")
     removed = role(settle(play))
     assert (removed["version"], removed["volumes"]) == (None, {"data": "n2"})
+
+
+@pytest.mark.parametrize(
+    "unknown",
+    [
+        {"modes": {"n2": {"mode": "later", "ts": 1}}},
+        {"rebalancing": {"move": 1}},
+        {"volumes": {"site/odd": {"host": []}}},
+    ],
+)
+def test_an_entry_of_a_later_release_costs_no_other(unknown):
+    known = {"modes": {"n1": {"mode": "drain", "ts": 1}}, "volumes": {"site/data": {"host": "n1", "ts": 1}}}
+    stored = known | {name: known.get(name, {}) | table for name, table in unknown.items()}
+    merged = merge_cluster([Parent("a", 1, {"state": {"_cluster": stored}})])
+    assert {key: pin.host for key, pin in merged.volumes.items()} == {"site/data": "n1"}
+    assert {host: mode.mode for host, mode in merged.modes.items()} == {"n1": "drain"}

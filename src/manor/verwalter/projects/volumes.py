@@ -11,8 +11,9 @@ from manor.verwalter.models import NodeInfo
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Places, Slot
 from manor.verwalter.views import ScheduleData
-from manor.volumes.pin import OffSiteBackup, SavedCopy, State, StoredBackup, VolumePin, read_pins
+from manor.volumes.pin import OffSiteBackup, SavedCopy, StoredBackup, VolumePin, read_pins
 from manor.volumes.replication import Stage
+from manor.volumes.status import Observation, VolumeStatus
 
 
 @dataclass
@@ -70,17 +71,13 @@ def users_of(schedule: ScheduleData, key: str) -> list[str]:
 
 
 def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
-    lost = node is None or node.state == "dead" or (pin.state is State.PRESENT and _lacks(node, key))
-    if pin.is_movable:  # it outlives its node
-        lost = lost and _has_attached(node, pin)
-    lost |= pin.state is State.SWAPPING and pin.lock is None  # its operation has given up waiting
     return VolumeInfo(
         key,
         pin.host,
         backups=pin.backups,
         id=pin.id,
         generation=pin.generation,
-        lost=lost,
+        lost=VolumeStatus(pin, _observe(key, pin, node)).is_lost,
         off_site=pin.off_site,
         saved=pin.saved,
         replicated=pin.is_movable,
@@ -95,16 +92,19 @@ def _stale_on_disk(node: NodeInfo, pins: Mapping[str, VolumePin]) -> list[str]:
     return [key for key, replication in replications.items() if replication and replication.stage == Stage.LIVE]
 
 
-def _has_attached(node: NodeInfo | None, pin: VolumePin) -> bool:
-    storage = node.report.storage if node is not None and node.state != "dead" and node.report else None
-    held = storage.held.get(pin.replication.image) if storage and pin.replication else None
-    return held is not None and held.is_usable
-
-
-def _lacks(node: NodeInfo, key: str) -> bool:
+def _observe(key: str, pin: VolumePin, node: NodeInfo | None) -> Observation | None:
+    if node is None:
+        return None
+    if node.report is None or node.state == "dead":
+        return Observation(is_node_dead=node.state == "dead")
     sandbox, _, name = key.partition("/")
-    facts = None if node.report is None else node.report.sandboxes.get(sandbox)
-    return facts is not None and facts.volumes is not None and name not in facts.volumes
+    facts = node.report.sandboxes.get(sandbox)
+    storage = node.report.storage
+    held = storage.held.get(pin.replication.image) if storage and pin.replication else None
+    return Observation(
+        has_copy=None if facts is None or facts.volumes is None else name in facts.volumes,
+        is_attached=held is not None and held.is_usable,
+    )
 
 
 def _add_users(inventory: Inventory, schedule: ScheduleData, role: str, sandbox: str) -> None:

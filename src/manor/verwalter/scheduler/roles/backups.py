@@ -18,8 +18,8 @@ from manor.verwalter.scheduler.roles.declaration import Backup
 from manor.verwalter.scheduler.roles.placement import tie_value
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Cron, Run
-from manor.verwalter.scheduler.roles.volume_copies import is_gone
 from manor.volumes.pin import StoredBackup, VolumeLock
+from manor.volumes.policy.copies import is_gone
 
 LOCK_ID: Final = "backup"
 TIMEOUT_MS: Final = 3_600_000

@@ -1,4 +1,4 @@
-"""What `replication_stages.py` and `failover.py` know of a scheduling round."""
+"""Connect the replication and failover of `manor.volumes.policy` to a scheduling round."""
 
 from __future__ import annotations
 
@@ -8,8 +8,12 @@ from functools import cached_property
 
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.volume_facts import SpareCapacity, owners_of, role_facts
 from manor.verwalter.scheduler.roles.volumes import setups_of
 from manor.volumes.pin import VolumePin
+from manor.volumes.policy.facts import ReplicationFacts, working_pools
+from manor.volumes.policy.failover import FailoverPolicy
+from manor.volumes.policy.replication import ReplicationPolicy
 from manor.volumes.replication import PoolHealth
 
 
@@ -28,9 +32,31 @@ class ReplicationRound:
 
     @cached_property
     def working_pools(self) -> dict[str, PoolHealth]:
-        """The observations of the live nodes that can use the pool."""
-        pools = {host: node.storage.pool for host, node in self.nodes.items() if node.state == "alive" and node.storage}
-        return {host: pool for host, pool in pools.items() if pool is not None and not pool.error}
+        return working_pools(self.nodes)
+
+    def _facts(self) -> ReplicationFacts:
+        replicated = [key for key, pin in self.pins.items() if pin.replication is not None]
+        declared = [f"{role.sandbox}/{name}" for role in self.rounds for name in role.role.volumes]
+        return ReplicationFacts(
+            pins=self.pins,
+            roles=[role_facts(role) for role in owners_of([*replicated, *declared], self.rounds)],
+            nodes=self.nodes,
+            in_operation=self.in_operation,
+            in_use=self.in_use,
+            now=self.now,
+            wake=self.wake,
+            say=self.say,
+        )
+
+
+class ReplicationStages(ReplicationRound):
+    def advance(self) -> None:
+        ReplicationPolicy(**vars(self._facts())).advance()
+
+
+class Failover(ReplicationRound):
+    def place(self) -> None:
+        FailoverPolicy(**vars(self._facts()), capacity=SpareCapacity(self.nodes, self.rounds)).place()
 
 
 def volumes_in_use_by_commands(rounds: Collection[RoleRound], pins: Mapping[str, VolumePin]) -> set[str]:

@@ -40,7 +40,6 @@ from manor.verwalter.scheduler.roles.declaration import (
     Role,
     read_declaration,
 )
-from manor.verwalter.scheduler.roles.failover import Failover
 from manor.verwalter.scheduler.roles.mount_records import record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions
 from manor.verwalter.scheduler.roles.nodes import Node, read_nodes
@@ -51,8 +50,12 @@ from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 from manor.verwalter.scheduler.roles.releases import declaring_versions, preload_role_readers, takeover_problem
-from manor.verwalter.scheduler.roles.replication_round import ReplicationRound, volumes_in_use_by_commands
-from manor.verwalter.scheduler.roles.replication_stages import ReplicationStages
+from manor.verwalter.scheduler.roles.replication_round import (
+    Failover,
+    ReplicationRound,
+    ReplicationStages,
+    volumes_in_use_by_commands,
+)
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import (
     InvalidState,
@@ -63,12 +66,13 @@ from manor.verwalter.scheduler.roles.state import (
     plain,
     read_parents,
 )
-from manor.verwalter.scheduler.roles.volume_copies import follow_copies
 from manor.verwalter.scheduler.roles.watch import follow_updates
 from manor.verwalter.scheduler.roles.watch_judge import judge_release
 from manor.verwalter.scheduler.versions import read_versions
 from manor.volumes.coordinator import Coordinator
 from manor.volumes.merge import record_epoch
+from manor.volumes.policy.copies import follow_copies
+from manor.volumes.policy.placement import confirm_pins
 
 CLUSTER: Final = "_cluster"
 
@@ -342,7 +346,7 @@ class _Round:
         for name, this in self.rounds.items():
             if not self.majority and this.role.in_minority == "keep":
                 self.parts[name] = self._as_before(name, None)
-        volumes.confirm_pins(self.cluster.volumes, self.nodes, self.only_parent, self.members)
+        confirm_pins(self.cluster.volumes, self.nodes, self.only_parent, self.members)
         coordinator = self._coordinator()
         coordinator.renew_leases()
         self._volume_actions().update_locks(self.wake)

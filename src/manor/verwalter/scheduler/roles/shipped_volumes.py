@@ -11,9 +11,8 @@ from collections.abc import Collection, Iterable
 from manor.verwalter.scheduler.roles.declaration import PerNode
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Setup
-from manor.verwalter.scheduler.roles.volume_copies import holders_of
 from manor.volumes.pin import VolumePin
-from manor.volumes.transitions import Event, advance, create
+from manor.volumes.policy.placement import Placement
 
 
 def binding_volumes(this: RoleRound, setup: Setup) -> list[str]:
@@ -31,15 +30,22 @@ def binding_volumes(this: RoleRound, setup: Setup) -> list[str]:
 
 
 def pin_written_volumes(this: RoleRound, pins: dict[str, VolumePin]) -> None:
-    """If several nodes report one at once, one of them wins, and the other copies are stale."""
     setups = [setup for setup in _setups(this) if not _is_per_node(this, setup)]
     for name in sorted({name for setup in setups for name in setup.shipped_volumes}):
-        key = f"{this.sandbox}/{name}"
-        holders = holders_of(key, this.nodes)
-        if holders and key not in pins:
-            host = min(set(holders) & hosts_of_sharers(this, [name]) or holders)
-            pins[key] = advance(create(key, host, this.now, this.deleted_volumes.get(key, 0)), Event.REPORTED)
-            this.say(f"volume {name} was written to, and is on {host}")
+        placement_for(this, pins, this.deleted_volumes).pin_if_written(name, hosts_of_sharers(this, [name]))
+
+
+def placement_for(this: RoleRound, pins: dict[str, VolumePin], deleted: Collection[str]) -> Placement:
+    generations = {key: this.deleted_volumes.get(key, 0) for key in deleted}
+    return Placement(
+        sandbox=this.sandbox,
+        pins=pins,
+        unpinned=this.unpinned,
+        nodes=this.nodes,
+        deleted=generations,
+        now=this.now,
+        say=this.say,
+    )
 
 
 def hosts_of_sharers(this: RoleRound, shipped: Collection[str]) -> set[str]:

@@ -7,6 +7,7 @@ default that keeps the older version's decisions valid.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
@@ -435,14 +436,30 @@ def _merge_places(
     return place, ports
 
 
+def _read_cluster_state(stored: object) -> ClusterState:
+    """Read all entries that this release understands. A later release's value in one must not cost the others."""
+    with contextlib.suppress(msgspec.ValidationError):
+        return msgspec.convert(stored, ClusterState)
+    readable = {}
+    for name, table in stored.items() if isinstance(stored, Mapping) else ():
+        if isinstance(table, Mapping) and not _is_readable(name, table):
+            table = {key: entry for key, entry in table.items() if _is_readable(name, {key: entry})}
+        if _is_readable(name, table):
+            readable[name] = table
+    return msgspec.convert(readable, ClusterState)
+
+
+def _is_readable(name: str, value: object) -> bool:
+    try:
+        msgspec.convert({name: value}, ClusterState)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
 def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
-    """Merge the cluster-wide state. An unreadable one is skipped."""
-    states = []
-    for parent in parents:
-        try:
-            states.append(msgspec.convert(parent.state("_cluster") or {}, ClusterState))
-        except msgspec.ValidationError:
-            continue
+    """Merge the cluster-wide state."""
+    states = [_read_cluster_state(parent.state("_cluster") or {}) for parent in parents]
     careful = {"drain": 2, "maintenance": 1, "active": 0}
     released = _best((state.released for state in states), lambda ports: max(ports.values(), default=0))
     forgotten, admitted = _latest(state.forgotten for state in states), _latest(state.admitted for state in states)

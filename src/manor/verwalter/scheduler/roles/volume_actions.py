@@ -1,8 +1,4 @@
-"""The scheduler's side of `manor volumes`: locks that stop a volume's users, and changing or dropping its pin.
-
-A command takes a lock to save a volume, or if some node is too old for `volume_operations.py`. A lock is a lease:
-renewing one that has expired is refused, which tells the command that the users may have written again.
-"""
+"""Connect `manor.volumes.policy.actions` to a scheduling round."""
 
 from __future__ import annotations
 
@@ -10,27 +6,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from msgspec.structs import replace
-
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
 from manor.verwalter.scheduler.roles.replication_round import volumes_in_use_by_commands
 from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
-from manor.verwalter.scheduler.roles.volume_copies import held_by, holders_of, is_gone
-from manor.verwalter.scheduler.roles.volumes import setups_of, volume_groups, why_cannot_run
+from manor.verwalter.scheduler.roles.volume_facts import owners_of, role_facts
 from manor.volumes.coordinator import LEASE_MS as LEASE_MS
-from manor.volumes.damage import why_not_abandon
-from manor.volumes.pin import SavedCopy, State, VolumeLock, VolumePin
-from manor.volumes.transitions import (
-    Event,
-    advance,
-    begin_generation,
-    create,
-    hand_over,
-    next_generation,
-    with_replication,
-)
+from manor.volumes.pin import VolumePin
+from manor.volumes.policy.actions import PinActions, VolumeActionRefused
 
 ACTIONS: Final = (
     "check_volume_move",
@@ -57,191 +40,23 @@ class VolumeActions:
 
     def apply(self, action: Action) -> str:
         """Raises ActionRefused."""
-        name, key, id, host = (str(action.get(part) or "") for part in ("action", "volume", "id", "node"))
-        match name:
-            case "promote_volume":
-                return self._promote(key, host)
-            case "pin_volume":
-                return self._pin(key, host)
-            case "pin_volume_for_dump":
-                return self._pin_for_dump(key, host)
-        self._require_access(key, id, host)
-        match name:
-            case "check_volume_move":
-                return " ".join(self.check_move(key, host))  # older clients split this
-            case "note_volume_save":
-                return self._note_save(key, str(action.get("place"))[:200], str(action.get("size")))
-            case "forget_volume":
-                return self._forget(key)
-            case "move_replicated_volume":
-                return self._hand_over(key, host)
-            case "abandon_replicated_volume":
-                return self._abandon(key)
-            case "unlock_volume":
-                return self._unlock(key, host, is_filled=bool(action.get("filled")))
-            case "renew_volume_lock" if self.pins[key].lock is None:
-                raise ActionRefused(f"the lock on {key} has expired")
-            case "lock_volume" | "renew_volume_lock":
-                return self._lock(key, id, str(action.get("reason") or "an operator")[:100])
-        raise ActionRefused(f"unknown action `{name}`")
-
-    def _require_access(self, key: str, id: str, host: str) -> None:
-        pin = self.pins.get(key)
-        if pin is None:
-            raise ActionRefused(f"unknown volume `{key}`")
-        if host and host not in self.nodes:
-            raise ActionRefused(f"unknown node `{host}`; known are {', '.join(self.nodes)}")
-        if pin.lock is not None and pin.lock.id != id:
-            raise ActionRefused(
-                f"{key} is locked for {pin.lock.reason}; the lock of a killed command expires in {LEASE_MS // 1000} s"
-            )
-
-    def _lock(self, key: str, id: str, reason: str) -> str:
-        pin = self.pins[key]
-        lock = pin.lock or VolumeLock(id=id, reason=reason, until_ts=0)
-        self.pins[key] = replace(pin, lock=replace(lock, until_ts=self.now + LEASE_MS))
-        return f"volume {key} is locked for {lock.reason}"
-
-    def _unlock(self, key: str, host: str, *, is_filled: bool) -> str:
-        pin = self.pins[key]
-        host = host or pin.host
-        if is_filled or host != pin.host:
-            pin = begin_generation(pin, Event.FILLED if is_filled else Event.MOVED, host, self.now)
-        self.pins[key] = replace(pin, lock=None)
-        return f"volume {key} is unlocked on {host}"
-
-    def _hand_over(self, key: str, host: str) -> str:
-        """Its node would keep it until a backup or a job ends, with the services down meanwhile."""
-        group = {other: self.pins[other] for other in self.check_move(key, host) if other in self.pins}
-        leaving = {other: pin for other, pin in group.items() if pin.host != host}
-        in_use = volumes_in_use_by_commands(self._roles(key), self.pins)
-        for other, pin in leaving.items():
-            node = self.nodes.get(pin.host)
-            if not pin.is_movable:
-                raise ActionRefused(f"{other} is not replicated")
-            if node is None or node.state == "dead":
-                continue
-            if node.mode == "maintenance":
-                raise ActionRefused(f"{pin.host} is in maintenance; run `manor node activate {pin.host}` first")
-            if pin.lock is not None or other in in_use or held_by(node, pin).is_busy:
-                raise ActionRefused(
-                    f"a backup, a load, a job or a one-off container uses {other}; repeat this when it ends"
-                )
-        self.pins.update({other: hand_over(pin, host, self.now) for other, pin in leaving.items()})
-        return f"volume {key} moves to {host}"
-
-    def _abandon(self, key: str) -> str:
-        """It becomes an ordinary volume that is lost. A copy from before its replication must not pass for it."""
-        pin = self.pins[key]
-        if pin.replication is not None:
-            if any(node.state == "alive" and not node.reported for node in self.nodes.values()):
-                raise ActionRefused("not every node has reported its volumes yet; try again in a few seconds")
-            reports = {host: node.storage for host, node in self.nodes.items() if node.storage and node.state != "dead"}
-            if refusal := why_not_abandon(key, pin.replication.image, reports):
-                raise ActionRefused(refusal)
-        local = advance(with_replication(pin, None, self.now), Event.NODE_FAILED)
-        self.pins[key] = replace(local, oldest_copy=local.generation) if pin.is_movable else local
-        return f"the replicated data of {key} is given up"
-
-    def _note_save(self, key: str, place: str, size: str) -> str:
-        if not (size.isdecimal() and len(size) < 19 and place.isprintable()):
-            raise ActionRefused("a saved copy needs a `place` and a `size` in bytes")
-        self.pins[key] = replace(self.pins[key], saved=SavedCopy(ts=self.now, place=place, size=int(size)))
-        return f"volume {key} was saved to {place}"
-
-    def _forget(self, key: str) -> str:
-        if users := [f"{role.name}/{user}" for role in self._roles(key) for user in _users(role, key)]:
-            raise ActionRefused(f"{key} is used by {', '.join(users)}")
-        self.deleted[key] = next_generation(self.pins.pop(key), self.now)
-        return f"volume {key} is forgotten"
-
-    def _pin_for_dump(self, key: str, host: str) -> str:
-        if key in self.pins and self.pins[key].state is not State.AWAITING_DUMP:
-            raise ActionRefused(f"{key} was created meanwhile; repeat the command")
-        message = self._pin(key, host)
-        self.pins[key] = advance(self.pins[key], Event.DUMP_KEPT)
-        return message
-
-    def _create(self, key: str, host: str) -> VolumePin:
-        return advance(create(key, host, self.now, self.deleted.get(key, 0)), Event.STORED)
-
-    def _pin(self, key: str, host: str) -> str:
-        """Choose the node of a volume that is restored before its project is deployed."""
-        if host not in self.nodes or self.nodes[host].state != "alive":
-            raise ActionRefused(f"node `{host}` is not alive")
-        pin = self.pins.setdefault(key, self._create(key, host))
-        if pin.host != host:
-            raise ActionRefused(f"{key} is on {pin.host} already")
-        return f"volume {key} will be on {host}"
-
-    def _promote(self, key: str, host: str) -> str:
-        """Make a stale copy the live one, which gives up all later writes."""
-        pin, holders = self.pins.get(key), holders_of(key, self.nodes)
-        if pin is not None and pin.is_movable:
-            raise ActionRefused(f"{key} is replicated, and has no stale copy; see `manor storage status`")
-        if host not in holders:
-            raise ActionRefused(f"`{host}` has no copy of {key}, or is dead")
-        if pin is not None and pin.lock is not None:
-            raise ActionRefused(f"{key} is locked for {pin.lock.reason}")
-        if (
-            pin is not None
-            and pin.state is State.PRESENT
-            and not is_gone(key, pin, self.nodes)
-            and self.nodes[pin.host].state != "dead"
-        ):
-            raise ActionRefused(f"the live copy of {key} is on {pin.host}, which is not dead")
-        self.pins[key] = begin_generation(pin or self._create(key, host), Event.ADOPTED, host, self.now)
-        return f"the copy of {key} on {host} is live"
+        try:
+            return self._policy([str(action.get("volume"))]).apply(action)
+        except VolumeActionRefused as error:
+            raise ActionRefused(str(error)) from error
 
     def check_move(self, key: str, host: str) -> list[str]:
-        """The volumes that must move together with this one. Refuses a node on which their users could not run."""
-        node, (sandbox, _, name) = self.nodes.get(host), key.partition("/")
-        if node is None or (node.state, node.mode) != ("alive", "active"):
-            raise ActionRefused(f"node `{host}` is not alive and active")
-        together = {name}
-        for this in self._roles(key):
-            together.update(*(group for group in volume_groups(this) if name in group))
-            for user, setup in setups_of(this):
-                if together.isdisjoint(binding_volumes(this, setup)):
-                    continue
-                if why := why_cannot_run(this, user, setup, node):
-                    raise ActionRefused(why)
-                if not node.has_image(sandbox, setup.image):
-                    raise ActionRefused(f"{host} does not have the image {setup.image} yet")
-        for one in sorted(together):
-            pin = self.pins.get(f"{sandbox}/{one}")
-            if pin is None or not pin.is_movable:
-                self._refuse_stale_copy(sandbox, one, host)
-            elif not node.can_attach:
-                raise ActionRefused(f"{host} cannot attach replicated volumes; see `manor storage status`")
-        return [f"{sandbox}/{one}" for one in sorted(together)]
-
-    def _refuse_stale_copy(self, sandbox: str, name: str, target: str) -> None:
-        """A move hides the source for a moment, and an older leader would follow a copy on a third node."""
-        pin = self.pins.get(key := f"{sandbox}/{name}")
-        holders = set(holders_of(key, self.nodes))
-        if pin is not None and pin.host in holders and (stale := min(holders - {pin.host, target}, default=None)):
-            raise ActionRefused(f"{stale} has a stale copy; `manor volumes remove {key} --node {stale}` deletes it")
+        """Return the volumes that must move together. Raises ActionRefused."""
+        try:
+            return self._policy([key]).check_move(key, host)
+        except VolumeActionRefused as error:
+            raise ActionRefused(str(error)) from error
 
     def update_locks(self, wake: Callable[[int], None]) -> None:
-        """Expire leases, and mark those whose users had left the previous schedule and have now exited."""
-        for key, pin in self.pins.items():
-            if pin.lock is not None:
-                wake(pin.lock.until_ts)
-                stopped = not any(_is_in_use(this, key, pin.host) for this in self._roles(key))
-                lock = replace(pin.lock, stopped=stopped) if self.now < pin.lock.until_ts else None
-                self.pins[key] = replace(pin, lock=lock)
+        self._policy([key for key, pin in self.pins.items() if pin.lock is not None]).update_locks(wake)
 
-    def _roles(self, key: str) -> list[RoleRound]:
-        return [this for this in self.rounds.values() if this.sandbox == key.partition("/")[0]]
-
-
-def _users(this: RoleRound, key: str) -> list[str]:
-    return sorted({name for name, setup in setups_of(this) if key.partition("/")[2] in binding_volumes(this, setup)})
-
-
-def _is_in_use(this: RoleRound, key: str, host: str) -> bool:
-    users = _users(this, key)
-    return any(run.command in users for run in this.state.runs.values()) or any(
-        user in this.state.place or this.lingering(user, "a", host) or this.lingering(user, "b", host) for user in users
-    )
+    def _policy(self, keys: list[str]) -> PinActions:
+        rounds = owners_of(keys, self.rounds.values())
+        roles = [role_facts(role) for role in rounds]
+        in_use = volumes_in_use_by_commands(rounds, self.pins)
+        return PinActions(self.pins, roles, in_use, self.nodes, self.now, self.deleted)

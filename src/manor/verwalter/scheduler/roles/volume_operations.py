@@ -13,10 +13,10 @@ import msgspec
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
 from manor.verwalter.scheduler.roles.state import ClusterState
-from manor.verwalter.scheduler.roles.volume_copies import has_copy, held_by
 from manor.volumes.coordinator import Coordinator
 from manor.volumes.operation import Operation, OperationId, Phase, Progress, Stage, running_on
-from manor.volumes.pin import State, VolumePin
+from manor.volumes.pin import VolumePin
+from manor.volumes.policy.copies import held_by, status_of
 
 ACTIONS: Final = ("start_volume_operation", "cancel_volume_operation")
 _WHILE_COPYING_MS: Final = 10_000  # a node's report starts a round earlier
@@ -27,9 +27,8 @@ def make_coordinator(
     cluster: ClusterState, nodes: Mapping[str, Node], up_to_date: Collection[str], *, members: int, now: int, epoch: int
 ) -> Coordinator:
     def is_lost(key: str) -> bool:
-        pin = cluster.volumes[key]
-        node = nodes.get(pin.host)
-        return node is None or node.state == "dead" or not has_copy(node, key) or pin.state is State.SWAPPING
+        """Return whether a plan that took the volume for lost still holds. A missing report does not refute it."""
+        return not status_of(key, cluster.volumes[key], nodes).is_live
 
     progress = {
         host: {id: msgspec.convert(reported, Progress) for id, reported in node.volume_operations.items()}

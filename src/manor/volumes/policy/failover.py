@@ -10,19 +10,15 @@ Volumes that share a service form a group, which stays on one node:
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cached_property
+from dataclasses import dataclass
 from typing import Final
 
 from msgspec.structs import replace
 
-from manor.verwalter.scheduler.roles.nodes import Node, amounts
-from manor.verwalter.scheduler.roles.placement import NodeUsage, tie_value
-from manor.verwalter.scheduler.roles.replication_round import ReplicationRound
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import Setup
-from manor.verwalter.scheduler.roles.volume_copies import held_by
-from manor.verwalter.scheduler.roles.volumes import merge_groups, setups_of, volume_groups, why_cannot_run
 from manor.volumes.pin import VolumePin
+from manor.volumes.policy.copies import held_by, status_of
+from manor.volumes.policy.facts import Capacity, NodeFacts, ReplicationFacts, Service
+from manor.volumes.policy.placement import merge_groups
 from manor.volumes.transitions import hand_over
 
 FAILING_MAX_MS: Final = 20_000
@@ -30,12 +26,13 @@ _LOST_MAX_MS: Final = 5_000  # if Ceph has lost its client too, which has taken 
 _TAKEOVER_MS: Final = 40_000  # so long after a move, it is no surprise that Ceph has no client
 _REPORT_OVERDUE_MS: Final = 20_000  # a node that is only idle reports at the next schedule, which this causes
 
-_User = tuple[RoleRound, str, Setup]
 
+@dataclass(frozen=True, kw_only=True)
+class FailoverPolicy(ReplicationFacts):
+    capacity: Capacity
 
-class Failover(ReplicationRound):
     def place(self) -> None:
-        shared = ([f"{this.sandbox}/{name}" for name in group] for this in self.rounds for group in volume_groups(this))
+        shared = (group for role in self.roles for group in role.groups)
         unused = ([key] for key, pin in self.pins.items() if pin.is_movable)
         for group in merge_groups([*shared, *unused]):
             pinned = [key for key in group if key in self.pins]
@@ -50,12 +47,12 @@ class Failover(ReplicationRound):
             obstacle = f"a service also mounts {fixed[0]}, which is not replicated"
             reason = f"{fixed[0]} is there"
         else:
-            users = list(self._users(movable))
+            services = [service for role in self.roles for service in role.services if service.volumes & set(movable)]
             host = max((self.pins[key] for key in movable), key=_arrived_at).host
             reason = self._reason_to_leave(movable, host)
             if reason:
-                host = self._choose(movable[0], users, host) or host
-            obstacle = self._obstacle(users, host)
+                host = self._choose(movable[0], services, host) or host
+            obstacle = self._obstacle(services, host)
         for key in movable:
             if self.pins[key].host != host and key not in self.in_operation:
                 self.pins[key] = hand_over(self.pins[key], host, self.now)
@@ -102,7 +99,7 @@ class Failover(ReplicationRound):
         if not node.reported or (node.can_attach and (held.is_usable or not held.error)):
             return False
         others = (other for other in self.nodes.values() if other is not node and other.state == "alive")
-        return not any(held_by(other, pin).is_mapped for other in others)  # or its users there are still stopping
+        return not any(held_by(other, pin).is_mapped for other in others)  # or they are still stopping there
 
     def _reason_to_leave(self, keys: list[str], host: str) -> str:
         node = self.nodes.get(host)
@@ -116,60 +113,37 @@ class Failover(ReplicationRound):
         deadlines = (self._give_up_at(pin) for pin in pins if pin.host == host)
         if any(deadline is not None and self.now >= deadline for deadline in deadlines):
             return f"{host} cannot attach it"
-        is_busy = any(pin.lock or held_by(node, pin).is_busy for pin in pins) or any(key in self.in_use for key in keys)
+        is_busy = any(status_of(key, self.pins[key], self.nodes, self.in_use).is_busy for key in keys)
         if node.mode == "drain" and node.state == "alive" and node.reported and (node.leaves_at_once or not is_busy):
             return f"{host} is draining"
         return ""
 
-    def _users(self, keys: list[str]) -> Iterator[_User]:
-        for this in (this for this in self.rounds if keys[0].startswith(f"{this.sandbox}/")):
-            for name, setup in setups_of(this):
-                if any(f"{this.sandbox}/{volume}" in keys for volume in setup.volumes):
-                    yield this, name, setup
-
-    def _candidates(self, users: list[_User], leaving: str) -> Iterator[Node]:
-        need = _needs(users)
+    def _candidates(self, services: list[Service], leaving: str) -> Iterator[NodeFacts]:
         for node in self.nodes.values():
             is_available = node.host != leaving and (node.state, node.mode) == ("alive", "active") and node.can_attach
-            if not is_available or any(why_cannot_run(*user, node) for user in users):
+            if not is_available or any(service.why_not_on(node.host) for service in services):
                 continue
-            if not need or self._usage.lacks(node.host, need) is None:
+            if self.capacity.fits(node.host, services):
                 yield node
 
-    def _obstacle(self, users: list[_User], host: str) -> str:
+    def _obstacle(self, services: list[Service], host: str) -> str:
         is_unknown = any(node.state == "alive" and not node.reported for node in self.nodes.values())
-        if is_unknown or any(self._candidates(users, host)):
+        if is_unknown or any(self._candidates(services, host)):
             return ""
         return "no other active node has storage, and the labels and resources for its services"
 
-    def _choose(self, key: str, users: list[_User], leaving: str) -> str | None:
+    def _choose(self, key: str, services: list[Service], leaving: str) -> str | None:
         """The node that has not had it for longest, so that each gets a try."""
         tried = {arrival.host: arrival.generation for arrival in self.pins[key].arrivals}
         hosts = [
             node.host
-            for node in self._candidates(users, leaving)
-            if all(node.has_image(this.sandbox, setup.image) for this, _, setup in users)
+            for node in self._candidates(services, leaving)
+            if all(node.has_image(service.sandbox, service.image) for service in services)
         ]
-        host = min(hosts, key=lambda host: (tried.get(host, 0), tie_value(key, "", host)), default=None)
+        host = min(hosts, key=lambda host: (tried.get(host, 0), self.capacity.tie_value(key, host)), default=None)
         if host is not None:
-            self._usage.take(host, _needs(users))
+            self.capacity.take(host, services)
         return host
-
-    @cached_property
-    def _usage(self) -> NodeUsage:
-        """As of the previous round."""
-        usage = NodeUsage(self.nodes)
-        for this in self.rounds:
-            for slot, content in this.state.slots.items():
-                for name, setup in content.daemons.items():
-                    for host, count in this.placed(name, slot).items():
-                        usage.take(host, amounts(setup.cpu, setup.memory), count)
-        return usage
-
-
-def _needs(users: list[_User]) -> dict[str, float]:
-    setups = {(this.name, name): setup for this, name, setup in users}.values()
-    return amounts(sum(setup.cpu or 0 for setup in setups), sum(setup.memory or 0 for setup in setups))
 
 
 def _arrived_at(pin: VolumePin) -> int:

@@ -7,39 +7,54 @@ volume: a move, a load or an operator has just put it there.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 from msgspec.structs import replace
 
-from manor.verwalter.scheduler.roles.nodes import Node
 from manor.volumes.pin import OffSiteBackup, State, VolumePin
+from manor.volumes.policy.facts import NodeFacts
 from manor.volumes.replication import HeldVolume
+from manor.volumes.status import Observation, VolumeStatus
 from manor.volumes.transitions import Event, advance, begin_generation
 
 
-def has_copy(node: Node, key: str) -> bool | None:
+def has_copy(node: NodeFacts, key: str) -> bool | None:
     """Whether a node has the volume `SANDBOX/NAME`; None if it has not reported on that sandbox."""
     sandbox, _, name = key.partition("/")
     reported = node.sandboxes.get(sandbox, {}).get("volumes")
     return None if reported is None else name in reported
 
 
-def held_by(node: Node, pin: VolumePin) -> HeldVolume:
+def held_by(node: NodeFacts, pin: VolumePin) -> HeldVolume:
     """What a node reports of a replicated volume."""
     if node.storage is None or pin.replication is None:
         return HeldVolume()
     return node.storage.held.get(pin.replication.image, HeldVolume())
 
 
-def holders_of(key: str, nodes: Mapping[str, Node]) -> list[str]:
+def holders_of(key: str, nodes: Mapping[str, NodeFacts]) -> list[str]:
     """The nodes that have a copy and are not dead."""
     return [host for host, node in nodes.items() if node.state != "dead" and has_copy(node, key)]
 
 
-def is_gone(key: str, pin: VolumePin, nodes: Mapping[str, Node]) -> bool:
-    """Whether the pinned node was forgotten, or no longer has the volume, as after a reinstall."""
-    return pin.host not in nodes or (pin.state is State.PRESENT and has_copy(nodes[pin.host], key) is False)
+def status_of(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts], in_use: Collection[str] = ()) -> VolumeStatus:
+    """Return a volume's status by its node's report. `in_use` has the volumes of jobs and one-off containers."""
+    node = nodes.get(pin.host)
+    if node is None:
+        return VolumeStatus(pin, None)
+    held = held_by(node, pin)
+    observed = Observation(
+        is_node_dead=node.state == "dead",
+        has_copy=has_copy(node, key),
+        is_attached=held.is_usable,
+        is_held=held.is_busy or key in in_use,
+    )
+    return VolumeStatus(pin, observed)
+
+
+def is_gone(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts]) -> bool:
+    return status_of(key, pin, nodes).is_gone
 
 
 def moved(pin: VolumePin | None, host: str, now: int, *, exists: bool) -> VolumePin:
@@ -48,7 +63,9 @@ def moved(pin: VolumePin | None, host: str, now: int, *, exists: bool) -> Volume
     return advance(VolumePin(host=host, ts=now), event) if pin is None else begin_generation(pin, event, host, now)
 
 
-def follow_copies(pins: dict[str, VolumePin], nodes: Mapping[str, Node], now: int, say: Callable[[str], None]) -> None:
+def follow_copies(
+    pins: dict[str, VolumePin], nodes: Mapping[str, NodeFacts], now: int, say: Callable[[str], None]
+) -> None:
     """Update all pins from the nodes' reports, also those of volumes that no role uses."""
     for key, pin in pins.items():
         pins[key] = _with_reported_backup(key, _follow(key, pin, nodes, now), nodes)
@@ -56,7 +73,7 @@ def follow_copies(pins: dict[str, VolumePin], nodes: Mapping[str, Node], now: in
             say(f"volume {key} is on {pins[key].host}")
 
 
-def _follow(key: str, pin: VolumePin, nodes: Mapping[str, Node], now: int) -> VolumePin:
+def _follow(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts], now: int) -> VolumePin:
     node = nodes.get(pin.host)
     is_alive = node is not None and node.state == "alive"
     if node is not None and has_copy(node, key):
@@ -75,7 +92,7 @@ def _follow(key: str, pin: VolumePin, nodes: Mapping[str, Node], now: int) -> Vo
     return replace(pin, empty_on=sorted({*pin.empty_on, *empty} - {pin.host}))
 
 
-def _with_reported_backup(key: str, pin: VolumePin, nodes: Mapping[str, Node]) -> VolumePin:
+def _with_reported_backup(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts]) -> VolumePin:
     """Keep the newest off-site backup in the pin, where it outlives the node."""
     node = nodes.get(pin.host)
     if node is not None and pin.off_site is not None and pin.off_site.ts < node.repository_since:
