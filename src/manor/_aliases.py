@@ -167,6 +167,8 @@ MODULES: Final[dict[str, str]] = {
 
 # "current.module:OldName" -> "NewName" in the same module, or "other.module:NewName".
 NAMES: Final[dict[str, str]] = {
+    "backup.dumps:GZIP_MAGIC": "volumes.dump_check:GZIP_MAGIC",
+    "backup.dumps:HEAD_BYTES": "backup.dump_files:HEAD_BYTES",
     "compose.mounts:CONTENT_DIRECTORY": "compose.binds:CONTENT_DIRECTORY",
     "compose.mounts:TIME_ZONE_FILES": "compose.binds:TIME_ZONE_FILES",
     "cli.push:way_into": "open_upload_channel",

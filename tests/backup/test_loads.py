@@ -5,15 +5,27 @@ from pathlib import Path
 
 import pytest
 
-from manor.backup import dump_files, restore
+from manor.backup import dump_files, restore, take
 from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed
+from manor.backup.postgres_roles import RoleFinder
 from tests.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database, declare, on_demand, store
 from tests.backup.test_methods import SERVERS, node  # noqa: F401
 from tests.backup.test_node import KEY
 from tests.lithos.conftest import guest, machine  # noqa: F401
 
 ROWS = "insert into t select generate_series(1, 999)"  # the init script has added the row 0
+GRANTS = """
+create role clerk login; alter table t owner to clerk;
+create role reports; grant select on t to reports;
+create role "Odd; ""é"" $x"; grant update (n) on t to "Odd; ""é"" $x" with grant option;
+create role maker; create role reader; alter default privileges for role maker grant select on tables to reader;
+create role east; create role west; create policy own on t to east, west using (n in (1, 2));
+alter table t enable row level security;
+create role keeper; select lo_create(7); alter large object 7 owner to keeper
+"""
+RIGHTS = """select rolname, has_table_privilege($$reports$$, $$t$$, $$select$$), rolcanlogin
+from pg_tables join pg_roles on rolname = tableowner where tablename = $$t$$"""
 TEMPLATES = """
 psql -U shop -c 'create database template_postgis is_template true'
 psql -U shop template1 -c 'create table inherited (n int primary key); insert into inherited values (1)'
@@ -54,6 +66,20 @@ def test_postgres_gets_every_row_back_or_the_restore_fails(machine, node, reques
     bad_row = database.dump("pg_dumpall -U shop").replace(b"\n500\n", b"\nfive hundred\n")
     assert "failed at `COPY public.t" in refusal(node, bad_row, "psql -U shop 2>/dev/null")
 
+    database.query(GRANTS)
+    round_trip(database, "pg_dump -U shop")
+    assert database.query(RIGHTS) == ["clerk|t|f"]
+    round_trip(database, "pg_dump -U shop -Ft")
+    assert database.query(RIGHTS) == ["clerk|t|f"]
+    for form in ("p", "c", "t"):
+        declare(node, ["sh", "-c", f"pg_dump -U shop -F{form}"])
+        good = take.back_up(node, KEY)
+        # This role may lock the table, but the dump fails at its rows.
+        declare(node, ["sh", "-c", f"pg_dump -U shop -F{form} -t t --role=reports | cat"])
+        with pytest.raises(BackupFailed, match=r"cut short.*row-level security"):
+            take.back_up(node, KEY)
+        assert node.restic().snapshots(KEY)[-1].id.startswith(good.id)
+
 
 @pytest.mark.system
 @pytest.mark.slow
@@ -63,7 +89,9 @@ def test_other_restore_commands_of_postgres(machine, node, request):  # noqa: F8
     database = Database(machine, node, request, postgres_with(TEMPLATES), PSQL)
     database.query(ROWS)
     round_trip(database, "pg_dump -U shop --data-only | grep -vx 0", "psql -U shop")
+    database.query(GRANTS)
     round_trip(database, "pg_dump -U shop -Fc", "pg_restore -U shop -d shop")
+    assert database.query(RIGHTS) == ["clerk|t|f"]
     database.query("create table later (n serial primary key)")
     for command in ("pg_dump --clean", "pg_dump --create", "pg_dumpall --clean"):
         round_trip(database, f"{command} -U shop", "psql -U shop")
@@ -193,3 +221,29 @@ def test_half_a_dump_is_refused(tmp_path, pack):
     dump.write_bytes(pack(half))
     with pytest.raises(BackupFailed, match="cut short"):
         dump_files.require_complete(dump)
+
+
+@pytest.mark.parametrize("block_bytes", [1, 7, 1000])
+def test_only_statements_name_roles(block_bytes):
+    dump = b"""\\restrict key
+SET client_encoding = 'LATIN1';
+-- Name: it's; GRANT ALL ON t TO in_comment;
+CREATE FUNCTION f() RETURNS void AS $_$ select $1; GRANT ALL ON t TO in_body; $_$;
+COMMENT ON TABLE t IS 'it''s; GRANT ALL ON t TO in_string;';
+COPY t (n) FROM stdin;
+GRANT ALL ON t TO in_row; '
+\\.
+COPY empty (n) FROM stdin;
+\\.
+CREATE ROLE own;
+GRANT ALL ON TABLE "TO" TO own;
+GRANT ALL ON SCHEMA public TO PUBLIC;
+ALTER SCHEMA public OWNER TO pg_database_owner;
+REVOKE ALL ON TABLE t FROM "a ""b""c";
+SET SESSION AUTHORIZATION 'o''neil';
+CREATE USER MAPPING FOR mapped SERVER other;
+"""
+    finder = RoleFinder()
+    for start in range(0, len(dump), block_bytes):
+        finder.write(dump[start : start + block_bytes])
+    assert (finder.encoding, finder.needed_roles()) == ("LATIN1", ['a "b"c', "mapped", "o'neil"])

@@ -13,11 +13,14 @@ import pytest
 
 from manor.backup import daemon, databases, dumps, methods, on_node, paused_copy, redis, restore, stored, take
 from manor.backup.config import BackupConfig, Repository
+from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture
 from manor.backup.protocol import Request
 from manor.backup.restic import Restic, classify
 from manor.config.errors import ManorError
 from manor.demo.wait import wait_until
+from manor.lithos.formats.state import Record, RecordStore
+from manor.lithos.process_config import Places, read_master
 from manor.verwalter.backup_status import read_backup_status
 from manor.verwalter.health.backup_errors import LATE_AFTER_MS, describe_backup_errors
 from manor.volumes.disk.volume import Volume
@@ -86,10 +89,9 @@ def test_retention_spares_other_clusters_and_a_failed_dump_leaves_no_snapshot(no
     configure(node, "new")
     take.back_up(node, KEY)
     newest = take.back_up(node, KEY)
-    for stream, message in ((partial_dump, "database exited"), (lambda output: None, "empty")):
-        monkeypatch.setattr(methods, "capture", lambda *_, stream=stream: Capture("command", stream=stream))
-        with pytest.raises(ManorError, match=message):
-            take.back_up(node, KEY)
+    monkeypatch.setattr(methods, "capture", lambda *_: Capture("command", stream=partial_dump))
+    with pytest.raises(ManorError, match="database exited"):
+        take.back_up(node, KEY)
     assert take.apply_retention(node, KEY)
     assert [snapshot.id[:8] for snapshot in node.restic().snapshots()] == [old.id[:8], newest.id[:8]]
     assert node.status(KEY).snapshot == newest.id
@@ -315,3 +317,26 @@ def test_an_attempt_before_enable_leaves_no_problem(tmp_path):
     with pytest.raises(ManorError, match="not enabled"):
         take.back_up(node, KEY)
     assert node.status(KEY).failure is None
+
+
+def test_containers_are_found_if_the_project_has_a_disk_of_its_own(tmp_path, request):
+    target = make_node(tmp_path).target(KEY)
+    target.master.write_text(f"runtime-dir: {tmp_path}/run\n")
+    records = Places.of(read_master(target.master).value, target.master).records
+    records.mkdir(parents=True)
+    subprocess.run(["mount", "-t", "tmpfs", "disk", target.path.parent], check=True)
+    request.addfinalizer(lambda: subprocess.run(["umount", "--lazy", target.path.parent], check=True))
+    target.path.mkdir()
+    script = 'mkdir "$1"; mount --bind "$0" "$1"; echo; exec cat'
+    words = ["unshare", "--mount", "sh", "-ec", script, target.path, tmp_path / "inside"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
+        container.stdout.readline()
+        common = {
+            "owner": "master",
+            "config": '{"config": "/c.yaml", "image": "i"}',
+            "boot_id": "b",
+            "state": "running",
+        }
+        for name, pid in (("shop/db.0", container.pid), ("shop/web.0", os.getpid())):
+            RecordStore(records).write(Record(name=name, id=f"{pid:016}", init_pid=pid, **common))
+        assert [record.name for record in containers_using(target)] == ["shop/db.0"]

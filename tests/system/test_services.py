@@ -243,8 +243,9 @@ def test_volume_backups_reach_a_second_node_and_restore_after_the_project_was_re
         pin = project.agent.get("/v1/schedule")["data"]["state"]["_cluster"]["volumes"]["shop/data"]
         return next((one for one in pin.get("backups", ()) if one["file"].endswith(suffix) and one["hosts"][1:]), None)
 
-    declare("[/bin/sh, -c, 'echo disk full >&2; exit 3']")
+    declare("[/bin/sh, -c, 'echo disk full >&2 | /bin/busybox gzip']")
     project.wait_for_problem("disk full")
+    assert not any(project.cluster.file(project.holders()[0], "/var/lib/verwalter/backups").glob("*/*/[0-9]*.dump"))
     declare("[/bin/busybox, seq, 500000]")
     backup, _ = wait_until("a dump is copied", lambda: copied(".dump"), within_s=180)
     project.volumes("save", "data", tmp_path / "dump")

@@ -15,6 +15,7 @@ from manor.backup.model import BackupFailed
 from manor.kernel import cgroups
 from manor.lithos.formats.state import Record
 from manor.shell import shell_script
+from manor.volumes.dump_check import is_postgres_archive
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +75,7 @@ def shell(script: str, *arguments: str) -> list[str]:
 
 def dump_form(head: bytes) -> str:
     """By its first bytes: a PostgreSQL `archive`, SQL that creates databases (`cluster`), or other `sql`."""
-    if head.startswith(b"PGDMP"):
+    if is_postgres_archive(head):
         return "archive"
     header = head.partition(b"\nCOPY ")[0]
     return "cluster" if re.search(rb"(?m)^(-- PostgreSQL database cluster dump|CREATE DATABASE )", header) else "sql"

@@ -6,23 +6,15 @@ import contextlib
 import gzip
 import io
 import os
-import re
-import shutil
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from manor.backup.model import BackupFailed
+from manor.volumes.dump_check import GZIP_MAGIC, DumpCheck, IncompleteDump
 
-GZIP_MAGIC: Final = b"\x1f\x8b"
 HEAD_BYTES: Final = 1 << 16
-_TITLE_WITHIN_BYTES: Final = 200
-_LAST_LINES: Final = {
-    rb"(?m)^-- PostgreSQL database cluster dump$": b"\n-- PostgreSQL database cluster dump complete",
-    rb"(?m)^-- PostgreSQL database dump$": b"\n-- PostgreSQL database dump complete",
-    rb"(?m)^-- (MySQL|MariaDB) dump \d": b"\n-- Dump completed",
-}
 
 
 def read_head(dump: Path) -> bytes:
@@ -30,27 +22,43 @@ def read_head(dump: Path) -> bytes:
         return content.read(HEAD_BYTES)
 
 
-def require_complete(dump: Path) -> None:
-    """A pipeline hides that its first command failed, and the first half of an SQL dump loads without an error."""
-    if not (head := read_head(dump)[:_TITLE_WITHIN_BYTES]):
-        raise BackupFailed("method", "the dump is empty")
-    last_line = next((line for title, line in _LAST_LINES.items() if re.search(title, head)), None)
-    if last_line is None:
-        return
-    window = b""
+def read_blocks(dump: Path) -> Iterator[bytes]:
     with _opened(dump) as content:
-        while last_line not in window:
-            if not (block := content.read(HEAD_BYTES)):
-                raise BackupFailed("method", "the dump is cut short, so its command had failed; use another backup")
-            window = window[-len(last_line) :] + block
+        while block := content.read(1 << 20):
+            yield block
+
+
+def require_complete(dump: Path) -> None:
+    """Check a dump again before it is loaded: a disk may have damaged it, and older releases stored it unchecked."""
+    check = DumpCheck()
+    try:
+        with dump.open("rb") as file:
+            while block := file.read(HEAD_BYTES):
+                check.write(block)
+        check.finish()
+    except IncompleteDump as error:
+        raise BackupFailed("method", f"{error}; use another backup") from error
 
 
 def unpack(dump: Path) -> None:
     """Replace a packed dump with its content."""
-    if _is_packed(dump):
-        with _opened(dump) as content, dump.with_name("unpacked").open("wb") as unpacked:
-            shutil.copyfileobj(content, unpacked)
-        os.replace(unpacked.name, dump)
+    with unpacked_copy(dump) as unpacked:
+        os.replace(unpacked, dump)
+
+
+@contextlib.contextmanager
+def unpacked_copy(dump: Path) -> Iterator[Path]:
+    """Yield a temporary file with the content of a packed dump, or else the dump itself."""
+    if not _is_packed(dump):
+        yield dump
+        return
+    unpacked = dump.with_name("unpacked")
+    try:
+        with unpacked.open("wb") as file:
+            file.writelines(read_blocks(dump))
+        yield unpacked
+    finally:
+        unpacked.unlink(missing_ok=True)
 
 
 def _is_packed(dump: Path) -> bool:

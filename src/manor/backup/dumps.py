@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import os
+import signal
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
 from manor.backup import databases, inside, isolated
 from manor.backup.databases import Server, find_servers, shell
-from manor.backup.dump_files import GZIP_MAGIC, HEAD_BYTES, require_complete
+from manor.backup.dump_files import require_complete
 from manor.backup.loader import Loader
 from manor.backup.model import BackupFailed, Capture, Restored, ServiceNotDeployed, Target
 from manor.backup.split_databases import outside_parts
+from manor.kernel.process import set_parent_death_signal
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.start import is_alive
 from manor.lithos.validation.results import Instance
+from manor.volumes.capture import SILENCE_MAX_S, CaptureFailed, capture, local_dump_command
 
-SILENCE_MAX_S: Final = 3600.0  # a dump that hangs holds up the backups of every project on its node
 TCP_LISTEN: Final = "0A"
 LOOPBACK_ADDRESSES: Final = ("0100007F", "00000000000000000000000001000000")  # as in /proc/net/tcp and tcp6
 
@@ -75,17 +78,17 @@ def _daemon_of(target: Target, container: Record) -> str:
 
 
 def _dump(target: Target, container: Record, words: Sequence[str], sink: IO[bytes]) -> None:
-    head = bytearray()
-
     def write(block: bytes) -> None:
-        head.extend(block[: HEAD_BYTES - len(head)])
         rest = memoryview(block)
         while rest:
             rest = rest[sink.write(rest) :]
 
-    inside.run(target, container, words, write=write, silence_max_s=SILENCE_MAX_S).require_success("the dump")
-    if head.startswith(GZIP_MAGIC) and head.endswith(bytes(8)) and len(head) < HEAD_BYTES:  # checksum and size are 0
-        raise BackupFailed("method", "the dump is empty")
+    die_with_parent = partial(set_parent_death_signal, signal.SIGKILL)
+    try:
+        command = local_dump_command(target.master, container.name, words)
+        capture(command, write, prepare=die_with_parent, silence_max_s=SILENCE_MAX_S)
+    except CaptureFailed as error:
+        raise BackupFailed("method", str(error)) from error
 
 
 def feed(target: Target, restored: Restored) -> None:

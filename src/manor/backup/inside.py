@@ -16,6 +16,7 @@ from manor.backup.model import BackupFailed, Target
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.lithos.process_config import Places, read_master
+from manor.volumes.disk.volume import Volume
 
 BLOCK_BYTES: Final = 1 << 20
 ERROR_BYTES_MAX: Final = 8 << 20
@@ -47,15 +48,11 @@ def _places(target: Target) -> Places:
 
 
 def containers_using(target: Target) -> list[Record]:
-    """Those that have the volume mounted."""
-    found = []
+    """Return the containers that have the volume, or a part of it, mounted."""
     records, _ = RecordStore(_places(target).records).read_all()
-    for record in (record for record in records if record.name.startswith(f"{target.sandbox}/")):
-        with contextlib.suppress(OSError):  # it has exited
-            lines = Path(f"/proc/{record.init_pid}/mountinfo").read_text(errors="replace").splitlines()
-            if any(f"/{target.path.parent.name}/{target.name}/" in f"{line.split()[3]}/" for line in lines):
-                found.append(record)
-    return found
+    own = (record for record in records if record.name.startswith(f"{target.sandbox}/"))
+    volume = Volume(target.path)
+    return [record for record in own if record.init_pid is not None and volume.is_mounted_by(record.init_pid)]
 
 
 def run(

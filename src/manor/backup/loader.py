@@ -15,6 +15,7 @@ from manor.backup import dump_files, inside
 from manor.backup.databases import MYSQL, POSTGRES, Server, dump_form, shell
 from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed, Target
+from manor.backup.postgres_roles import RoleFinder
 from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.lithos.formats.state import Record
 from manor.shell import shell_script
@@ -56,6 +57,7 @@ class Loader:
                 self._empty_databases(drop="all" if self._is_of_whole_server() else "ordinary", create="none")
             else:
                 self._empty_databases(drop="default", create="default")
+            self._create_roles()
         self._feed(shell(self.server.load, form), f"the client of {self.server.name}")
 
     def _load_with_command(self, command: Sequence[str]) -> None:
@@ -70,7 +72,21 @@ class Loader:
             except BackupFailed:
                 if not self._empty_databases(drop="all", create="all"):
                     raise
+            self._create_roles()  # only now, because the command may create them itself
         return self._feed(command, "`restore`")
+
+    def _create_roles(self) -> None:
+        """Create the missing roles that the dump names. If that is not possible, the load fails and names one."""
+        finder = RoleFinder()
+        if dump_form(dump_files.read_head(self.dump)) == "archive":
+            with dump_files.unpacked_copy(self.dump) as archive:
+                as_sql = shell("exec pg_restore --create --file=-")
+                inside.run(self.target, self.container, as_sql, source=archive, write=finder.write)
+        else:
+            for block in dump_files.read_blocks(self.dump):
+                finder.write(block)
+        if roles := finder.needed_roles():
+            self._run_script(shell_script("postgres_roles"), finder.encoding, *roles)
 
     def _is_of_whole_server(self) -> bool:
         head = dump_files.read_head(self.dump)

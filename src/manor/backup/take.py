@@ -89,9 +89,7 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
     if not summary:
         raise BackupFailed("other", "restic did not report a snapshot")
     unread = (str(message.get("item")) for message in messages if message.get("message_type") == "error")
-    if capture.stream is not None and not summary.get("total_bytes_processed"):
-        problem = "the dump is empty"
-    elif target.path.resolve() != place:  # its files would look deleted
+    if target.path.resolve() != place:  # its files would look deleted
         problem = "the volume was detached during the backup"
     elif path := next((path for path in unread if _is_unreadable(target.path, work, path)), None):
         problem = f"cannot read {path}"

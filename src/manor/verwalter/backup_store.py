@@ -26,6 +26,7 @@ from manor.verwalter.backup_files import expire_files, record_volume_id
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 from manor.verwalter.schedule import BackupJob
+from manor.volumes.dump_check import DumpCheck
 
 CHUNK_BYTES: Final = 2 << 20
 CHUNK_WITHIN_S: Final = 60.0
@@ -60,6 +61,7 @@ class BackupStore:
         peer = next((id for id in members.responsive if members.members[id].hostname == job.source), None)
         if peer is None or (address := self._node.api_address(peer)) is None:
             raise ManorError(f"{job.source} is unreachable")
+        check = DumpCheck()  # an older node has stored it unchecked
         while True:
             name = f"{sandbox}/{job.volume}/{job.file}/{into.tell()}"
             try:
@@ -72,7 +74,9 @@ class BackupStore:
             except (aiohttp.ClientError, TimeoutError) as error:
                 raise ManorError(f"cannot copy from {job.source}: {str(error) or 'timeout'}") from error
             if not (chunk := self._keys().open(name.encode(), sealed)):
+                check.finish()
                 return
+            await asyncio.to_thread(check.write, chunk)
             await asyncio.to_thread(into.write, chunk)
 
     def _serve_chunk(self, request: Request) -> Response:
@@ -98,8 +102,6 @@ class BackupStore:
 
 def _commit(file: BinaryIO, partial: Path, path: Path, job: BackupJob) -> None:
     file.flush()
-    if not os.fstat(file.fileno()).st_size:
-        raise ManorError("the backup command wrote nothing to its standard output")
     os.fsync(file.fileno())
     record_volume_id(path, job.volume_id)
     partial.rename(path)

@@ -13,12 +13,9 @@ import json
 import os
 import re
 import select
-import shutil
 import signal
 import socket
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -255,35 +252,22 @@ def _questions(asked: ScheduleLookups) -> tuple[str, ...]:
 
 def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderResult:
     """Write a volume's archive, or the output of its backup command, to standard output."""
-    master = [] if by_sudo() else [f"--master={order.lithos_master}"]
+    from manor.volumes.capture import CaptureFailed, capture, local_dump_command
+
+    master = _lithos_master(order)
     if not job.command:
-        words = [
-            sys.executable,
-            "-Im",
-            "manor.verwalter.volume_files",
-            *master,
-            "--",
-            "archive",
-            f"{order.sandbox}/{job.volume}",
-        ]
-    elif not job.instance or job.command[0].startswith("-"):  # it would be an option of lithos_cmd
+        program = [sys.executable, "-Im", "manor.verwalter.volume_files", f"--master={master}"]
+        words = [*program, "--", "archive", f"{order.sandbox}/{job.volume}"]
+    elif not job.instance:
         raise BadInput(f"there is no instance that could run `{job.command[0]}`")
     else:
-        words = [_program("lithos_cmd"), *master, f"--in={order.sandbox}/{job.instance}", *job.command]
-    with (
-        tempfile.TemporaryFile() as errors,
-        subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors) as child,
-    ):
-        assert child.stdout is not None
-        try:  # through a pipe, so that nothing in the container can write to the file afterwards
-            with open(1, "wb", closefd=False) as output:
-                shutil.copyfileobj(child.stdout, output)
-            status = child.wait()
-        finally:
-            child.kill()
-        errors.seek(max(0, errors.seek(0, os.SEEK_END) - ERROR_CHARACTERS_MAX))
-        last_line = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
-    return RenderResult(number=number, status=status, error=last_line if status else None)
+        words = local_dump_command(master, f"{order.sandbox}/{job.instance}", job.command)
+    try:
+        with open(1, "wb", closefd=False) as output:
+            capture(words, output.write)
+    except CaptureFailed as error:
+        return RenderResult(number=number, status=error.command_status or 1, error=str(error))
+    return RenderResult(number=number)
 
 
 def _delete_volume(order: RenderRequest) -> None:
