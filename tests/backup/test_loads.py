@@ -9,6 +9,8 @@ from manor.backup import dump_files, restore, take
 from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed
 from manor.backup.postgres_roles import RoleFinder
+from manor.config.errors import ManorError
+from manor.volume_operations.archives import check_archive
 from tests.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database, declare, on_demand, store
 from tests.backup.test_methods import SERVERS, node  # noqa: F401
 from tests.backup.test_node import KEY
@@ -71,6 +73,8 @@ def test_postgres_gets_every_row_back_or_the_restore_fails(machine, node, reques
     assert database.query(RIGHTS) == ["clerk|t|f"]
     round_trip(database, "pg_dump -U shop -Ft")
     assert database.query(RIGHTS) == ["clerk|t|f"]
+    with pytest.raises(ManorError, match="is a PostgreSQL dump"):
+        check_archive(node.target("shop/wal").path / "dump")
     for form in ("p", "c", "t"):
         declare(node, ["sh", "-c", f"pg_dump -U shop -F{form}"])
         good = take.back_up(node, KEY)

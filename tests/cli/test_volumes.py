@@ -263,17 +263,17 @@ def test_a_compressed_file_is_loaded_only_if_it_is_an_archive(tmp_path, content)
     assert bool(uploads) == (content == bytes(10240))  # an archive without files
 
 
-@pytest.mark.parametrize(("command", "cause"), [("false", "failed"), ("true", "gave no data")])
+@pytest.mark.parametrize(("command", "cause"), [("false", "failed"), ("true", "is empty"), ("gzip", "is empty")])
 def test_a_backup_command_that_fails_or_prints_nothing_is_not_saved(tmp_path, command, cause):
     pins = {KEY: {"host": "n1", "ts": 1}}
-    role = {"sandbox": "site", "backup_commands": {"data": {"node": "n1", "instance": "db-a.0", "command": []}}}
+    role = {"sandbox": "site", "backup_commands": {"data": {"node": "n1", "instance": "db-a.0", "command": [command]}}}
     transfer = SimpleNamespace(
         schedule=lambda: {"roles": {"site": role}, "state": {"_cluster": {"volumes": pins}}},
         agent=SimpleNamespace(get=lambda _: {}),
         remote=lambda _: SimpleNamespace(command=lambda _: [command]),
         watch=lambda *_: None,
     )
-    with pytest.raises(ManorError, match=f"nothing was saved.*backup command {cause}"):
+    with pytest.raises(ManorError, match=f"nothing was saved.*{cause}"):
         Volumes(transfer).save(SimpleNamespace(name=KEY, last_backup=False, archive=False, file=tmp_path / "dump"))
     assert not os.listdir(tmp_path)
 

@@ -49,9 +49,7 @@ def test_compressed_data_must_be_whole(pack):
 
 
 def run(*command):
-    output = bytearray()
-    capture(dump_arguments("shop/db.0", command)[1:], output.extend)
-    return bytes(output)
+    return b"".join(capture(dump_arguments("shop/db.0", command)[1:]))
 
 
 def test_a_compressor_does_not_hide_the_failure_of_an_unknown_program():

@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
@@ -78,15 +79,14 @@ def _daemon_of(target: Target, container: Record) -> str:
 
 
 def _dump(target: Target, container: Record, words: Sequence[str], sink: IO[bytes]) -> None:
-    def write(block: bytes) -> None:
-        rest = memoryview(block)
-        while rest:
-            rest = rest[sink.write(rest) :]
-
     die_with_parent = partial(set_parent_death_signal, signal.SIGKILL)
     try:
         command = local_dump_command(target.master, container.name, words)
-        capture(command, write, prepare=die_with_parent, silence_max_s=SILENCE_MAX_S)
+        with closing(capture(command, prepare=die_with_parent, silence_max_s=SILENCE_MAX_S)) as blocks:
+            for block in blocks:
+                rest = memoryview(block)
+                while rest:
+                    rest = rest[sink.write(rest) :]
     except CaptureFailed as error:
         raise BackupFailed("method", str(error)) from error
 

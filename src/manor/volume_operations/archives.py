@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.volumes.dump_check import is_postgres_archive
 
 _UNREADABLE: Final = (tarfile.TarError, gzip.BadGzipFile, EOFError, zlib.error)
 
@@ -33,6 +34,12 @@ def check_archive(file: Path) -> Archive:
         if not _begins_as_tar(stream, may_be_empty=is_gzip):
             raise ManorError(f"{file} is not a tar or tar.gz; restore a dump with the database's own client")
         try:
+            stream.seek(0)
+            if is_postgres_archive(stream.read(2 * tarfile.BLOCKSIZE)):
+                raise ManorError(
+                    f"{file} is a PostgreSQL dump, not a volume's files, so nothing was loaded; "
+                    "pipe it into `manor exec -T SERVICE pg_restore --clean -U USER -d DATABASE`"
+                )
             is_whole = _has_end_marker(stream)
         except _UNREADABLE:
             is_whole = False

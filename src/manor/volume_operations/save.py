@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shlex
 import socket
@@ -20,8 +21,9 @@ from manor.features import Feature
 from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
-from manor.volume_operations.node_streams import LocalWriteFailed, Watch, read_output, run_on, write_locally
+from manor.volume_operations.node_streams import Watch, write_locally
 from manor.volume_operations.verify import warn_unless_ready, working_users
+from manor.volumes.capture import CaptureFailed, capture, dump_arguments
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
 
@@ -51,14 +53,17 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
         source = _live_source(access, inventory, volume, archive=request.archive)
     path = request.file or Path(f"{volume.name}/{source.file_name}".replace("/", "-"))
     stopped = []
-    with _new_file(path) as output:
-        if request.last_backup:
-            _download(access, source, output, "the stored backup")
-        elif source.command:
-            _download(access, source, output, "its backup command", access.watch(volume.name, source.node))
-        else:
-            stopped = working_users(access, volume)
-            write_archive(access, volume.name, source.node, output)
+    try:
+        with _new_file(path) as output:
+            if request.last_backup:
+                _download(access, source, output)
+            elif source.command:
+                _download(access, source, output, access.watch(volume.name, source.node))
+            else:
+                stopped = working_users(access, volume)
+                write_archive(access, volume.name, source.node, output)
+    except CaptureFailed as error:
+        raise ManorError(f"nothing was saved from {source.node}: {error}") from error
     if not request.last_backup:
         place = f"{socket.gethostname()}:{path.name}"
         with contextlib.suppress(ManorError):  # an older leader keeps no such record
@@ -81,22 +86,15 @@ def _live_source(access: VolumeAccess, inventory: Inventory, volume: VolumeInfo,
     for role in access.schedule()["roles"].values():
         job = role.get("backup_commands", {}).get(name)
         if job and role.get("sandbox") == sandbox and not archive:
-            command = ["lithos_cmd", f"--in={sandbox}/{job['instance']}", *job["command"]]
+            command = ["lithos_cmd", *dump_arguments(f"{sandbox}/{job['instance']}", job["command"])]
             return _Source(job["node"], command, f"{now}.dump")
     return _Source(live_node(inventory, volume), [], f"{now}.tar.gz")
 
 
-def _download(
-    access: VolumeAccess, source: _Source, output: IO[bytes], origin: str, watch: Watch | None = None
-) -> None:
-    try:
-        run_on(source.node, access.remote(source.node).command(shlex.join(source.command)), stdout=output, watch=watch)
-    except LocalWriteFailed:
-        raise
-    except ManorError as error:
-        raise ManorError(f"nothing was saved, because reading from {origin} failed: {error}") from error
-    if not os.fstat(output.fileno()).st_size:
-        raise ManorError(f"nothing was saved, because {origin} gave no data")
+def _download(access: VolumeAccess, source: _Source, output: IO[bytes], watch: Watch | None = None) -> None:
+    command = access.remote(source.node).command(shlex.join(source.command))
+    with contextlib.closing(capture(command, watch=watch)) as chunks:
+        write_locally(chunks, output)
 
 
 def write_archive(access: VolumeAccess, key: str, node: str, output: IO[bytes]) -> None:
@@ -105,7 +103,8 @@ def write_archive(access: VolumeAccess, key: str, node: str, output: IO[bytes]) 
     if not is_spooled:
         access.say(f"{node} cannot store the archive, so the users of {key} stay stopped during the download")
     command = access.command(node, "archive-spooled" if is_spooled else "archive", key)
-    with contextlib.closing(read_output(node, command, watch=access.watch(key, node))) as chunks:
+    chunks = capture(command, watch=access.watch(key, node), silence_max_s=math.inf)  # spooling is silent
+    with contextlib.closing(chunks):
         with access.stopped([key], "`manor volumes save`"):
             write_locally([next(chunks, b"")] if is_spooled else chunks, output)
         access.act("unlock_volume", key)

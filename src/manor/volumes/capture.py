@@ -1,6 +1,6 @@
 """Run the command whose output is a backup, and judge it: for off-site and stored backups, and `manor volumes save`.
 
-The caller keeps what it has received, and expires older backups, only if `capture` returns.
+The caller keeps what it has received, and expires older backups, only if `capture` ends without an error.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import select
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -51,14 +51,14 @@ def local_dump_command(master: Path, instance: str, command: Sequence[str]) -> l
 
 def capture(
     command: Sequence[str],
-    write: Callable[[bytes], object],
     *,
     watch: Callable[[], None] | None = None,
     prepare: Callable[[], None] | None = None,
     silence_max_s: float = SILENCE_MAX_S,
-) -> None:
-    """Pass a command's output to `write`. Raises CaptureFailed unless the command succeeds and its output is whole.
+) -> Generator[bytes, None, None]:
+    """Yield a command's output. Raises CaptureFailed unless the command succeeds and its output is whole.
 
+    The command starts at the first read, and is killed when the generator is closed.
     `watch` is called while the command is silent, and may raise. `prepare` runs in the child process.
     """
     check = DumpCheck()
@@ -68,9 +68,9 @@ def capture(
         try:
             for block in _read_output(child, errors, watch, silence_max_s):
                 check.write(block)
-                write(block)
+                yield block
             if child.returncode != 0:
-                text = f"the dump failed with status {child.returncode}{_last_words(errors)}"
+                text = f"the backup command failed with status {child.returncode}{_last_words(errors)}"
                 raise CaptureFailed(text, child.returncode)
             check.finish()
         except IncompleteDump as error:
@@ -101,7 +101,7 @@ def _read_output(
             else:
                 errors[:] = (errors + block)[-_ERROR_BYTES:]
         if time.monotonic() - output_at > silence_max_s:
-            raise CaptureFailed(f"the dump command wrote nothing for {silence_max_s:.0f} s")
+            raise CaptureFailed(f"the backup command wrote nothing for {silence_max_s:.0f} s")
         if watch is not None and time.monotonic() - watched_at > _WATCH_EVERY_S:
             watch()
             watched_at = time.monotonic()

@@ -263,8 +263,8 @@ def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderRe
     else:
         words = local_dump_command(master, f"{order.sandbox}/{job.instance}", job.command)
     try:
-        with open(1, "wb", closefd=False) as output:
-            capture(words, output.write)
+        with open(1, "wb", closefd=False) as output, contextlib.closing(capture(words)) as blocks:
+            output.writelines(blocks)
     except CaptureFailed as error:
         return RenderResult(number=number, status=error.command_status or 1, error=str(error))
     return RenderResult(number=number)
