@@ -18,9 +18,9 @@ from manor.cli.clusters import Cluster, ClusterFile
 from manor.config.errors import ManorError
 from manor.delivery.progress import JsonDisplay, LinesDisplay
 from manor.delivery.push import read_release
-from manor.deployment import build_images, follow, last_lines, rollout, updates, upload
+from manor.deployment import build_images, follow, last_lines, release_diff, rollout, updates, upload
+from manor.deployment.deprecated import start_rollbacks
 from manor.deployment.release import DeployFailed
-from manor.deployment.rollback import start_rollbacks
 from manor.http.client import Client, NoConnection, Refused
 from manor.provision import clusters
 from manor.verwalter.api.output_page import OutputPage
@@ -75,6 +75,12 @@ def test_progress_in_words(role: Mapping[str, Any], expected: rollout.Progress) 
 def test_an_update_that_turns_back_has_failed() -> None:
     role = {"version": "v1", "update": {"from": "v1", "to": "v2", "direction": "backward", "reason": "4 failures"}}
     assert follow.progress(role, "v2").failure == "v2 was rolled back: 4 failures"
+
+
+def test_an_update_that_the_leader_pauses_has_failed() -> None:
+    failure = follow.progress(updating("v2", paused=True, reason="db crashes"), "v2").failure
+    assert failure == "v2 was paused: db crashes; see `manor status`"
+    assert follow.progress(updating("v2", paused=True), "v2").failure is None
 
 
 def test_an_update_is_followed_on_another_node_when_one_goes_down(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,7 +182,9 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
     ]
     said: list[Any] = []
     monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
-    monkeypatch.setattr(Client, "get", lambda _, path: {"site": answers.pop(0)} if path == "/v1/roles" else {})
+    monkeypatch.setattr(
+        Client, "get", lambda _, path, *_into: {"site": answers.pop(0)} if path == "/v1/roles" else {"release": {}}
+    )
     monkeypatch.setattr(Client, "send", lambda *asked: said.append(asked[3]))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: Client("a"))
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
@@ -196,9 +204,9 @@ def test_only_a_conflict_says_that_a_release_differs(monkeypatch: pytest.MonkeyP
             raise answer
 
     monkeypatch.setattr(Client, "send", send)
-    assert [deploy.differs(Client("a"), release, {"version": "v1"}) for _ in range(2)] == [False, True]
+    assert [release_diff.differs(Client("a"), release, {"version": "v1"}) for _ in range(2)] == [False, True]
     with pytest.raises(Refused, match="a full disk"):
-        deploy.differs(Client("a"), release, {"version": "v1"})
+        release_diff.differs(Client("a"), release, {"version": "v1"})
 
 
 @pytest.mark.parametrize("text", ["daemons: [web]\n", "commands: web\n"])
@@ -262,7 +270,7 @@ class BusyCluster:
 
     def deploy(self, version):
         release = deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, version)
-        deploy.begin(self, release, LinesDisplay())
+        updates.begin(self, release, LinesDisplay())
 
 
 @pytest.mark.parametrize(
@@ -305,12 +313,12 @@ def test_the_wait_for_an_update_is_limited(monkeypatch):
 
 
 def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action():
-    updates = iter([None, {"from": "v1", "to": "v2", "direction": "backward"}, None])
+    states = iter([None, {"from": "v1", "to": "v2", "direction": "backward"}, None])
     responses = [{"ok": False, "error": "a rollback is running"}] * 2 + [{"ok": True}]
     agent = SimpleNamespace(
-        get=lambda _: {"site": {"version": "v1", "update": next(updates)}}, send_action=lambda _: responses.pop(0)
+        get=lambda _: {"site": {"version": "v1", "update": next(states)}}, send_action=lambda _: responses.pop(0)
     )
-    deploy.begin(agent, deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v3"), LinesDisplay())
+    updates.begin(agent, deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v3"), LinesDisplay())
     assert responses == []
 
 
@@ -365,7 +373,7 @@ def test_a_build_ends_when_its_output_cannot_be_shown(tmp_path, monkeypatch):
 def test_a_rollback_goes_to_the_named_version_or_nowhere():
     role = {"version": "v3", "versions": ["v3", "v2", "v1"], "rollback_to": "v2"}
     sent = []
-    agent = SimpleNamespace(get=lambda _: {"site": role}, send_action=sent.append)
+    agent = SimpleNamespace(get=lambda *_: {"site": role, "release": {}}, send_action=sent.append)
     with pytest.raises(DeployFailed, match="do not keep a release v0; they keep v3, v2, v1"):
         start_rollbacks(agent, ["site"], "v0", LinesDisplay())
     assert start_rollbacks(agent, ["site"], "v1", LinesDisplay()) == {"site": "v1"}

@@ -56,7 +56,7 @@ def test_the_other_commands_have_advice():
 @pytest.mark.parametrize(
     ("words", "advice"),
     [
-        ("--dry-run stop", "only `manor deploy`"),
+        ("--dry-run ps", "such as `manor deploy`"),
         ("--project-directory app ps", "name its file with -f"),
         ("stop -t 0", "`manor kill`"),
         ("run -p 8080:80 web", "publish ports with `ports`"),

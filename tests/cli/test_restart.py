@@ -22,8 +22,8 @@ def run(monkeypatch, names, deployed):
     services = {name: ServiceStatus(project="shop", service=name, **SERVICES[name]) for name in deployed}
     view = SimpleNamespace(projects=["shop"], services=lambda _: services)
     monkeypatch.setattr(restart.ClusterView, "fetch", lambda _: view)
-    monkeypatch.setattr(restart, "_restart", lambda _agent, _project, name: events.append(name))
-    monkeypatch.setattr(restart, "check_served", lambda *_: None)
+    monkeypatch.setattr(restart, "read_state", lambda *_: None)
+    monkeypatch.setattr(restart, "change_services", lambda _, change: events.extend(change.wanted.restarted))
     project = SimpleNamespace(services=lambda names: ("shop", names))
     restart._run(SimpleNamespace(project=project, options=SimpleNamespace(names=names), agent=None, warn=events.append))
     return events

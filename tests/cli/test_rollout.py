@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
+from manor.deployment.deprecated import describe_differences
 from manor.deployment.last_lines import process_log_lines, without_repeated_runs
-from manor.deployment.release_diff import describe_differences
 from manor.deployment.rollout import Observation, Rollout, Row, Trouble
 from manor.deployment.updates import unsettled_version
 from manor.verwalter.api.output_page import OutputLine, OutputPage

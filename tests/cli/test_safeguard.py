@@ -19,7 +19,6 @@ from manor.deployment.checkout import read_origin, without_credentials
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.safeguard import OnHazard, Safeguard, choose_reaction
-from manor.vagga.steps.image_config import image_volume_name
 
 ACME = "https://ci:token@git.example.com/acme/shop.git"
 
@@ -147,21 +146,6 @@ def test_an_older_commit(acme, tmp_path):
     assert "(fix a leak)" in warning and "would undo 2 commits" in warning
 
 
-def test_a_renamed_volume_is_reported_once(acme):
-    cluster = Cluster(acme)
-    assert "stop using the volume `data` and start the volume `dbdata` empty" in cluster.check(acme, volume="dbdata")
-    assert cluster.check_built("dbdata")[0] == ""
-    assert Cluster(acme, on_disk=["dbdata"]).check(acme, volume="dbdata") == ""
-    assert Cluster(acme, volumes=[]).check(acme, volume="dbdata") == ""
-
-
-def test_the_volume_of_an_image_is_checked_after_the_build(acme):
-    old, new = image_volume_name("db", "/var/lib/17"), image_volume_name("db", "/var/lib/18")
-    cluster = Cluster(acme, volumes=[old])
-    assert cluster.check(acme) == cluster.check_built(old, "data")[0] == ""
-    assert f"stop using the volume `{old}`" in cluster.check_built(new)[0]
-
-
 def test_a_renamed_project(acme, tmp_path):
     cluster = Cluster(acme)
     assert "already runs as `shop`" in cluster.check(acme, name="store")
@@ -172,10 +156,10 @@ def test_a_renamed_project(acme, tmp_path):
 def test_only_a_yes_continues(acme, monkeypatch):
     cluster = Cluster(acme)
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n\nno\n"))
-    assert cluster.check(acme, volume="new", reaction=OnHazard.ASK).endswith("Deploy anyway? [y/N]")
+    assert cluster.check(acme, name="store", reaction=OnHazard.ASK).endswith("Deploy anyway? [y/N]")
     for reaction in (OnHazard.ASK, OnHazard.ASK, OnHazard.ASK, OnHazard.REFUSE):  # the third meets the end of input
         with pytest.raises(DeployFailed, match="nothing was deployed"):
-            cluster.check(acme, volume="new", reaction=reaction)
+            cluster.check(acme, name="store", reaction=reaction)
     assert cluster.check(acme, reaction=OnHazard.REFUSE) == ""
 
 

@@ -7,7 +7,8 @@ import pytest
 
 from manor.cli import deploy, restart
 from manor.delivery.progress import LinesDisplay
-from manor.deployment import follow, served_routes
+from manor.deployment import change, follow, served_routes
+from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.deployment.verifier import Goal, verify
@@ -92,14 +93,13 @@ def port_taken():
 
 
 def test_repeating_the_deployment_fails_again(port_taken, monkeypatch):
-    for step in ("declare_role", "check_routes", "differs"):
+    for step in ("declare_role", "check_routes"):
         monkeypatch.setattr(deploy, step, lambda *_: False)
+    monkeypatch.setattr(change, "differs", lambda *_: False)
     release = SimpleNamespace(name="shop", metadata={"role": {"daemons": {"web": {"publish": ["8000:80"]}}}})
 
     def repeat(*, dry_run):
-        options = SimpleNamespace(dry_run=dry_run, no_follow=False)
-        reads = SimpleNamespace(agent=port_taken, get=port_taken.get)
-        return deploy._roll_out(options, None, reads, [release], LinesDisplay())
+        return deploy._roll_out(DeployOptions(dry_run=dry_run), Session(port_taken, LinesDisplay()), [release])
 
     assert repeat(dry_run=True) == 0
     with pytest.raises(DeployFailed, match="no node serves port 8000"):
@@ -113,7 +113,7 @@ def test_a_rollback_to_a_taken_port_fails(port_taken, monkeypatch):
 
 
 def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
-    monkeypatch.setattr(restart, "_restart", lambda *_: None)
+    monkeypatch.setattr(change, "restart_service", lambda *_: None)
     warnings = []
 
     def run(name):

@@ -12,7 +12,6 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.release_diff import differs
 from manor.deployment.safeguard import OnHazard, Safeguard
-from manor.deployment.volume_notices import adopted_volumes
 from manor.http.client import Refused
 from manor.vagga.steps.image_config import image_volume_name
 from manor.verwalter.default_sandbox import DefaultSandbox
@@ -92,30 +91,6 @@ def test_a_renamed_service_with_the_same_domain_needs_remove_orphans(cluster, tm
 def test_a_renamed_service_on_the_same_volume_is_refused(cluster):
     with pytest.raises(DeployFailed, match="`mounted` and the removed service `db` would share the volume `named`"):
         prepare(cluster, {"daemons": {"db": {"named_volumes": ["named"]}}})
-
-
-@pytest.mark.parametrize(
-    ("running", "starts_empty"),
-    [
-        ({"daemons": {"pulled": {}}}, False),
-        ({"daemons": {"pulled": {"named_volumes": ["old"]}}}, True),
-        ({"daemons": {"pulled": {}}, "container_format": 2}, True),
-    ],
-)
-def test_an_adopted_volume_does_not_start_empty(cluster, tmp_path, running, starts_empty):
-    volume = image_volume_name("pulled", "/data")
-    (tmp_path / "compose.yaml").write_text("services: {pulled: {image: 'oci:image'}}")
-    cluster.role["volumes"] = {"old": "node1"}
-    assert (f"start the volume `{volume}` empty" in prepare(cluster, running)) == starts_empty
-
-    (tmp_path / "built/config").mkdir(parents=True)
-    text = f"executable: /app\nvolumes: {{/data: !Volume {{name: {volume}, adopts: true}}}}"
-    (tmp_path / "built/config/service.yaml").write_text(text)
-    daemon = {"image": "i", "config": "/config/service.yaml", "named_volumes": [volume]}
-    release = Release("shop", ProjectRole(image="i"), tmp_path / "built", "i", {"daemons": {"pulled": daemon}})
-    release.adopted, cluster.said = adopted_volumes(release, running), []
-    Safeguard(cluster, tmp_path, OnHazard.WARN, cluster).check_releases([release])
-    assert bool(cluster.said) == starts_empty
 
 
 def test_the_release_names_its_project_and_that_alone_is_no_change(cluster, tmp_path):

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from manor.cli.deploy import differs
 from manor.cli.project import ProjectRole
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.publish_release import publish_release
 from manor.deployment.release import Release
+from manor.deployment.release_diff import differs
 from manor.http.client import Client, Refused
 from manor.kernel import mounts
 from manor.trust.keys import generate_key

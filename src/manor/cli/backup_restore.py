@@ -13,6 +13,7 @@ from manor.backup.restore_plan import (
 )
 from manor.cli.confirmation import confirm
 from manor.config.units import parse_duration
+from manor.deployment.change import describe_restore
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.restore import Restore
 
@@ -55,6 +56,8 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
             nodes.transfer.say(f"warning: {warning}")
         checked.require_space()
         if is_dry_run:
+            for line in describe_restore(nodes.transfer.agent, [step.volume for step in checked.plan.steps]):
+                print(line)
             return
         if not getattr(options, "yes", True):
             confirm(refusal=None)

@@ -11,6 +11,7 @@ from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay, QuietDisplay
 from manor.deployment.dependencies import dependency_graph, needed_services, start_stopped
+from manor.deployment.options import DeployOptions
 from manor.deployment.release import Release
 from manor.deployment.services import ClusterView, manual_counts
 from manor.deployment.setup_release import restrict_release, started_services, wait_for_jobs
@@ -43,11 +44,14 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
     if not context.options.no_deps:
         start_stopped(context.agent, local.name, stopped, context.warn)  # the release's jobs may wait for them
 
-    options = deploy.main.parser().parse_args(["--no-follow", "--remove-orphans"])
-    options.file = context.project.files
-    options.env_file = context.project.env_files
-    options.project_name = context.project.chosen_name
-    options.profile = sorted(profiles)
+    options = DeployOptions(
+        file=context.project.files,
+        env_file=context.project.env_files,
+        project_name=context.project.chosen_name,
+        profile=sorted(profiles),
+        no_follow=True,
+        remove_orphans=True,
+    )
     releases = []
 
     def restrict(release: Release) -> None:

@@ -38,7 +38,7 @@ _EVERY_COMMAND: Final = {
     "--project-directory": "run manor in that directory, or name its file with -f",
     "--ansi --progress": "output is plain in a pipe, and without colour if NO_COLOR is set",
     "--parallel --all-resources": "manor has no such setting; leave it out",
-    "--dry-run": "only `manor deploy`, `rollback` and `down` have a dry run",
+    "--dry-run": "only commands that change a deployed project, such as `manor deploy`, have a dry run",
 }
 _TIMEOUT: Final = {"-t --timeout": "set `stop_grace_period` in the file"}
 _TIMEOUT_OR_KILL: Final = {"-t --timeout": "set `stop_grace_period` in the file; `manor kill` stops services at once"}

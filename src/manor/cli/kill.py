@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import argparse
 import signal
-import time
 from collections.abc import Mapping, Sequence
 
+from manor.cli.changes import add_dry_run, change_services
 from manor.cli.containers import run_on_nodes
 from manor.cli.run_containers import select_runs, stop_runs
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
-from manor.deployment.scaling import POLL_S, SETTLES_WITHIN_S
+from manor.deployment.change import Change
+from manor.deployment.plan import Wanted
+from manor.deployment.project_state import read_state
 from manor.deployment.services import ClusterView, long_running
-from manor.deployment.updates import send_action
 from manor.shell import shell_script
+from manor.verwalter.projects.runs import RunInfo
 
 
 def _parse_signal(text: str) -> signal.Signals:
@@ -29,6 +31,7 @@ def _arguments(parser: Parser) -> None:
     add("names", metavar="SERVICE", nargs="*", help="services, jobs or one-off containers (default: all services)")
     text = "the signal, by name or number (default: KILL); with another, the service is not marked as stopped"
     add("-s", "--signal", type=_parse_signal, default=signal.SIGKILL, help=text)
+    add_dry_run(parser)
 
 
 def _run(context: Context) -> None:
@@ -36,11 +39,15 @@ def _run(context: Context) -> None:
     view, number = ClusterView.fetch(context.agent), context.options.signal
     runs, others = select_runs(view, project, names)
     names = [service.service for service in long_running(view, project, others)] if others or not names else []
+    if number == signal.SIGKILL:
+        _kill(context, view, project, names, runs)
+        return
+    if context.options.dry_run:
+        for name in [*(run.name for run in runs), *names]:
+            print(f"{project}: would send {number.name} to {name}")
+        return
     stop_runs(context, project, runs, number)
     if runs and not names:
-        return
-    if number == signal.SIGKILL:
-        _kill(context, project, names)
         return
     instances = {name: view.reported_instances(project, name) for name in names}
     counts = {name: _send(context, number, by_node) for name, by_node in instances.items()}
@@ -50,23 +57,15 @@ def _run(context: Context) -> None:
         print(f"{project}/{name}: sent {number.name} to {count} instance{'s' * (count != 1)}")
 
 
-def _kill(context: Context, project: str, names: Sequence[str]) -> None:
-    """As in Docker, a killed service stays stopped. A node restarts it until it has the new count, so repeat."""
-    for name in names:
-        send_action(context.agent, project, action="scale", daemon=name, count=0)
-    left, deadline = list(names), time.monotonic() + SETTLES_WITHIN_S
-    while left:
-        view = ClusterView.fetch(context.agent)
-        services = view.services(project)
-        for name in list(left):
-            if services[name].state == "stopped":
-                print(f"{project}/{name}: killed", flush=True)
-                left.remove(name)
-            else:
-                _send(context, signal.SIGKILL, view.reported_instances(project, name))
-        if left and time.monotonic() > deadline:
-            raise ManorError(f"{', '.join(left)} did not stop; see `manor status`")
-        time.sleep(POLL_S if left else 0)
+def _kill(context: Context, view: ClusterView, project: str, names: Sequence[str], runs: Sequence[RunInfo]) -> None:
+    """Kill the services, which then stay stopped, as in Docker. A node restarts one until it has the new count."""
+
+    def kill(latest: ClusterView, service: str) -> None:
+        _send(context, signal.SIGKILL, latest.reported_instances(project, service))
+
+    wanted = Wanted(counts=dict.fromkeys(names, 0), stopped_runs=tuple(run.name for run in runs))
+    change = Change(read_state(view, project), wanted, kill=kill)
+    change_services(context, change, lambda: stop_runs(context, project, runs, signal.SIGKILL))
 
 
 def _send(context: Context, number: int, instances: Mapping[str, Sequence[str]]) -> int:

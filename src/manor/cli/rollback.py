@@ -2,37 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 
-from manor.cli.clusters import Cluster
+from manor.cli.changes import add_dry_run, add_hazard_options
 from manor.cli.runner import Command, Context, Parser
-from manor.delivery.progress import Display, QuietDisplay
-from manor.deployment.deprecated import follow_rollbacks
-from manor.deployment.rollback import report_abandoned_jobs, start_rollbacks
-from manor.http.client import Client
+from manor.delivery.progress import QuietDisplay
+from manor.deployment.change import apply_changes, rollback_of
+from manor.deployment.options import ChangeOptions
+from manor.deployment.session import Session
 
 
 def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     add("version", metavar="VERSION", nargs="?", help="one of `manor releases` (default: the one that served before)")
     add("--no-follow", action="store_true", help="exit once the rollback has started")
-    add("--dry-run", action="store_true", help="only say which release it would return to")
+    add_dry_run(parser)
+    add_hazard_options(parser, "if a service would no longer find its data")
     add("-v", "--verbose", action="store_true", help="show the scheduler's steps")
 
 
-def _run(context: Context) -> int:
-    options, project = context.options, context.project.name
+def _run(context: Context) -> None:
+    options = context.options
+    project = context.project.name
     display = context.display if options.verbose or options.json else QuietDisplay(context.display)
-    targets = start_rollbacks(context.agent, [project], options.version, display, dry_run=options.dry_run)
-    if options.no_follow or options.dry_run:
-        report_abandoned_jobs(context.agent, project, targets[project], display)
-        return 0
-    return finish_rollbacks(context.cluster, context.agent, targets, display)
+    roll_back_projects(Session(context.agent, display, context.cluster), [project], ChangeOptions.of(options))
 
 
-def finish_rollbacks(cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display) -> int:
-    """The earlier release may declare a volume's replication differently."""
-    return follow_rollbacks(cluster, agent, targets, display)
+def roll_back_projects(session: Session, projects: Sequence[str], options: ChangeOptions) -> None:
+    apply_changes(session, [rollback_of(session.reads, project, options.version) for project in projects], options)
 
 
 main = Command(

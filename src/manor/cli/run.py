@@ -16,6 +16,7 @@ from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.deployment.dependencies import dependency_graph, plan_dependencies, start_dependencies
 from manor.deployment.one_off import deployed_setup, per_node_volumes, plan_one_off
+from manor.deployment.options import DeployOptions
 from manor.deployment.services import ClusterView
 from manor.deployment.setup_release import wait_for_pins
 from manor.shell import shell_script
@@ -169,13 +170,11 @@ def _deliver_undeployed(context: Context, view: ClusterView, project: str, servi
     if local is None or service not in local.data["services"]:
         known = dict.fromkeys([*view.services(project), *(local.data["services"] if local else ())])
         raise ManorError(f"`{project}` has no service `{service}`; it has {', '.join(known) or 'none'}")
-    options = argparse.Namespace(
+    options = DeployOptions(
         file=selection.files,
         env_file=selection.env_files,
         profile=[*selection.profiles, *local.data["services"][service].get("profiles", ())],
         project_name=project,
-        remove_orphans=False,
-        show=None,
     )
     with contextlib.redirect_stdout(sys.stderr):  # standard output is the container's
         display = QuietDisplay(LinesDisplay())

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import argparse
 import re
-from collections.abc import Mapping
 
+from manor.cli.changes import add_dry_run, add_hazard_options, change_services
 from manor.cli.run_containers import select_runs, stop_runs
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
-from manor.deployment.scaling import set_counts, wait_for_images
-from manor.deployment.served_routes import check_served
-from manor.deployment.services import ClusterView, ServiceStatus, long_running, role_state
+from manor.deployment.change import Change
+from manor.deployment.plan import Wanted
+from manor.deployment.project_state import read_state
+from manor.deployment.services import ClusterView, long_running, role_state
 from manor.verwalter.schedule import COUNT_MAX
 from manor.verwalter.scheduler.roles.releases import declared_role
 
@@ -28,27 +29,22 @@ def _count(text: str) -> tuple[str, int | None]:
 def _scale_arguments(parser: Parser) -> None:
     text = "such as web=3; `web=auto` returns to the file's count"
     parser.add_argument("counts", metavar="SERVICE=COUNT", nargs="+", type=_count, help=text)
+    add_dry_run(parser)
+    add_hazard_options(parser, "if instances would share their image's VOLUME")
 
 
 def _service_arguments(parser: Parser) -> None:
     parser.add_argument("names", metavar="SERVICE", nargs="*", help="services of this project (default: all)")
-
-
-def _apply(context: Context, project: str, counts: Mapping[str, int | None]) -> None:
-    def report(service: ServiceStatus) -> None:
-        text = f"{service.ready} of {service.wanted} ready" if service.wanted else "stopped"
-        print(f"{service.project}/{service.service}: {text}", flush=True)
-
-    wait_for_images(context.agent, project, counts, context.warn)
-    set_counts(context.agent, project, counts, report)
+    add_dry_run(parser)
 
 
 def _scale(context: Context) -> None:
     project, names = context.project.services([name for name, _ in context.options.counts])
-    long_running(ClusterView.fetch(context.agent), project, names)
+    view = ClusterView.fetch(context.agent)
+    long_running(view, project, names)
     counts = {name: count for name, (_, count) in zip(names, context.options.counts, strict=True)}
-    _apply(context, project, counts)
-    check_served(context.agent, project, context.warn, [name for name, count in counts.items() if count != 0])
+    served = [name for name, count in counts.items() if count != 0]
+    change_services(context, Change(read_state(view, project), Wanted(counts=counts), served=served))
 
 
 def _stop(context: Context) -> None:
@@ -58,8 +54,8 @@ def _stop(context: Context) -> None:
     services = long_running(view, project, others) if others or not names else []
     if view.is_setup_only(project):  # the others have not started, and the deployment must not leave them stopped
         services = [service for service in services if service.wanted]
-    stop_runs(context, project, runs)
-    _apply(context, project, {service.service: 0 for service in services})
+    wanted = Wanted(counts={service.service: 0 for service in services}, stopped_runs=tuple(run.name for run in runs))
+    change_services(context, Change(read_state(view, project), wanted), lambda: stop_runs(context, project, runs))
     if left := [run.name for run in view.runs(project) if run not in runs and (not names or run.service in names)]:
         context.warn(f"jobs or one-off containers still run; stop them with `manor stop {' '.join(left)}`")
     jobs = view.project(project).jobs
@@ -79,8 +75,7 @@ def _start(context: Context) -> None:
         raise ManorError(f"`{project}` is not deployed yet; `manor deploy` starts it")
     if not stopped:
         print("nothing is stopped")
-    _apply(context, project, dict.fromkeys(stopped))
-    check_served(context.agent, project, context.warn, names)
+    change_services(context, Change(read_state(view, project), Wanted(counts=dict.fromkeys(stopped)), served=names))
 
 
 scale = Command(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import collections
 import itertools
 import re
@@ -15,6 +14,7 @@ from typing import Any, Final
 
 from manor.delivery.progress import Display, QuietDisplay, show_row
 from manor.deployment.manifest import ProjectRole
+from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
 from manor.vagga.builder_choice import BuilderKind, builds_on_node, requested_builder
 from manor.vagga.standby import run_in_standby
@@ -35,7 +35,7 @@ def needs_node(containers: Mapping[str, Any], option: str | None = None) -> bool
 
 
 def build_roles(
-    options: argparse.Namespace,
+    options: DeployOptions,
     directory: Path,
     roles: Mapping[str, ProjectRole],
     display: Display,
@@ -44,10 +44,11 @@ def build_roles(
     """Build, and return True. A dry run builds too: only the result tells which services would change."""
     if sys.platform != "linux":
         raise DeployFailed("only a Compose project can be built on a node; deploy these roles from a Linux computer")
+    options = DeployOptions.of(options)  # released callers pass parsed arguments
     if options.no_build:
         return True
     command = [*(["--file", str(file)] if file else []), "_build", "--layered"]
-    builder = requested_builder(vars(options).get("builder"))
+    builder = requested_builder(options.builder)
     if builder is BuilderKind.NODE:
         raise DeployFailed("these images cannot be built on a node; use `--builder docker` or `--builder buildah`")
     command += [f"--builder={builder}"] if builder else []

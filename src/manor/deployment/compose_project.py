@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import sys
@@ -43,6 +42,7 @@ from manor.deployment.image_sources import image_source, known_images
 from manor.deployment.image_volumes import find_image_volumes
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.mount_records import fetch_pins, known_mounts, mounted_volumes
+from manor.deployment.options import DeployOptions
 from manor.deployment.published_routes import is_in_roles_file, refuse_routes_of_orphans, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
 from manor.deployment.shipped_notices import review_shipped_files
@@ -76,11 +76,12 @@ class _ClusterFacts(msgspec.Struct, kw_only=True):
 class ComposeDeployment:
     """One run of `manor deploy` on a Compose project. Methods raise ManorError."""
 
-    def __init__(self, options: argparse.Namespace) -> None:
+    def __init__(self, options: DeployOptions) -> None:
+        options = DeployOptions.of(options)  # released callers pass parsed arguments
         self._remove_orphans = options.remove_orphans
-        self._pull = vars(options).get("pull", False)
-        self._no_build = vars(options).get("no_build", False)
-        self._keeps_tags = self._no_build or vars(options).get("keep_tags", False)
+        self._pull = options.pull
+        self._no_build = options.no_build
+        self._keeps_tags = self._no_build or options.keep_tags
         self._tags: CurrentTags | None = None  # set by `prepare`: `--show` asks no registry
         self._removed: dict[str, Any] = {}  # the last release, if none runs
         self._pins: ImagePins | None = None  # set by `prepare`
@@ -106,6 +107,11 @@ class ComposeDeployment:
     def restricted_to(self) -> str | None:
         """The architecture that `prepare` chose, if any."""
         return self._facts.restricted_to
+
+    @property
+    def kept_orphans(self) -> list[str]:
+        """The services that the release keeps, although the file no longer has them."""
+        return [] if self._remove_orphans else list(self._orphans)
 
     @property
     def pinned_names(self) -> list[str]:

@@ -2,13 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+
+from msgspec import to_builtins
+from msgspec.structs import replace
 
 from manor.delivery.progress import Display
+from manor.deployment.change import apply_changes, rollback_of
+from manor.deployment.hazards import name_volumes
+from manor.deployment.options import ChangeOptions
+from manor.deployment.plan import Wanted
+from manor.deployment.planner import make_plan
+from manor.deployment.project_state import ProjectState
+from manor.deployment.release import Release
+from manor.deployment.release_diff import describe_uploads
+from manor.deployment.scaling import send_counts
+from manor.deployment.services import ServiceStatus
 from manor.deployment.session import CallbackDisplay, Session
-from manor.deployment.verifier import Goal, verify, verify_services
+from manor.deployment.stored_release import fetch_release_file
+from manor.deployment.verifier import Goal, settled_services, verify, verify_services
 from manor.http.client import Client
 from manor.provision.clusters import Cluster
+from manor.verwalter.scheduler.versions import Version
 
 
 def wait_until_ready(agent: Client, users: Sequence[str], say: Callable[[str], None] = lambda _: None) -> None:
@@ -23,3 +38,55 @@ def follow_rollbacks(cluster: Cluster, agent: Client, targets: Mapping[str, str]
     goals = [Goal(project=name, version=targets[name], is_rollback=True, replication=True) for name in targets]
     verify(Session(agent, display, cluster), goals)
     return 0
+
+
+def start_rollbacks(
+    agent: Client, names: Sequence[str], version: str | None, display: Display, *, dry_run: bool = False
+) -> dict[str, str]:
+    session = Session(agent, display)
+    changes = [rollback_of(session.reads, name, version) for name in names]
+    apply_changes(session, changes, ChangeOptions(version=version, dry_run=dry_run, yes=True, no_follow=True))
+    return {change.state.name: str(change.wanted.rollback_to) for change in changes}
+
+
+def set_counts(
+    agent: Client, project: str, counts: Mapping[str, int | None], report: Callable[[ServiceStatus], None]
+) -> None:
+    send_counts(agent, project, counts)
+    for service in settled_services(agent, Goal(project=project, counts=counts)):
+        report(service)
+
+
+def describe_changes(
+    agent: Client, release: Release, version: str | None, manual_counts: Mapping[str, int | None] = {}
+) -> Iterator[str]:
+    yield from describe_uploads(agent, release)
+    current = fetch_release_file(agent, release.name, version)
+    yield from _describe(version, current, release.metadata, manual_counts)
+
+
+def describe_differences(
+    old: Version, new: Version, *, is_first: bool = False, manual_counts: Mapping[str, int | None] = {}
+) -> Iterator[str]:
+    return _describe(None if is_first else "v0", to_builtins(old), to_builtins(new), manual_counts)
+
+
+def _describe(
+    version: str | None, old: Mapping[str, object], new: Mapping[str, object], counts: Mapping[str, int | None]
+) -> Iterator[str]:
+    """Return the lines of a plan without its volumes and update orders, which need the cluster's state."""
+    state = ProjectState(name="", version=version, release=old, manual_counts=counts, declares_itself=False)
+    plan = make_plan(state, Wanted(release=new))
+    assert plan.release is not None
+    release = replace(plan.release, replaces=None) if old else plan.release
+    return replace(plan, release=release, volumes=()).describe()
+
+
+def volumes_replaced(name: str, left: Collection[str], empty: Collection[str]) -> str | None:
+    if not left or not empty:
+        return None
+    return (
+        f"`{name}` would stop using {name_volumes(left)} and start {name_volumes(empty)} empty. "
+        "The data stays on its node, but no service would see it. "
+        "Keep the old name, or copy the data with `manor volumes`"
+    )

@@ -58,19 +58,11 @@ def env_files_changed(name: str, ours: Origin, theirs: Origin) -> str | None:
     )
 
 
-def volumes_replaced(name: str, left: Collection[str], empty: Collection[str]) -> str | None:
-    if not left or not empty:
-        return None
-    return (
-        f"`{name}` would stop using {_volumes(left)} and start {_volumes(empty)} empty. The data stays on its node, "
-        "but no service would see it. Keep the old name, or copy the data with `manor volumes`"
-    )
-
-
 def project_renamed(name: str, other: str, shared: Collection[str]) -> str:
     return (
-        f"this project already runs as `{other}`. As `{name}` it would run a second time and start {_volumes(shared)} "
-        f"empty, while the data stays with `{other}`. To update that one, write `name: {other}` in the Compose file"
+        f"this project already runs as `{other}`. As `{name}` it would run a second time and start "
+        f"{name_volumes(shared)} empty, while the data stays with `{other}`. "
+        f"To update that one, write `name: {other}` in the Compose file"
     )
 
 
@@ -95,5 +87,5 @@ def _commit(origin: Origin) -> str:
     return f"{(origin.commit or '')[:7]} ({origin.subject})"
 
 
-def _volumes(names: Collection[str]) -> str:
+def name_volumes(names: Collection[str]) -> str:
     return f"the volume{'s' * (len(names) > 1)} {', '.join(f'`{name}`' for name in sorted(names))}"

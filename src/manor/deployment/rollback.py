@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from manor.delivery.progress import Display, show_row
@@ -18,28 +18,22 @@ from manor.verwalter.models import Kind, NodeInfo
 from manor.verwalter.scheduler.roles.state import Slot
 
 
-def start_rollbacks(
-    agent: Client, names: Sequence[str], version: str | None, display: Display, *, dry_run: bool = False
-) -> dict[str, str]:
-    """Check every role, then start their rollbacks. Returns the version that each leads to. Raises DeployFailed."""
-    present = agent.get("/v1/roles")
-    targets = {name: _target(name, present.get(name) or {}, version) for name in names}
-    for name, target in targets.items():
-        role = present[name]
-        if target == role["version"] and not role.get("update"):
-            show_row(display, name, f"{target} is the current release already")
-            continue
-        if dry_run:
-            display.say(f"{name}: would roll back to {target}")
-            continue
-        if "rollback_to" in role:
-            # A scheduler that does not know `exact` refuses any version but its own choice.
-            exact = {"exact": True} if version is not None else {}
-            send_action(agent, name, action="rollback", version=target, **exact)
-        else:
-            roll_back(agent, name, target, role.get("update"), display)
-        show_row(display, name, f"rolling back to {target}")
-    return targets
+def is_current(role: Mapping[str, Any], version: str) -> bool:
+    """Return whether a role runs a version, with no update under way."""
+    return version == role["version"] and not role.get("update")
+
+
+def start_rollback(
+    agent: Client, name: str, role: Mapping[str, Any], target: str, display: Display, *, is_named: bool
+) -> None:
+    """Start the rollback. `is_named`: the user has chosen the target. Raises DeployFailed."""
+    if "rollback_to" in role:
+        # A scheduler that does not know `exact` refuses any version but its own choice.
+        exact = {"exact": True} if is_named else {}
+        send_action(agent, name, action="rollback", version=target, **exact)
+    else:
+        roll_back(agent, name, target, role.get("update"), display)
+    show_row(display, name, f"rolling back to {target}")
 
 
 def report_rollback(agent: Client, name: str, version: str, began_at: float, display: Display) -> None:
@@ -81,7 +75,8 @@ def _wait_for_slot(agent: Client, name: str, version: str) -> Slot | None:
     return None
 
 
-def _target(name: str, role: Mapping[str, Any], version: str | None) -> str:
+def rollback_target(name: str, role: Mapping[str, Any], version: str | None) -> str:
+    """Return the named version, or the one that served before. Raises DeployFailed if it cannot be reached."""
     if not role.get("version"):
         raise DeployFailed(f"`{name}` is not deployed; run `manor deploy`")
     if version is None or version == role.get("rollback_to"):

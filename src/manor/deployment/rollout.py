@@ -187,6 +187,8 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = ()) ->
         return Progress("rolled back", failure=f"{version} was rolled back: {reason}")
     if update and update.paused and role.verdict and (role.verdict.version, role.verdict.outcome) == (version, "worse"):
         return Progress("paused", failure=f"{version} was paused: {role.verdict.reason}; `manor rollback` undoes it")
+    if update and update.paused and update.reason and update.to == version:  # an operator's pause has no reason
+        return Progress("paused", failure=f"{version} was paused: {update.reason}; see `manor status`")
     if why := role.bad_versions.get(version):
         return Progress("refused", failure=f"{version} cannot be used: {why}")
     causes = [_cause(one) for one in problems if one.kind in BLOCKING]

@@ -1,10 +1,10 @@
-"""Compare a deployment with what runs, and ask before one that is probably a mistake. `hazards.py` has the rules."""
+"""Ask before a change that is probably a mistake. `hazards.py` has the rules about a deployment's source."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from functools import cached_property
 from pathlib import Path
@@ -23,7 +23,6 @@ from manor.deployment.release import DeployFailed, Release
 from manor.deployment.updates import destination
 from manor.features import Feature
 from manor.http.client import Client, Refused
-from manor.vagga.steps.image_config import is_image_volume
 
 if TYPE_CHECKING:
     from manor.compose.compiler import NativeProject
@@ -41,6 +40,22 @@ def choose_reaction(*, strict: bool, may_ask: bool) -> OnHazard:
         return OnHazard.REFUSE
     is_watched = os.isatty(0) and os.isatty(1) and os.environ.get("CI", "").lower() in ("", "0", "false")
     return OnHazard.ASK if may_ask and is_watched else OnHazard.WARN
+
+
+def confirm_hazards(found: list[str], reaction: OnHazard, say: Callable[[str], None], *, is_deployment: bool) -> None:
+    """Warn of the hazards. Raises DeployFailed unless the change may go on."""
+    for hazard in found:
+        say(f"warning: {hazard}")
+    if not found or reaction is OnHazard.WARN:
+        return
+    verb = "deploy" if is_deployment else "continue"
+    refusal = "nothing was deployed" if is_deployment else "nothing was changed"
+    if reaction is OnHazard.REFUSE:
+        raise DeployFailed(f"{refusal}, because of --strict; leave it out to {verb} anyway")
+    with contextlib.suppress(EOFError):
+        if is_confirmed(say, question=f"{verb.capitalize()} anyway?"):
+            return
+    raise DeployFailed(refusal)
 
 
 def fetch_origins(agent: Client | CachedReads, role: str) -> dict[str, Origin | None] | None:
@@ -63,7 +78,6 @@ class Safeguard:
         self._env_files = [os.path.relpath(file, directory) for file in env_files]
         self._reads, self._directory, self._reaction, self._display = reads, directory, reaction, display
         self._records_origin: set[str] = set()  # roles; an older node would count the origin as a change
-        self._given_up: set[tuple[str, str]] = set()  # role and volume, already reported
 
     @cached_property
     def _origin(self) -> Origin:
@@ -78,22 +92,15 @@ class Safeguard:
         """Check a Compose project before the build. `is_named`: on the command line, as for a second environment."""
         name = project.name
         volumes = {volume for volume, options in project.volumes.items() if "ship" not in options}
-        in_use = self._role(name).get("volumes") or ()
-        of_images = {volume for volume in in_use for service in project.images if is_image_volume(volume, service)}
-        kept = {*project.volumes, *of_images, *volumes_of(project.release)}  # so far the release has only orphans'
-        found = [*self._source_hazards(name, has_volumes=bool(volumes)), *self._volume_hazards(name, volumes, kept)]
+        found = list(self._source_hazards(name, has_volumes=bool(volumes)))
         self._confirm(found if is_named else [*found, *self._rename_hazards(name, volumes)])
 
     def check_releases(self, releases: Iterable[Release]) -> None:
-        """Check the volumes that only the built images revealed, and record each release's origin."""
-        found: list[str] = []
+        """Check that the nodes know the releases' options, and record each one's origin."""
         for release in releases:
             require_known_options(self._reads, release.metadata.get("role"))
-            mounted, shipped = (volumes_of(release.metadata, key) for key in ("named_volumes", "shipped_volumes"))
-            found += self._volume_hazards(release.name, mounted - shipped - release.adopted, shipped | release.adopted)
             if release.name in self._records_origin:
                 release.metadata.setdefault(ORIGIN, msgspec.to_builtins(self._origin))
-        self._confirm(found)
 
     def _role(self, name: str) -> Mapping[str, Any]:
         return self._reads.get("/v1/roles").get(name) or {}
@@ -120,19 +127,6 @@ class Safeguard:
             else:
                 yield changed
 
-    def _volume_hazards(self, name: str, volumes: Collection[str], kept: Collection[str]) -> Iterator[str]:
-        role = self._role(name)
-        in_use = set(role.get("volumes") or ())
-        left = {volume for volume in in_use - {*volumes, *kept} if (name, volume) not in self._given_up}
-        if not left:
-            return
-        reports = (node["report"] or {} for node in self._reads.get("/v1/nodes").values())
-        sandboxes = ((report.get("sandboxes") or {}).get(role.get("sandbox")) or {} for report in reports)
-        existing = in_use.union(*(sandbox.get("volumes") or () for sandbox in sandboxes))
-        if hazard := hazards.volumes_replaced(name, left, set(volumes) - existing):
-            self._given_up |= {(name, volume) for volume in left}
-            yield hazard
-
     def _rename_hazards(self, name: str, volumes: Collection[str]) -> Iterator[str]:
         if destination(self._role(name)):
             return
@@ -144,16 +138,7 @@ class Safeguard:
                     return
 
     def _confirm(self, found: list[str]) -> None:
-        for hazard in found:
-            self._display.say(f"warning: {hazard}")
-        if not found or self._reaction is OnHazard.WARN:
-            return
-        if self._reaction is OnHazard.REFUSE:
-            raise DeployFailed("nothing was deployed, because of --strict; leave it out to deploy anyway")
-        with contextlib.suppress(EOFError):
-            if is_confirmed(self._display.say, question="Deploy anyway?"):
-                return
-        raise DeployFailed("nothing was deployed")
+        confirm_hazards(found, self._reaction, self._display.say, is_deployment=True)
 
 
 def require_known_options(reads: CachedReads, declared: object) -> None:

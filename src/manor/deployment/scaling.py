@@ -1,4 +1,4 @@
-"""Set the instance counts of services by hand, and wait until they hold."""
+"""Set the instance counts of services by hand, and tell when a service is stuck."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView, ServiceStatus, manual_counts, role_state
 from manor.deployment.updates import send_action
 from manor.http.client import Client
@@ -56,32 +55,10 @@ def _lacks_images(report: NodeReport | None, sandbox: str, images: set[str]) -> 
     return not images <= report.sandboxes[sandbox].images.keys()
 
 
-def set_counts(
-    agent: Client, project: str, counts: Mapping[str, int | None], report: Callable[[ServiceStatus], None]
-) -> None:
-    """Override counts, or with None return to the file's. `report` gets each service when it has settled."""
-    from manor.deployment.last_lines import process_log_lines
-
+def send_counts(agent: Client, project: str, counts: Mapping[str, int | None]) -> None:
+    """Override counts, or with None return to the file's."""
     for name, count in counts.items():
         send_action(agent, project, action="scale", daemon=name, count="auto" if count is None else count)
-    left, started_at = dict(counts), time.monotonic()
-    while left:
-        view, waited_s = ClusterView.fetch(agent), time.monotonic() - started_at
-        services = view.services(project)
-        for name, count in list(left.items()):
-            service = services[name]
-            if service.manual_count == count and service.state in ("running", "stopped", "completed"):
-                report(service)
-                del left[name]
-            elif is_stuck(service, waited_s) and (service.manual_count == count or waited_s > SETTLES_WITHIN_S):
-                nodes = {instance.node for instance in service.instances}
-                raise ManorError(
-                    f"{name}: {service.ready} of {service.wanted} ready: {service.error or service.state}"
-                    f"{process_log_lines(agent, project, nodes, [name])}\n"
-                    "The new count stays set; see `manor ps` and `manor status`."
-                )
-        if left:
-            time.sleep(POLL_S)
 
 
 def is_stuck(service: ServiceStatus, waited_s: float) -> bool:

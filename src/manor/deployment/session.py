@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 
 from manor.delivery.progress import Display, LinesDisplay
+from manor.deployment.cached_reads import CachedReads
 from manor.http.client import Client
 from manor.provision.clusters import Cluster
 
@@ -18,6 +20,10 @@ class Session:
     display: Display
     cluster: Cluster | None = None  # needed to deliver and to follow a release
     to_stderr: Callable[[str], None] | None = None  # set if the display is only for results
+
+    @cached_property
+    def reads(self) -> CachedReads:
+        return CachedReads(self.agent)
 
     def warn(self, text: str) -> None:
         if self.to_stderr is None:

@@ -1,9 +1,9 @@
-"""Start a role's update or rollback."""
+"""Start a role's update, rollback or restart."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -13,7 +13,7 @@ from manor.delivery.retry import retrying
 from manor.deployment.release import DeployFailed, Release
 from manor.http.client import Client, ClientError, NoAnswer
 from manor.provision.clusters import QUICK_S, act
-from manor.verwalter.models import CurrentSchedule
+from manor.verwalter.models import CurrentSchedule, RoleInfo
 from manor.verwalter.scheduler.versions import version_key
 
 POLL_S: Final = 0.25
@@ -22,6 +22,7 @@ SEEN_POLL_S: Final = 0.1
 ROLLBACK_WITHIN_S: Final = 180.0
 UPDATE_WITHIN_S: Final = 1800.0  # of another deployment
 UPDATE_POLL_S: Final = 1.0
+RESTART_POLL_S: Final = 0.5
 
 
 class ScheduleWatch:
@@ -122,6 +123,24 @@ def roll_back(agent: Client, role: str, version: str, update: Mapping[str, Any] 
         start_update(agent, role, version, display)
     elif update.get("direction", "forward") == "forward":
         send_action(agent, role, action="revert")
+
+
+def restart_service(agent: Client, project: str, service: str, say: Callable[[str], None]) -> None:
+    """Replace a service's instances, and wait for the end: a role has one update at a time. Raises DeployFailed."""
+    send_action(agent, project, action="restart", daemon=service)
+    shown = None
+    while True:
+        role = retrying(lambda: agent.get("/v1/roles", dict[str, RoleInfo]))[project]
+        if role.update is None:
+            break
+        if role.update.direction == "backward" or role.update.paused:
+            raise DeployFailed(f"the restart was stopped: {role.update.reason or 'by an operator'}")
+        if role.update.waits_for not in (None, shown):
+            shown = role.update.waits_for
+            say(f"waiting for {shown}")
+        time.sleep(RESTART_POLL_S)
+    if role.restart_error:
+        raise DeployFailed(f"the restart was rolled back: {role.restart_error}")
 
 
 def send_action(agent: Client, role: str, **action: object) -> None:

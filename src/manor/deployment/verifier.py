@@ -16,7 +16,7 @@ from manor.delivery.retry import retrying
 from manor.deployment.release import DeployFailed
 from manor.deployment.rollback import report_abandoned_jobs, report_rollback
 from manor.deployment.scaling import POLL_S, SETTLES_WITHIN_S, is_stuck
-from manor.deployment.served_routes import check_served, describe_served
+from manor.deployment.served_routes import SCHEDULED_WITHIN_S, check_served, describe_served
 from manor.deployment.services import ClusterView, ServiceStatus, schedule_of
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.shipped_notices import fetch_shipped_notices
@@ -173,7 +173,7 @@ def _is_ready(goal: Goal, service: ServiceStatus, waited_s: float) -> bool:
     """Return whether a service is ready, even if its predecessors still drain. Raises ManorError if it is stuck."""
     if service.state in SETTLED_STATES or 0 < service.wanted == service.ready:
         return True
-    if is_stuck(service, waited_s):
+    if waited_s >= SCHEDULED_WITHIN_S and is_stuck(service, waited_s):  # the node may still list the old instances
         name = f"{service.project}/{service.service}"
         cause = service.error or service.state
         raise ManorError(f"{goal.done}, but {name} is not ready: {cause}; see `manor logs {name}`")
@@ -209,7 +209,7 @@ def _check_routes(session: Session, goals: Sequence[Goal]) -> None:
     for line in describe_served(session.agent, declared, session.note):
         session.display.say(visible(line))
     for goal in goals:
-        if goal.routes is not None:
+        if goal.routes is not None or (goal.served is not None and not goal.served):
             continue
         try:
             check_served(session.agent, goal.project, session.warn, goal.served)

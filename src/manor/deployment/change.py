@@ -1,0 +1,232 @@
+"""The path of every change to a project: plan, show, execute, verify.
+
+The planner and the delivery are imported on demand, because imports are most of a deployment without a change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any
+
+from manor.config.errors import visible
+from manor.delivery.progress import end_rows, show_row, show_step
+from manor.deployment.cached_reads import CachedReads
+from manor.deployment.options import ChangeOptions
+from manor.deployment.plan import Action, Plan, Wanted
+from manor.deployment.project_state import ProjectState, fetch_metadata, fetch_state, read_state
+from manor.deployment.published_routes import is_in_roles_file, routes_of
+from manor.deployment.release import Release
+from manor.deployment.release_diff import describe_uploads, differs
+from manor.deployment.rollback import dismiss_rollback, is_current, rollback_target, start_rollback
+from manor.deployment.safeguard import OnHazard, choose_reaction, confirm_hazards
+from manor.deployment.scaling import send_counts, wait_for_images
+from manor.deployment.services import ClusterView
+from manor.deployment.session import Session
+from manor.deployment.shipped_notices import has_shipped_volumes
+from manor.deployment.updates import begin, restart_service, unsettled_version, update_target
+from manor.deployment.verifier import Goal, report_unverified, verify
+from manor.http.client import Client
+
+
+@dataclass(frozen=True)
+class Change:
+    """A project's present and wanted state, and what executing and verifying need besides."""
+
+    state: ProjectState
+    wanted: Wanted
+    role: Mapping[str, Any] = field(default_factory=dict)  # of `/v1/roles`, for a deployment or rollback
+    built: Release | None = None  # of a deployment, even if it runs already
+    served: Collection[str] = ()  # if the release stays: the services whose routes must work afterwards
+    kill: Callable[[ClusterView, str], None] | None = None  # see `Goal`
+
+
+def deployment_of(reads: CachedReads, release: Release, role: Mapping[str, Any], orphans: Collection[str]) -> Change:
+    """Return the change that deploys a built release."""
+    if not differs(reads.agent, release, role):
+        return Change(ProjectState(name=release.name), Wanted(), role, release)
+    state = fetch_state(reads, release.name, role, release.metadata)
+    return Change(state, Wanted(release=release.metadata, orphans=tuple(orphans)), role, release)
+
+
+def rollback_of(reads: CachedReads, project: str, version: str | None) -> Change:
+    """Return the change that rolls back to a version, by default the one that served before. Raises DeployFailed."""
+    role = reads.get("/v1/roles").get(project) or {}
+    target = rollback_target(project, role, version)
+    if is_current(role, target):
+        return Change(ProjectState(name=project), Wanted(rollback_to=target), role)
+    metadata = fetch_metadata(reads, project, target)
+    return Change(fetch_state(reads, project, role, metadata), Wanted(release=metadata, rollback_to=target), role)
+
+
+def apply_changes(
+    session: Session,
+    changes: Sequence[Change],
+    options: ChangeOptions,
+    *,
+    on_accepted: Callable[[Sequence[Plan]], None] = lambda _: None,
+    on_delivered: Callable[[], None] = lambda: None,
+) -> None:
+    """Plan, show, execute and verify. Nothing changes before all plans are accepted. Raises ManorError.
+
+    `on_accepted` runs the steps that need a login on the nodes. `on_delivered` is called once the built images are no
+    longer needed, before any wait for the cluster.
+    """
+    plans = [_plan(change) for change in changes]
+    _show(session, changes, plans, options)
+    if options.dry_run:
+        return
+    on_accepted(plans)
+    _deliver(session, changes, options.version)
+    on_delivered()
+    for change, plan in zip(changes, plans, strict=True):
+        _execute(session, change, plan, options)
+    is_repeated = all(plan.is_empty for plan in plans)
+    if is_repeated:
+        _report_unchanged(session, {change.state.name: change.role for change in changes if change.built})
+    goals = [_goal(change, options, is_repeated=is_repeated) for change in changes]
+    if options.no_follow:
+        report_unverified(session, goals)
+    else:
+        verify(session, goals, wait_for_verdict=options.wait_for_verdict)
+
+
+def describe_restore(agent: Client, keys: Collection[str]) -> list[str]:
+    """Return the plan's lines for the services that stop while volumes, named `SANDBOX/NAME`, get other content."""
+    view = ClusterView.fetch(agent)
+    lines = []
+    for project, role in view.projects.items():
+        prefix = f"{role.sandbox}/"
+        volumes = tuple(key.removeprefix(prefix) for key in keys if key.startswith(prefix))
+        if volumes:
+            plan = _plan(Change(read_state(view, project), Wanted(restored=volumes)))
+            lines += [f"{project}: would {step.describe()}" for step in plan.services]
+    return lines
+
+
+def _plan(change: Change) -> Plan:
+    if change.wanted == Wanted():
+        return Plan(change.state.name)
+    from manor.deployment.planner import make_plan
+
+    return make_plan(change.state, change.wanted)
+
+
+def _show(session: Session, changes: Sequence[Change], plans: Sequence[Plan], options: ChangeOptions) -> None:
+    """Print the hazards, and the steps in a dry run or before a question. Raises DeployFailed unless they may run."""
+    reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask)
+    hazards = [visible(f"{plan.project}: {hazard.message}") for plan in plans for hazard in plan.hazards]
+    for change, plan in zip(changes, plans, strict=True):
+        if plan.is_empty and change.wanted.rollback_to is not None:
+            show_row(session.display, plan.project, f"{change.wanted.rollback_to} is the current release already")
+    if options.dry_run:
+        end_rows(session.display)
+    if options.dry_run or (hazards and reaction is OnHazard.ASK):
+        for line in _describe(session.agent, changes, plans):
+            session.display.say(line)
+    confirm_hazards(hazards, reaction, session.note, is_deployment=any(change.built for change in changes))
+
+
+def _describe(agent: Client, changes: Sequence[Change], plans: Sequence[Plan]) -> Iterator[str]:
+    if all(plan.is_empty for plan in plans):
+        yield "nothing has changed" if any(change.built for change in changes) else "nothing would change"
+    for change, plan in zip(changes, plans, strict=True):
+        if change.built is not None and not plan.is_empty:
+            yield from (f"{plan.project}: {line}" for line in describe_uploads(agent, change.built))
+        yield from (f"{plan.project}: {line}" for line in plan.describe())
+
+
+def _deliver(session: Session, changes: Sequence[Change], version: str | None) -> None:
+    releases = [change.built for change in changes if change.built and change.wanted.release is not None]
+    if not releases:
+        return
+    from manor.deployment.upload import deliver_all, next_version
+
+    assert session.cluster is not None
+    roles = session.reads.get("/v1/roles")
+    name = version or next_version(roles, datetime.now(UTC))
+    for release in releases:
+        release.version = name
+        show_step(session.display, release.name, "uploading")
+    deliver_all(session.cluster, session.agent, releases, roles, session.display, renumber=not version)
+
+
+def _execute(session: Session, change: Change, plan: Plan, options: ChangeOptions) -> None:
+    agent = session.agent
+    display = session.display
+    if plan.release is not None and plan.release.rollback_to is not None:
+        is_named = options.version is not None
+        start_rollback(agent, plan.project, change.role, plan.release.rollback_to, display, is_named=is_named)
+    elif plan.release is not None:
+        assert change.built is not None
+        show_step(display, plan.project, f"deploying {change.built.version}")
+        begin(agent, change.built, display)
+    counts = change.wanted.counts  # also those that seem set: only the leader knows, and repeating one is harmless
+    if any(count != 0 for count in counts.values()):
+        wait_for_images(agent, plan.project, counts, session.note)
+    send_counts(agent, plan.project, counts)
+    for step in plan.services:
+        if step.action is Action.RESTART:
+            restart_service(agent, plan.project, step.service, session.note)
+            display.say(f"{plan.project}/{step.service} is restarted")
+
+
+def _report_unchanged(session: Session, roles: Mapping[str, Mapping[str, Any]]) -> None:
+    """Say that these roles run the built release already, unless it is still being rolled out."""
+    if not roles or any(map(update_target, roles.values())):
+        return
+    end_rows(session.display)
+    session.display.say("nothing has changed")
+    for name, role in roles.items():
+        ready = role.get("ready", 0)
+        if role.get("waits_for"):
+            session.warn(f"{name} still waits for {role['waits_for']}; see `manor status`")
+        elif ready < role.get("wanted", 0):
+            session.warn(f"{name} has only {ready} of {role['wanted']} instances ready; see `manor status`")
+        dismiss_rollback(session.agent, name, role, session.display)
+
+
+def _goal(change: Change, options: ChangeOptions, *, is_repeated: bool) -> Goal:
+    """Return what to verify. An empty plan has a goal too, so that repeating a failed command fails again."""
+    project = change.state.name
+    wanted = change.wanted
+    if change.built is not None:
+        return _deployment_goal(change, change.built, options, is_repeated=is_repeated)
+    if wanted.rollback_to is not None:
+        return Goal(project=project, version=wanted.rollback_to, is_rollback=True, replication=True)
+    return Goal(
+        project=project,
+        counts=wanted.counts,
+        kill=change.kill,
+        ready=wanted.restarted,
+        done="the restart is over",
+        served=change.served,
+    )
+
+
+def _deployment_goal(change: Change, release: Release, options: ChangeOptions, *, is_repeated: bool) -> Goal:
+    role = change.role
+    version = None
+    if change.wanted.release is not None:
+        version = release.version
+    elif is_repeated:
+        version = unsettled_version(role)
+    judged = version
+    is_worse = (role.get("verdict") or {}).get("outcome") == "worse"
+    if judged is None and is_repeated and (is_worse or options.wait_for_verdict):
+        judged = role["version"]
+    watch_s = None
+    if options.wait_for_verdict:
+        from manor.deployment.verdicts import watch_seconds
+
+        watch_s = watch_seconds([release]).get(release.name)
+    return Goal(
+        project=release.name,
+        version=version,
+        shipped_since=release.begun if version and has_shipped_volumes(release) else None,
+        judged=judged,
+        watch_s=watch_s,
+        replication=bool((release.metadata.get("role") or {}).get("volumes")),
+        routes=() if is_in_roles_file(role) else routes_of(release),
+    )

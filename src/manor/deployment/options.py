@@ -1,0 +1,51 @@
+"""The options of the commands that change a project. Each field is named after its flag."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Self
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChangeOptions:
+    """How a plan is shown, executed and verified."""
+
+    dry_run: bool = False
+    strict: bool = False
+    yes: bool = False
+    json: bool = False
+    no_follow: bool = False
+    wait_for_verdict: bool = False
+    version: str | None = None  # the name of the new release, or the one to roll back to
+
+    @classmethod
+    def of(cls, given: object) -> Self:
+        """Return the options that an object has as attributes, such as parsed arguments, with defaults for the rest."""
+        names = [field.name for field in fields(cls) if hasattr(given, field.name)]
+        return cls(**{name: getattr(given, name) for name in names})
+
+    @property
+    def may_ask(self) -> bool:
+        return not (self.yes or self.json or self.dry_run)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeployOptions(ChangeOptions):
+    """Also which project is deployed, and how it is built."""
+
+    cluster: str | None = None
+    project_name: str | None = None
+    file: Sequence[Path] = ()
+    env_file: Sequence[Path] = ()
+    profile: Sequence[str] = ()
+    roles: Sequence[str] = ()
+    builder: str | None = None
+    no_build: bool = False
+    pull: bool = False
+    keep_tags: bool = False  # `--pull missing` or `--pull never`
+    remove_orphans: bool = False
+    backup: bool = False
+    rollback: bool = False
+    show: str | None = None

@@ -1,0 +1,122 @@
+"""What a command wants of a project, and the plan that gets it there. `planner.py` makes one from the other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+from typing import Any
+
+from msgspec import Struct
+
+
+class Wanted(Struct, frozen=True, kw_only=True):
+    """How a project should differ from its present state."""
+
+    release: Mapping[str, Any] | None = None  # the metadata of another release; empty if the node cannot show it
+    rollback_to: str | None = None  # its version, if it has run before
+    orphans: tuple[str, ...] = ()  # services that it keeps, although the Compose file no longer has them
+    counts: Mapping[str, int | None] = {}  # None: the file's count
+    restarted: tuple[str, ...] = ()
+    stopped_runs: tuple[str, ...] = ()  # jobs and one-off containers
+    restored: tuple[str, ...] = ()  # volumes that get other content
+
+
+class Order(StrEnum):
+    OVERLAP = "overlap"  # new instances start while the old ones still run
+    STOP_FIRST = "stop-first"
+
+
+class Action(StrEnum):
+    """What happens to a service or job. Each value is its line in a plan, with the fields of `ServiceStep`."""
+
+    ADD = "add {service}"
+    REMOVE = "remove {service}"
+    REPLACE = "replace {service}"
+    UPDATE_STOPPED = "update {service}, which stays stopped"
+    CONFIGURE = "change {options} of {service}"
+    RESTART = "restart {service}"
+    START = "start {service}"
+    STOP = "stop {service}"
+    PAUSE = "stop {service} while its data is replaced"
+    SCALE = "scale {service} from {before} to {after}"
+    HOLD_COUNT = "keep {service} at {after}, whatever the file says"
+    KEEP_COUNT = "leave {service} at {before}, although the file says {after}"
+    RESET_COUNT = "return {service} to the file's count"
+    ADD_JOB = "add the job {service}"
+    UPDATE_JOB = "update the job {service}"
+    REMOVE_JOB = "remove the job {service}"
+    RUN_JOB = "run {service}"
+
+
+class ServiceStep(Struct, frozen=True):
+    action: Action
+    service: str
+    order: Order | None = None  # None if no instance succeeds another, or if only the scheduler knows
+    before: int | None = None  # instance counts
+    after: int | None = None
+    options: tuple[str, ...] = ()
+
+    def describe(self) -> str:
+        options = _quoted(self.options)
+        text = self.action.value.format(service=self.service, before=self.before, after=self.after, options=options)
+        if self.order is None:
+            return text
+        return f"{text} ({self.order})"
+
+
+class VolumeAction(StrEnum):
+    CREATE = "create the volume"
+    MOUNT = "mount the existing volume"
+    UNMOUNT = "stop mounting the volume"
+    RESTORE = "restore the volume"
+
+
+class VolumeStep(Struct, frozen=True):
+    action: VolumeAction
+    volume: str
+
+
+class Hazard(Struct, frozen=True):
+    """A consequence for data that the user has to accept."""
+
+    message: str
+    service: str | None = None
+    volume: str | None = None
+
+
+class ReleaseStep(Struct, frozen=True, kw_only=True):
+    replaces: str | None = None
+    rollback_to: str | None = None  # None: a new release
+    settings: tuple[str, ...] = ()  # the project's own options that change
+
+
+class Plan(Struct, frozen=True):
+    """All that a command does to one project."""
+
+    project: str
+    release: ReleaseStep | None = None
+    services: tuple[ServiceStep, ...] = ()
+    volumes: tuple[VolumeStep, ...] = ()
+    hazards: tuple[Hazard, ...] = ()
+
+    @property
+    def is_empty(self) -> bool:
+        return self.release is None and not (self.services or self.volumes)
+
+    def describe(self) -> Iterator[str]:
+        """Yield a line for each step."""
+        steps = [step.describe() for step in self.services]
+        steps += [f"{step.action} `{step.volume}`" for step in self.volumes]
+        if self.release is not None:
+            if self.release.rollback_to is not None:
+                steps.insert(0, f"roll back to {self.release.rollback_to}")
+            if self.release.settings:
+                steps.append(f"change the settings for {_quoted(self.release.settings)}")
+            if not steps and self.release.replaces is not None:
+                steps.append(f"replace {self.release.replaces}")
+        for step in steps:
+            yield f"would {step}"
+
+
+def _quoted(names: tuple[str, ...]) -> str:
+    return ", ".join(f"`{name}`" for name in names)

@@ -1,0 +1,268 @@
+"""Make the plan that leads from a project's state to the wanted one. No I/O.
+
+The scheduler carries out the steps, and enforces their order itself. The plan predicts it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from manor.config.errors import ConfigError
+from manor.deployment.plan import (
+    Action,
+    Hazard,
+    Order,
+    Plan,
+    ReleaseStep,
+    ServiceStep,
+    VolumeAction,
+    VolumeStep,
+    Wanted,
+)
+from manor.deployment.project_state import ProjectState
+from manor.deployment.release import DeployFailed
+from manor.vagga.steps.image_config import is_image_volume
+from manor.verwalter.scheduler.roles.declaration import Role
+from manor.verwalter.scheduler.roles.one_writer import scaling_refusal
+from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.verwalter.scheduler.roles.role import daemon_setup
+from manor.verwalter.scheduler.roles.state import Setup, Slot
+from manor.verwalter.scheduler.versions import Process, Version, read_versions, version_key
+from manor.volumes.hazards import find_hazards
+from manor.volumes.mounts import read_mounts
+
+
+@dataclass(frozen=True, slots=True)
+class _Contents:
+    """A release as the scheduler runs it."""
+
+    role: Role
+    daemons: Mapping[str, Setup]
+    commands: Mapping[str, Process]
+
+
+def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
+    """Return the plan, which is empty if nothing would change. Raises DeployFailed if the leader would refuse it."""
+    release = None
+    services: list[ServiceStep] = []
+    volumes = [VolumeStep(VolumeAction.RESTORE, volume) for volume in wanted.restored]
+    if wanted.release is not None:
+        settings: tuple[str, ...] = ()
+        if _can_compare(state, wanted):
+            running = state.release if state.version else {}
+            old = _read_contents(running)
+            new = _read_contents(wanted.release)
+            services += _daemon_steps(state, old, new)
+            services += _job_steps(old, new, migrates=_goes_forward(state, wanted))
+            volumes += _volume_steps(state, running, wanted.release)
+            if running:
+                settings = _changed_options(old.role, new.role, "daemons", "commands")
+        release = ReleaseStep(replaces=state.version, rollback_to=wanted.rollback_to, settings=settings)
+    services += [ServiceStep(Action.STOP, run) for run in wanted.stopped_runs]
+    services += _count_steps(state, wanted.counts)
+    services += [_restart_step(state, service) for service in wanted.restarted]
+    services += _pause_steps(state, wanted.restored)
+    hazards = (*_release_hazards(state, wanted), *_sharing_hazards(state, wanted.counts))
+    return Plan(state.name, release, tuple(services), tuple(volumes), hazards)
+
+
+def _can_compare(state: ProjectState, wanted: Wanted) -> bool:
+    """Return whether the node has shown both releases."""
+    return bool(wanted.release) and (bool(state.release) or state.version is None)
+
+
+def _goes_forward(state: ProjectState, wanted: Wanted) -> bool:
+    if wanted.rollback_to in state.history:
+        return False
+    return wanted.rollback_to is None or version_key(wanted.rollback_to) > version_key(state.version or "")
+
+
+def _read_contents(metadata: Mapping[str, Any]) -> _Contents:
+    version = read_versions({"v0": metadata}).usable.get("v0") or Version()
+    role = _read_role(version.role, version)
+    daemons = {name: daemon_setup(process, role.daemons[name]) for name, process in version.daemons.items()}
+    return _Contents(role, daemons, version.commands)
+
+
+def _read_role(declaration: object, processes: Version | Slot) -> Role:
+    try:
+        return declared_role(declaration or {}, processes.daemons, processes.commands)
+    except ConfigError:  # a newer manor has deployed it, which must not keep this one from replacing it
+        return declared_role({}, processes.daemons, processes.commands)
+
+
+def _daemon_steps(state: ProjectState, old: _Contents, new: _Contents) -> Iterator[ServiceStep]:
+    handing_over = _services_handing_over(state, old, new)
+    for name in sorted({*old.daemons, *new.daemons}):
+        forced_order = Order.STOP_FIRST if name in handing_over else None
+        if name not in old.daemons:
+            yield ServiceStep(Action.ADD, name, forced_order)
+        elif name not in new.daemons:
+            yield ServiceStep(Action.REMOVE, name, forced_order)
+        else:
+            order = forced_order or _update_order(state, new.role, name, old.daemons[name], new.daemons[name])
+            yield from _update_steps(state, old, new, name, order)
+
+
+def _update_steps(
+    state: ProjectState, old: _Contents, new: _Contents, name: str, order: Order | None
+) -> Iterator[ServiceStep]:
+    before = old.role.daemons[name]
+    after = new.role.daemons[name]
+    manual_count = state.manual_counts.get(name)
+    if old.daemons[name] != new.daemons[name] or before.placement != after.placement:
+        if manual_count == 0:
+            yield ServiceStep(Action.UPDATE_STOPPED, name)
+        else:
+            yield ServiceStep(Action.REPLACE, name, order)
+    covered = ["placement", "variables", "resources", "volumes"]
+    if before.instances != after.instances and isinstance(before.instances, int) and isinstance(after.instances, int):
+        covered.append("instances")
+        if manual_count is None:
+            yield ServiceStep(Action.SCALE, name, before=before.instances, after=after.instances)
+        else:
+            yield ServiceStep(Action.KEEP_COUNT, name, before=manual_count, after=after.instances)
+    options = _changed_options(before, after, *covered)
+    if options:
+        yield ServiceStep(Action.CONFIGURE, name, options=options)
+
+
+def _job_steps(old: _Contents, new: _Contents, *, migrates: bool) -> Iterator[ServiceStep]:
+    for name in sorted({*old.commands, *new.commands}):
+        if name not in old.commands:
+            yield ServiceStep(Action.ADD_JOB, name)
+        elif name not in new.commands:
+            yield ServiceStep(Action.REMOVE_JOB, name)
+        elif old.commands[name] != new.commands[name] or old.role.commands[name] != new.role.commands[name]:
+            yield ServiceStep(Action.UPDATE_JOB, name)
+    for step in new.role.steps:
+        if step.run is not None and migrates:
+            yield ServiceStep(Action.RUN_JOB, step.run)
+
+
+def _changed_options(old: msgspec.Struct, new: msgspec.Struct, *ignored: str) -> tuple[str, ...]:
+    names = [name for name in old.__struct_fields__ if name not in ignored and getattr(old, name) != getattr(new, name)]
+    return tuple(name.strip("_").replace("_", "-") for name in names)
+
+
+def _data_volumes(state: ProjectState, setup: Setup | None) -> set[str]:
+    """Return a service's volumes. A shipped directory is one only after its first write."""
+    if setup is None:
+        return set()
+    return {*setup.volumes, *state.volumes.intersection(setup.shipped_volumes)}
+
+
+def _services_handing_over(state: ProjectState, old: _Contents, new: _Contents) -> set[str]:
+    """Return the services on either side of a volume that one loses and another gains."""
+    lost = {}
+    gained = {}
+    for name in {*old.daemons, *new.daemons}:
+        before = _data_volumes(state, old.daemons.get(name))
+        after = _data_volumes(state, new.daemons.get(name))
+        lost[name] = before - after
+        gained[name] = after - before
+    pairs = [(giver, taker) for giver in lost for taker in gained if lost[giver] & gained[taker]]
+    return {name for pair in pairs for name in pair}
+
+
+def _update_order(state: ProjectState, role: Role, service: str, *setups: Setup) -> Order | None:
+    if service in state.databases:
+        return Order.STOP_FIRST
+    if not state.declares_itself:
+        return None
+    declared = role.daemons[service].update_order
+    if declared == "start-first":
+        return Order.OVERLAP
+    has_volume = any(_data_volumes(state, setup) for setup in setups)
+    if declared == "stop-first" or has_volume or role.update.strategy == "restart":
+        return Order.STOP_FIRST
+    return Order.OVERLAP
+
+
+def _count_steps(state: ProjectState, counts: Mapping[str, int | None]) -> Iterator[ServiceStep]:
+    for service, count in counts.items():
+        database = state.databases.get(service)
+        is_shared = database is not None and not database.startswith("/")  # a host path is each node's own
+        if is_shared and (count or 0) > 1:
+            raise DeployFailed(f"{state.name}: {scaling_refusal(service, state.databases[service])}")
+        manual_count = state.manual_counts.get(service)
+        if count == manual_count:
+            continue
+        instances = state.instances.get(service, 0)
+        if count is None:
+            action = Action.START if manual_count == 0 else Action.RESET_COUNT
+        elif count == 0:
+            action = Action.STOP
+        elif count == instances:
+            action = Action.HOLD_COUNT
+        else:
+            action = Action.SCALE
+        yield ServiceStep(action, service, before=instances, after=count)
+
+
+def _running_setups(state: ProjectState) -> Mapping[str, Setup]:
+    return {} if state.slot is None else state.slot.daemons
+
+
+def _restart_step(state: ProjectState, service: str) -> ServiceStep:
+    if state.slot is None or service not in state.slot.daemons:
+        return ServiceStep(Action.RESTART, service)
+    role = _read_role(state.slot.declaration, state.slot)
+    return ServiceStep(Action.RESTART, service, _update_order(state, role, service, state.slot.daemons[service]))
+
+
+def _pause_steps(state: ProjectState, restored: tuple[str, ...]) -> Iterator[ServiceStep]:
+    for service, setup in sorted(_running_setups(state).items()):
+        if state.instances.get(service) and {*setup.volumes, *setup.shipped_volumes}.intersection(restored):
+            yield ServiceStep(Action.PAUSE, service)
+
+
+def _volume_steps(state: ProjectState, old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[VolumeStep]:
+    before = _mounted_volumes(state, old)
+    after = _mounted_volumes(state, new)
+    for volume in sorted(after - before):
+        yield VolumeStep(VolumeAction.MOUNT if volume in state.volumes else VolumeAction.CREATE, volume)
+    for volume in sorted((before - after) & state.volumes):
+        yield VolumeStep(VolumeAction.UNMOUNT, volume)
+
+
+def _mounted_volumes(state: ProjectState, release: Mapping[str, Any]) -> set[str]:
+    mounted: set[str] = set()
+    for mounts in read_mounts(release).values():
+        unwritten = mounts.shipped - state.volumes
+        mounted |= mounts.volumes - unwritten
+    return mounted
+
+
+def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
+    if wanted.release is None:  # the mounts stay as they are
+        return
+    if not _can_compare(state, wanted):
+        if state.volumes:
+            hidden = state.version if wanted.release else wanted.rollback_to
+            yield Hazard(
+                f"the node does not show the release {hidden}, so its volumes are unchecked; see `manor status`"
+            )
+        return
+    is_rollback = wanted.rollback_to is not None
+    for hazard in find_hazards(
+        state.sandbox, state.release, wanted.release, state.volumes, is_rollback=is_rollback, orphans=wanted.orphans
+    ):
+        yield Hazard(hazard.message, hazard.service, hazard.volume)
+
+
+def _sharing_hazards(state: ProjectState, counts: Mapping[str, int | None]) -> Iterator[Hazard]:
+    """Yield a hazard for each VOLUME of an image that new instances would share. In Docker each has its own."""
+    for service, setup in _running_setups(state).items():
+        count = counts.get(service) or 0
+        if count <= max(1, state.instances.get(service, 0)):
+            continue
+        for volume in setup.volumes:
+            if is_image_volume(volume, service):
+                consequence = f"{count} instances of `{service}` would share the volume `{volume}`, its image's VOLUME"
+                remedy = f"to give each an empty one of its own, deploy with `scale: {count}` in the file"
+                yield Hazard(f"{consequence}; {remedy}", service, volume)

@@ -1,0 +1,103 @@
+"""Read from the cluster what a project's plan is made from."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import Struct
+
+from manor.deployment.cached_reads import CachedReads
+from manor.deployment.services import ClusterView, role_state, schedule_of
+from manor.deployment.stored_release import fetch_release_file
+from manor.deployment.updates import destination
+from manor.http.client import Refused
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.scheduler.roles.state import Slot
+from manor.volumes.mounts import read_mounts
+from manor.volumes.pin import read_pins
+
+
+class ProjectState(Struct, frozen=True, kw_only=True):
+    """One project on the cluster, at one moment."""
+
+    name: str
+    sandbox: str = ""
+    version: str | None = None  # that runs, or is being rolled out
+    release: Mapping[str, Any] = {}  # its metadata, or the last one's if the project is down; empty if not read
+    history: tuple[str, ...] = ()  # the versions that served before
+    slot: Slot | None = None  # what the instances were started with; None with a custom scheduler
+    declares_itself: bool = True  # otherwise roles.yaml or a custom scheduler decides the update order
+    instances: Mapping[str, int] = {}
+    manual_counts: Mapping[str, int | None] = {}
+    databases: Mapping[str, str] = {}  # service -> the volume on which a node has seen it run a database
+    volumes: frozenset[str] = frozenset()  # those that exist
+
+
+def read_state(
+    view: ClusterView, project: str, version: str | None = None, release: Mapping[str, Any] = {}
+) -> ProjectState:
+    """Return a project's state. A change of release needs the present `version` and its metadata."""
+    role = (view.schedule.get("roles") or {}).get(project) or {}
+    sandbox = role.get("sandbox") or project
+    scheduled = role_state(view.schedule, project)
+    services = view.services(project) if project in view.projects else {}
+    return ProjectState(
+        name=project,
+        sandbox=sandbox,
+        version=version,
+        release=release,
+        history=(*scheduled.earlier, scheduled.previous) if scheduled and scheduled.previous else (),
+        slot=scheduled.slots.get(scheduled.slot) if scheduled else None,
+        declares_itself=not role or role.get("declared_by") == "release",
+        instances={name: service.wanted for name, service in services.items()},
+        manual_counts={name: service.manual_count for name, service in services.items()},
+        databases=scheduled.databases if scheduled else {},
+        volumes=_existing_volumes(view, sandbox),
+    )
+
+
+def fetch_state(reads: CachedReads, project: str, role: Mapping[str, Any], wanted: Mapping[str, Any]) -> ProjectState:
+    """Return the state to compare the release `wanted` with. `role` is the project in `/v1/roles`."""
+    try:
+        schedule = schedule_of(reads.get("/v1/schedule"))
+    except Refused as error:
+        if error.status != 404 or role:  # a new cluster has no schedule yet
+            raise
+        schedule = {}
+    version = destination(role)
+    release = fetch_metadata(reads, project, version or _last_version(schedule, project, role))
+    nodes = {}
+    if any(mounts.volumes for metadata in (release, wanted) for mounts in read_mounts(metadata).values()):
+        nodes = reads.get("/v1/nodes", dict[str, NodeInfo])  # a large response
+    return read_state(ClusterView(schedule, nodes), project, version, release)
+
+
+def fetch_metadata(reads: CachedReads, project: str, version: str | None) -> Mapping[str, Any]:
+    """Return a stored release, or an empty one if the node does not show it."""
+    try:
+        return fetch_release_file(reads, project, version)
+    except Refused as error:
+        if (
+            error.status != 403 and error.document.get("code") != "no-key"
+        ):  # a token that may only read can make a dry run
+            raise
+        return {}
+
+
+def _last_version(schedule: Mapping[str, Any], project: str, role: Mapping[str, Any]) -> str | None:
+    """Return the version that a removed project ran last. After a rollback, that is not its newest."""
+    scheduled = role_state(schedule, project)
+    if scheduled is not None:
+        return scheduled.version
+    return next(iter(role.get("versions") or ()), None)
+
+
+def _existing_volumes(view: ClusterView, sandbox: str) -> frozenset[str]:
+    prefix = f"{sandbox}/"
+    pins = read_pins(view.schedule)
+    names = {key.removeprefix(prefix) for key, pin in pins.items() if key.startswith(prefix) and pin.has_existed}
+    for node in view.nodes.values():
+        if node.report is not None and sandbox in node.report.sandboxes:
+            names.update(node.report.sandboxes[sandbox].volumes or ())
+    return frozenset(names)

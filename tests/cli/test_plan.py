@@ -1,0 +1,264 @@
+"""Every command that changes a project takes the path of plan, show, execute and verify, with every kind of mount."""
+
+import io
+import os
+import sys
+from dataclasses import dataclass
+
+import pytest
+
+from manor import cli
+from manor.cli import deploy, scale
+from manor.deployment import change, planner, updates, upload, verifier
+from manor.deployment.plan import Order, Wanted
+from manor.deployment.project_state import ProjectState
+from manor.deployment.scaling import send_counts
+from manor.provision.clusters import Cluster, ClusterFile
+from manor.vagga.steps.image_config import image_volume_name
+from tests.cli.planned_cluster import PlannedCluster
+
+
+@dataclass(frozen=True)
+class Mount:
+    config: str  # of /data, with NAME for its volume
+    order: str
+    has_data: bool = True
+    declared: str = ""
+    volume: str = "data"
+
+
+MOUNTS = {
+    "none": Mount("", "overlap", has_data=False),
+    "anonymous": Mount("{}", "overlap", has_data=False),
+    "named": Mount("{name: NAME}", "stop-first"),
+    "start-first": Mount("{name: NAME}", "overlap", declared="update-order: start-first"),
+    "database": Mount("{name: NAME}", "stop-first", declared="update-order: start-first"),
+    "image": Mount("{name: NAME, adopts: true}", "stop-first", volume=image_volume_name("app", "/data")),
+    "shipped": Mount("{name: NAME, ship: /files}", "overlap", has_data=False),
+    "shipped-written": Mount("{name: NAME, ship: /files}", "stop-first"),
+}
+
+
+@dataclass(frozen=True)
+class Case:
+    arguments: str
+    step: str
+    instances: int = 1  # afterwards
+    after: str = ""  # the command that comes first
+
+
+CASES = {
+    "deploy": Case("--no-build", "replace app (ORDER)"),
+    "rollback": Case("", "replace app (ORDER)", after="deploy --no-build"),
+    "restart": Case("shop/app", "restart app (ORDER)"),
+    "scale": Case("shop/app=2", "scale app from 1 to 2", instances=2),
+    "stop": Case("shop/app", "stop app", instances=0),
+    "kill": Case("shop/app", "stop app", instances=0),
+    "start": Case("shop/app", "start app", after="stop shop/app"),
+}
+
+# Any other command of the registry needs a case.
+WITHOUT_A_PLAN = {
+    "leave the cluster's instances as they are": "init up config releases maintenance ps logs exec top cp tunnel pages"
+    " status alerts doctor login token key certificate sandbox push encrypt package demo completion",
+    "act on nodes": "setup node storage",
+    "only remove a whole project": "down remove wait",
+    "deploy through `manor deploy`, or start dependencies as declared": "run",
+    "have the plans of `volume_operations`, and need real nodes": "backup volumes",
+}
+EXEMPT = {name for names in WITHOUT_A_PLAN.values() for name in names.split()}
+COMMANDS = [name for name in cli.SUBCOMMANDS if name not in EXEMPT]
+
+
+class Project:
+    """A deployed project with one service, whose next image is built."""
+
+    def __init__(self, directory, kind, capsys):
+        self.kind = kind
+        self.mount = MOUNTS[kind]
+        self.cluster = PlannedCluster(
+            directory / "runtime", is_written=self.mount.has_data, is_database=kind == "database"
+        )
+        self._directory = directory
+        self._capsys = capsys
+        self._builds = 0
+
+    def build(self, *, service="app", volume=None):
+        self._builds += 1
+        image = f"image{self._builds}"
+        text = "executable: /app\n"
+        if self.mount.config:
+            text += f"volumes: {{/data: !Volume {self.mount.config.replace('NAME', volume or self.mount.volume)}}}"
+        (self._directory / image / "config").mkdir(parents=True)
+        (self._directory / image / f"config/{service}.yaml").write_text(text)
+        (self._directory / "release.yaml").write_text(f"role: {{daemons: {{{service}: {{{self.mount.declared}}}}}}}")
+        (self._directory / "manor.yaml").write_text(f"roles: {{shop: {{image: ./{image}, release: release.yaml}}}}")
+
+    def manor(self, words, status=0):
+        """Run a command, and return its output."""
+        self.cluster.changes.clear()
+        self.cluster.has_overlapped = False
+        result = cli.main(words.split())
+        output = "".join(self._capsys.readouterr())
+        assert result == status, f"exit status {result}: {output}"
+        return output
+
+    def prepare(self, command):
+        """Bring about the state that a command's case needs, and return its words."""
+        assert command in CASES, f"`manor {command}` has to call `apply_changes`, and needs a case here"
+        if CASES[command].after:
+            self.manor(CASES[command].after)
+        return f"{command} {CASES[command].arguments}"
+
+
+@pytest.fixture
+def kind():
+    return "named"
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch, capsys, kind):
+    project = Project(tmp_path, kind, capsys)
+    saved = Cluster("live", tmp_path, ClusterFile())
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("COMPOSE_PROJECT_NAME", "shop")
+    monkeypatch.setenv("CI", "true")
+    monkeypatch.setattr(Cluster, "any_agent", lambda _: project.cluster)
+    monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: saved)
+    monkeypatch.setattr(deploy, "choose_cluster", lambda _: saved)
+    monkeypatch.setattr(upload, "deliver_all", project.cluster.deliver_all)
+    monkeypatch.setattr(updates.ScheduleWatch, "wait", lambda *_: True)
+    monkeypatch.setattr(verifier, "SCHEDULED_WITHIN_S", 0)
+    project.build()
+    project.manor("deploy --no-build --no-follow")
+    project.build()
+    return project
+
+
+def check_plan(project, command):
+    words = project.prepare(command)
+    if (command, project.kind) == ("scale", "database"):
+        for options in ("--dry-run", "--yes"):
+            assert "runs a database server" in project.manor(f"{words} {options}", 1)
+            assert not project.cluster.changes
+        return
+    plan = project.manor(f"{words} --dry-run")
+    assert not project.cluster.changes, "a dry run has changed the cluster"
+    output = project.manor(words)
+    assert project.cluster.has_overlapped == ("(overlap)" in plan), "the scheduler has taken another order"
+    assert f"shop: would {CASES[command].step.replace('ORDER', project.mount.order)}" in plan.splitlines()
+    assert project.cluster.changes
+    assert project.cluster.view().services("shop")["app"].ready == CASES[command].instances
+    is_hazard = (command, project.kind) == ("scale", "image")
+    assert ("warning" in plan) == ("warning" in output) == is_hazard
+
+
+def check_renamed_volume(project, command):
+    project.build(volume="other")
+    words = project.prepare(command)
+    has_data = project.mount.has_data
+    output = project.manor(f"{words} --strict", int(has_data))
+    assert bool(project.cluster.changes) != has_data
+    if has_data:
+        assert f"`{project.mount.volume}`" in output and "`other`" in output
+        assert "warning: shop: `app` would start on" in project.manor(words)
+        assert project.cluster.changes
+
+
+def check_crash(project, command):
+    words = project.prepare(command)
+    project.cluster.is_crashing = True
+    assert "exit status 3" in project.manor(words, 1)
+
+
+@pytest.mark.parametrize("kind", MOUNTS)
+@pytest.mark.parametrize("command", COMMANDS)
+def test_a_command_does_what_its_dry_run_prints(project, command):
+    check_plan(project, command)
+
+
+@pytest.mark.parametrize("kind", MOUNTS)
+@pytest.mark.parametrize("command", ["deploy", "rollback"])
+def test_another_volume_is_a_hazard_if_the_old_one_has_data(project, command):
+    check_renamed_volume(project, command)
+
+
+@pytest.mark.parametrize("command", [name for name, case in CASES.items() if case.instances])
+def test_a_command_fails_if_its_service_does(project, command):
+    check_crash(project, command)
+
+
+@pytest.mark.parametrize("kind", MOUNTS)
+def test_a_restore_stops_the_services_that_mount_the_volume(project):
+    lines = change.describe_restore(project.cluster, [f"shop/{project.mount.volume}", "blog/data"])
+    assert lines == ["shop: would stop app while its data is replaced"] * ("NAME" in project.mount.config)
+
+
+@pytest.mark.parametrize("command", ["deploy", "scale", "stop", "start"])
+def test_repeating_a_command_has_an_empty_plan(project, command):
+    words = project.prepare(command)
+    project.manor(words)
+    assert project.manor(f"{words} --dry-run").splitlines()[-1] in ("nothing has changed", "nothing would change")
+
+
+def test_a_removed_project_is_compared_with_the_release_that_ran_last(project):
+    project.build(volume="other")
+    project.manor("deploy --no-build")
+    project.manor("rollback")
+    project.cluster.send_action({"role": "shop", "action": "remove"})
+    assert "instead of the volume `data`" in project.manor("deploy --no-build --strict", 1)
+
+
+def test_a_rollback_across_a_rename_stops_first(project):
+    project.build(service="db")
+    project.manor("deploy --no-build --strict")
+    plan = project.manor("rollback --dry-run").splitlines()
+    assert plan[1:] == ["shop: would add app (stop-first)", "shop: would remove db (stop-first)"]
+    project.manor("rollback --strict")
+    assert not project.cluster.has_overlapped
+
+
+@pytest.mark.parametrize(("reply", "status"), [("y\n", 0), ("\n", 1), ("", 1)])
+def test_a_terminal_shows_the_plan_and_asks_about_a_hazard(project, monkeypatch, reply, status):
+    project.build(volume="other")
+    project.manor("deploy --no-build")
+    monkeypatch.delenv("CI")
+    monkeypatch.setattr(os, "isatty", lambda _: True)
+    monkeypatch.setattr(sys, "stdin", io.StringIO(reply))
+    output = project.manor("rollback", status)
+    assert "would stop mounting the volume `other`" in output and "Continue anyway?" in output
+    assert bool(project.cluster.changes) == (status == 0)
+
+
+def test_a_release_that_the_node_does_not_show_is_not_called_safe():
+    state = ProjectState(name="shop", version="v2", release={"daemons": {}}, volumes=frozenset({"data"}))
+    (hazard,) = planner.make_plan(state, Wanted(release={}, rollback_to="v1")).hazards
+    assert "release v1, so its volumes are unchecked" in hazard.message
+
+
+@pytest.mark.parametrize(("target", "migrates"), [("v1", False), ("v3", True), ("v9", False), (None, True)])
+def test_a_rollback_migrates_only_to_a_newer_release_that_has_not_served(target, migrates):
+    release = {"commands": {"migrate": {"image": "i"}}, "role": {"commands": {"migrate": {"before-deploy": True}}}}
+    state = ProjectState(name="shop", version="v2", release=release, history=("v9",))
+    plan = planner.make_plan(state, Wanted(release=release, rollback_to=target))
+    assert ("would run migrate" in plan.describe()) == migrates
+
+
+def skip_the_plan(context, planned, *_):
+    send_counts(context.agent, "shop", planned.wanted.counts)
+
+
+@pytest.mark.parametrize(
+    ("defect", "check", "command", "symptom"),
+    [
+        ((scale, "change_services", skip_the_plan), check_plan, "stop", "a dry run has changed"),
+        ((planner, "_update_order", lambda *_: Order.OVERLAP), check_plan, "restart", "another order"),
+        ((planner, "find_hazards", lambda *_, **__: []), check_renamed_volume, "rollback", "exit status 0"),
+        ((change, "verify", lambda *_, **__: None), check_crash, "scale", "exit status 0"),
+    ],
+)
+def test_a_planted_defect_is_found(project, monkeypatch, defect, check, command, symptom):
+    monkeypatch.setattr(*defect)
+    with pytest.raises(AssertionError, match=symptom):
+        check(project, command)
