@@ -13,6 +13,7 @@ class Feature(StrEnum):
     BACKUPS = "backups"  # off-site, and the options of roles that came with them
     CALLS = "calls"  # `cli/node_calls.py`
     CERTIFICATES = "certificates"
+    CONTENT_CHECKS = "content-checks"  # whether services use what was restored or loaded
     DELETE_VOLUME = "delete-volume"  # with a token
     EARLIER_CONTENT = "earlier-content"  # it deletes `.replaced/` with a volume
     LISTENERS = "listeners"  # `/v1/listeners`

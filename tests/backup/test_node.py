@@ -14,7 +14,7 @@ import pytest
 from manor.backup import daemon, databases, dumps, methods, on_node, paused_copy, redis, restore, stored, take
 from manor.backup.config import BackupConfig, Repository
 from manor.backup.inside import containers_using
-from manor.backup.model import BackupFailed, Capture
+from manor.backup.model import BackupFailed, Capture, PublishedPoint
 from manor.backup.protocol import Request
 from manor.backup.restic import Restic, classify
 from manor.config.errors import ManorError
@@ -24,6 +24,7 @@ from manor.lithos.process_config import Places, read_master
 from manor.verwalter.backup_status import read_backup_status
 from manor.verwalter.health.backup_errors import LATE_AFTER_MS, describe_backup_errors
 from manor.volumes.disk.volume import Volume
+from manor.volumes.pin import RestorePoint
 from tests.backup.places import ROOT, node_at
 
 pytestmark = pytest.mark.system
@@ -340,3 +341,14 @@ def test_containers_are_found_if_the_project_has_a_disk_of_its_own(tmp_path, req
         for name, pid in (("shop/db.0", container.pid), ("shop/web.0", os.getpid())):
             RecordStore(records).write(Record(name=name, id=f"{pid:016}", init_pid=pid, **common))
         assert [record.name for record in containers_using(target)] == ["shop/db.0"]
+
+
+def test_a_restore_point_reaches_the_repository_once_and_is_no_backup(node):
+    point = RestorePoint(backup_ts=2, generation=5, is_replaced=True)
+    pins = {KEY: {"host": node.name, "ts": 7, "exists": True, "restore_point": point}}
+    node.schedule_file.write_bytes(msgspec.json.encode({"data": {"state": {"_cluster": {"volumes": pins}}}}))
+    daemon.publish_restore_points(node)
+    daemon.publish_restore_points(node)
+    listing = on_node.perform(node, Request(operation="list"))
+    assert listing.restore_points == [PublishedPoint(volume=KEY, cluster="old", point=point)]
+    assert listing.snapshots == []

@@ -1,20 +1,31 @@
 """Which backup replaces which volume, and which backups expire."""
 
 import re
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from manor.backup.history import UnclearChoice, expired
-from manor.backup.model import RECOVERY_WITHIN_MS, STORED, Snapshot
-from manor.backup.restore_plan import ClusterFacts, NoBackup, RestoreRequest, describe_step, plan_restore
+from manor.backup.model import RECOVERY_WITHIN_MS, STORED, PublishedPoint, Snapshot
+from manor.backup.restore_plan import (
+    ClusterFacts,
+    NoBackup,
+    RestoreRequest,
+    chosen_backups,
+    describe_step,
+    plan_restore,
+)
 from manor.cli import backup
+from manor.cli.backup_list import selected_name
 from manor.cli.backup_restore import parse_time
+from manor.cli.project import ProjectSelection
 from manor.config.errors import ManorError
 from manor.verwalter.backup_files import expire_files, record_volume_id
 from manor.verwalter.projects.volumes import Inventory, VolumeInfo
-from manor.volumes.pin import VolumePin
+from manor.volumes.pin import RestorePoint, VolumePin
 from manor.volumes.space import Space, available_bytes, require_space
+from manor.volumes.transitions import Event, begin_generation
 
 HOUR = 3_600_000
 DATA, CACHE = "shop/data", "shop/cache"
@@ -226,3 +237,48 @@ def test_a_time_between_two_backups_of_one_night_gets_a_warning():
     cluster = facts(snapshots, {DATA: pin(), CACHE: pin()})
     assert "`--at 1970-01-02T03:00:00Z` is closer" in plan(cluster, at=26 * HOUR).warnings[0]
     assert plan(cluster, at=25 * HOUR).warnings == plan(cluster, at=27 * HOUR).warnings == []
+
+
+POINT = RestorePoint(backup_ts=2 * HOUR, generation=5 * HOUR)
+
+
+@pytest.mark.parametrize("kind", [{}, {"method": STORED, "generation": 0}], ids=["off-site", "stored"])
+def test_a_restore_returns_to_a_rejected_backup_only_on_request(kind):
+    snapshots = [taken(2, **kind), taken(4, **kind)]
+    set_back = replace(pin("a", 5), restore_point=POINT)
+    cluster = facts(snapshots, {DATA: set_back})
+    assert steps(cluster) == steps(cluster, at=parse_time("now")) == {DATA: ("a2", "a")}
+    assert "`--snapshot a4` uses it" in plan(cluster).warnings[0]
+    assert chosen_backups(plan(cluster), RestoreRequest(name="shop"), cluster) == {DATA: 2 * HOUR}
+    assert steps(cluster, snapshot="a4") == steps(cluster, at=4 * HOUR) == {DATA: ("a4", "a")}
+
+    moved = begin_generation(set_back, Event.MOVED, "dead", 7 * HOUR)
+    assert steps(facts(snapshots, {DATA: moved}), scope="lost")[DATA][0] == "a2"
+    assert steps(facts([*snapshots, taken(6, set_back, **kind)], {DATA: moved}))[DATA][0] == "a6"
+
+    undone = begin_generation(set_back, Event.FILLED, "a", 7 * HOUR)
+    for unclear in (facts(snapshots, {DATA: undone}), facts(snapshots[1:], {DATA: set_back})):
+        with pytest.raises(UnclearChoice, match=r"set back to before a4.*--snapshot"):
+            plan(unclear)
+
+
+@pytest.mark.parametrize(("restored_in", "expected"), [("old", "a2"), ("rehearsal", "a4")])
+def test_a_new_cluster_knows_what_the_lost_one_has_rejected(restored_in, expected):
+    points = [PublishedPoint(volume=DATA, cluster=restored_in, point=POINT)]
+    cluster = facts([taken(2, cluster="old"), taken(4, cluster="old")], {}, restore_points=points)
+    assert steps(cluster)[DATA][0] == expected
+
+
+def test_backup_commands_take_short_names_and_follow_a_switched_project(tmp_path, monkeypatch):
+    def select(name):
+        context = SimpleNamespace(options=SimpleNamespace(name=name), project=ProjectSelection())
+        return selected_name(context, [DATA, CACHE, "shop/staging", "staging/data"])
+
+    monkeypatch.chdir(tmp_path)
+    assert select("cache") == CACHE
+    with pytest.raises(ManorError, match="shop/data, staging/data"):
+        select("data")
+    (tmp_path / "compose.yaml").write_text("name: shop\nservices: {db: {image: db}}\n")
+    assert [select(name) for name in (None, "data", "staging")] == [None, DATA, "staging"]
+    monkeypatch.setenv("COMPOSE_PROJECT_NAME", "staging")
+    assert [select(name) for name in (None, "data")] == ["staging", "staging/data"]

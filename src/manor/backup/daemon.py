@@ -13,6 +13,7 @@ from manor.backup.leader_contact import is_cut_off
 from manor.backup.model import BackupFailed, excluded_volumes, failure_of
 from manor.backup.node import Node, now_ms
 from manor.backup.restore import is_being_replaced
+from manor.backup.restore_points import publish_point
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
 from manor.verwalter.backup_status import LATE_AFTER_MS, BackupFailure, VolumeBackupStatus, read_backup_status
@@ -45,6 +46,18 @@ def load_deferred_dumps(node: Node) -> None:
     for key in waiting:
         with _logging_errors(key):
             deferred.load_if_deployed(node, key)
+
+
+def publish_restore_points(node: Node) -> None:
+    for key, pin in _own_pins(node, node.schedule()).items():
+        if pin.restore_point is None:
+            continue
+        status = node.status(key)
+        if pin.restore_point != status.published_point and status.publish_retry <= now_ms():
+            node.update_status(key, publish_retry=now_ms() + RETRY_AFTER_MS)
+            with _logging_errors(key):
+                publish_point(node, key, pin.restore_point)
+                node.update_status(key, published_point=pin.restore_point, publish_retry=0)
 
 
 def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
@@ -138,6 +151,7 @@ def _logging_errors(subject: str) -> Iterator[None]:
 TASKS: Final[tuple[Callable[[Node], None], ...]] = (
     publish_due_times,
     load_deferred_dumps,
+    publish_restore_points,
     take_due_backups,
     run_due_drill,
 )

@@ -3,6 +3,7 @@
 - Within a cluster, a later generation is newer, whatever the nodes' clocks said.
 - A node that is cut off goes on backing up. What it takes after its volume went elsewhere is stale: that is restored
   only by its id, and never takes another backup's place in retention.
+- Restoring an earlier backup rejects those between it and the restore. They are restored only by their time or id.
 - Retention touches only the present volume id, and no generation that the node has not heard of.
 """
 
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 
 from manor.backup.model import RECOVERY_WITHIN_MS, STORED, Snapshot, choose_snapshot, rival_clusters
 from manor.config.errors import ManorError
-from manor.volumes.pin import VolumePin
+from manor.volumes.pin import RestorePoint, VolumePin
 
 THIS_CLUSTER: Final = "this"  # in place of its id
 _PERIODS: Final = {"hourly": "%Y%j%H", "daily": "%Y%j", "weekly": "%G%V", "monthly": "%Y%m", "yearly": "%Y"}
@@ -95,6 +96,18 @@ def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, a
     if chosen is not None and pin is not None and source == cluster and pin.id not in ("", chosen.volume_id):
         warnings.append(f"{short_id(chosen)} is from before {chosen.volume} was deleted and created again")
     return Choice(chosen, warnings)
+
+
+def avoid_rejected(newest: Snapshot, snapshots: Sequence[Snapshot], point: RestorePoint) -> Choice:
+    """Return `newest`, or the backup that the operator has preferred to it. Raises UnclearChoice."""
+    if not point.backup_ts < newest.time < point.generation or newest.generation >= point.generation:
+        return Choice(newest)
+    rejection = f"{newest.volume} was set back to before {short_id(newest)} on {format_time(point.generation)}"
+    preferred = next((snapshot for snapshot in snapshots if snapshot.time == point.backup_ts), None)
+    if preferred is None or point.is_replaced:
+        cause = "got other data since" if point.is_replaced else "the backup that it got is not available"
+        raise UnclearChoice(f"{rejection}, and {cause}; see `manor backup list`, and choose with --snapshot or --at")
+    return Choice(preferred, [f"{rejection}, so that backup is passed over; `--snapshot {short_id(newest)}` uses it"])
 
 
 def _describe_passed_over(snapshot: Snapshot, cluster: str) -> str:

@@ -15,6 +15,7 @@ from manor.delivery.project_section import MountRecord
 from manor.verwalter.backup_status import BackupFailure, FailureCause
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Setup
+from manor.volumes.pin import RestorePoint
 from manor.volumes.pin import excluded_volumes as excluded_volumes
 
 STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
@@ -62,6 +63,14 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         uid, gid, mode = self.owner
         os.chown(directory, uid, gid)
         directory.chmod(mode)
+
+
+class PublishedPoint(msgspec.Struct, frozen=True, kw_only=True):
+    """A restore point as the repository has it."""
+
+    volume: str
+    cluster: str
+    point: RestorePoint
 
 
 @dataclass(frozen=True, slots=True)

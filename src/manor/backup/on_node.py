@@ -6,11 +6,12 @@ import sys
 
 import msgspec
 
-from manor.backup import drill, methods, restore, stored, take
+from manor.backup import content_check, drill, methods, restore, stored, take
 from manor.backup.model import STORED, BackupFailed, DumpDeferred, Snapshot, failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
 from manor.backup.restic import Restic
+from manor.backup.restore_points import list_points
 from manor.config.errors import ManorError
 from manor.verwalter.backup_status import read_backup_status
 
@@ -24,7 +25,9 @@ def perform(node: Node, request: Request) -> Response:
         case "list-stored":
             return Response(snapshots=stored.list_stored(node))
         case "list" if node.config_file.exists():
-            return Response(id=node.config().cluster, snapshots=node.restic().snapshots())
+            return Response(
+                id=node.config().cluster, snapshots=node.restic().snapshots(), restore_points=list_points(node)
+            )
         case "status":
             cluster = node.config().cluster if node.config_file.exists() else ""
             return Response(id=cluster, status=read_backup_status(node.status_file))
@@ -43,6 +46,10 @@ def perform(node: Node, request: Request) -> Response:
             return Response(space=restore.measure(node, request.snapshot, request.volume))
         case "remove" if request.snapshot is not None:
             _remove(node, request.snapshot)
+        case "check-upload":
+            return Response(doubt=content_check.check_upload(node.target(request.volume)))
+        case "check-used":
+            content_check.require_used(node.target(request.volume))
         case "mark-restored":
             node.follow_pin(request.volume, node.pin(request.volume))
             node.update_status(request.volume, restored=True)

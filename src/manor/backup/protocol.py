@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from manor.backup.config import Repository
-from manor.backup.model import Snapshot
+from manor.backup.model import PublishedPoint, Snapshot
 from manor.verwalter.backup_status import BackupFailure, NodeBackups
 from manor.volumes.space import Space
 
@@ -25,6 +25,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
         "drill",
         "measure",
         "remove",
+        "check-upload",
+        "check-used",
     ]
     repository: Repository | None = None  # of `init` and `check`
     volume: str = ""
@@ -40,4 +42,6 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     deferred: bool = False  # after `stage`
     space: Space = Space()  # after `measure`: what the snapshot needs, and what the volume has available
     snapshots: list[Snapshot] = []
+    restore_points: list[PublishedPoint] = []  # after `list`
+    doubt: str = ""  # after `check-upload`
     status: NodeBackups = NodeBackups()

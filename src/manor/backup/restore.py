@@ -10,6 +10,7 @@ from typing import Final
 
 from manor.backup import damage, deferred, dumps, isolated, stored
 from manor.backup.config import TRANSFER_WITHIN_S
+from manor.backup.content_check import check_staged
 from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot, Target
 from manor.backup.node import Node
 from manor.config.errors import ManorError
@@ -114,6 +115,7 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer:
                 Volume(restored.data).copy_to(data, final=True)
             else:
                 restored.data.rename(data)
+            check_staged(target)
             deferred.discard(target)
         finally:
             remove_tree(scratch)

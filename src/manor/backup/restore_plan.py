@@ -8,13 +8,13 @@ from typing import Final, Literal
 
 from manor.backup import history
 from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time, short_id
-from manor.backup.model import STORED, Snapshot
+from manor.backup.model import STORED, PublishedPoint, Snapshot
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
 from manor.config.errors import ManorError
 from manor.delivery.project_section import MountRecord
 from manor.verwalter.ctl.tables import span_ms
 from manor.verwalter.projects.volumes import Inventory
-from manor.volumes.pin import State, VolumePin
+from manor.volumes.pin import RestorePoint, State, VolumePin
 from manor.volumes.space import Space, format_size
 
 _Condition = Literal["live", "lost", "new"]
@@ -52,6 +52,19 @@ class ClusterFacts:
     draining: Collection[str] = ()  # or in maintenance
     move_sources: Mapping[str, str] = field(default_factory=dict)  # volume -> the source of its unfinished move
     mounts: Sequence[MountRecord] = ()  # of the running release of the project that is restored into
+    restore_points: Sequence[PublishedPoint] = ()
+
+    def restore_point(self, key: str, snapshot: Snapshot) -> RestorePoint | None:
+        """Return the latest restore point of a volume, in this cluster or the one that took `snapshot`."""
+        points = [
+            published.point
+            for published in self.restore_points
+            if published.volume in (key, snapshot.volume) and published.cluster in (self.id, snapshot.cluster)
+        ]
+        pin = self.pins.get(key)
+        if pin is not None and pin.restore_point is not None:
+            points.append(pin.restore_point)
+        return max(points, key=lambda point: (point.generation, point.is_replaced), default=None)
 
     def condition(self, key: str) -> _Condition:
         if key not in self.pins:
@@ -133,6 +146,20 @@ def _with_present_names(request: RestoreRequest, facts: ClusterFacts) -> tuple[R
     return request, replace(facts, snapshots=snapshots, pins=pins)
 
 
+def chosen_backups(plan: RestorePlan, request: RestoreRequest, facts: ClusterFacts) -> dict[str, int]:
+    """Return the time of each backup that the operator has picked, now or in an earlier restore, by volume."""
+    if request.target_of(request.name) != request.name:
+        return {}
+    is_picked = request.at is not None or request.snapshot is not None
+    chosen = {}
+    for step in plan.steps:
+        if step.snapshot is not None:
+            point = facts.restore_point(step.volume, step.snapshot)
+            if is_picked or (point is not None and point.backup_ts == step.snapshot.time):
+                chosen[step.volume] = step.snapshot.time
+    return chosen
+
+
 def _split_run(chosen: Sequence[Snapshot], snapshots: Sequence[Snapshot]) -> str | None:
     """Volumes are backed up one after the other, so a time can fall between two backups that belong together."""
     latest = max((snapshot.time for snapshot in chosen), default=0)
@@ -208,6 +235,13 @@ def _choose(
     if source in facts.excluded and source != request.name:
         snapshots = [snapshot for snapshot in snapshots if snapshot.method == STORED]
     choice = history.choose(snapshots, facts.id, facts.pins.get(source), request.at, facts.now)
+    plan.warnings += choice.warnings
+    if choice.snapshot is None:
+        return None
+    point = facts.restore_point(source, choice.snapshot)
+    if point is None or (request.at is not None and request.at < point.generation):
+        return choice.snapshot
+    choice = history.avoid_rejected(choice.snapshot, snapshots, point)
     plan.warnings += choice.warnings
     return choice.snapshot
 

@@ -37,6 +37,11 @@ def without_fragments(volume: Path, servers: Mapping[str, Server], containers: l
     }
 
 
+def running_servers(volume: Path, servers: Mapping[str, Server], containers: list[Record]) -> set[str]:
+    """Return the data directories on which a server runs."""
+    return {directory for directory, server in servers.items() if _find_process(volume / directory, server, containers)}
+
+
 def _find_process(directory: Path, server: Server, containers: list[Record]) -> tuple[str, int] | None:
     """The root of its container, and its PID. MongoDB alone does not enter its data directory."""
     for record in containers:

@@ -11,7 +11,7 @@ from manor.backup.history import UnclearChoice
 from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request
 from manor.cli.backup_enable import disable, enable, enable_arguments
-from manor.cli.backup_list import list_backups, remove_backups
+from manor.cli.backup_list import list_backups, remove_backups, selected_name
 from manor.cli.backup_restore import parse_time, restore
 from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.config.errors import ManorError
@@ -27,7 +27,7 @@ def _nodes(context: Context) -> BackupNodes:
 
 def _now(context: Context) -> int:
     nodes, status = _nodes(context), 0
-    name = context.options.name or context.options.project_name
+    name = selected_name(context, nodes.transfer.pins())
     keys = [key for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name) and not pin.awaits_dump]
     if not keys:
         raise ManorError("there is no such volume to back up; see `manor volumes`")
@@ -66,7 +66,7 @@ def _remove(context: Context) -> None:
 
 def _drill(context: Context) -> int:
     nodes, status = _nodes(context), 0
-    name = context.options.name or context.options.project_name
+    name = selected_name(context, nodes.transfer.pins())
     pins = {key: pin for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name)}
     if not pins:
         raise ManorError("there is no such volume; see `manor volumes`")
@@ -98,7 +98,8 @@ def _restore(context: Context) -> None:
 
 
 def _name_argument(parser: Parser) -> None:
-    parser.add_argument("name", metavar="NAME", nargs="?", help="PROJECT or PROJECT/VOLUME (default: all volumes)")
+    text = "PROJECT or [PROJECT/]VOLUME (default: the project that an option or variable selects, else all)"
+    parser.add_argument("name", metavar="NAME", nargs="?", help=text)
 
 
 def _stored_argument(parser: Parser) -> None:

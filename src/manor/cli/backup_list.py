@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import groupby
 
 import msgspec
@@ -25,11 +25,28 @@ from manor.volumes.space import format_size
 _HEADER = ("VOLUME", "TIME", "METHOD", "SNAPSHOT", "CLUSTER", "SIZE", "PLACE", "DRILL", "NOTE")
 
 
+def selected_name(context: Context, volumes: Collection[str]) -> str | None:
+    """Return the PROJECT or PROJECT/VOLUME that a command acts on, or None for all volumes.
+
+    The working directory alone does not narrow the command, because scripts rely on `backup now` to cover everything.
+    """
+    name: str | None = context.options.name
+    if name is None:
+        return context.project.chosen_name or context.project.switched_name
+    if any(is_selected(key, name) for key in volumes):
+        return name
+    matches = [key for key in volumes if key.partition("/")[2] == name]
+    matches = [key for key in matches if is_selected(key, context.project.compose_name)]
+    if len(matches) > 1:
+        raise ManorError(f"ambiguous volume `{name}`; name one of {', '.join(sorted(matches))}")
+    return matches[0] if matches else name
+
+
 def list_backups(context: Context, nodes: BackupNodes) -> None:
     options = context.options
-    name = options.name or options.project_name
-    listing = nodes.list_all(name, stored_only=options.stored)
     pins = nodes.transfer.pins()
+    name = selected_name(context, pins)
+    listing = nodes.list_all(name, stored_only=options.stored)
     saved = {key: pin.saved for key, pin in pins.items() if pin.saved and is_selected(key, name) and not options.stored}
     if not (listing.id or listing.snapshots or saved or options.stored):
         raise ManorError(NOT_ENABLED)

@@ -106,7 +106,8 @@ class Volumes:
         if plan.warning:
             self._access.say(f"warning: {plan.warning}")
             if not getattr(options, "yes", True):
-                confirm(refusal=None)
+                refusal = "nothing was loaded; name the right directory, or add --yes to load this one"
+                confirm(refusal=refusal if plan.needs_consent else None)
         run_load(self._access, plan)
         print(f"{plan.volume.name} is loaded on {plan.node}")
 

@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from manor.volumes.pin import OffSiteBackup
+from manor.volumes.pin import OffSiteBackup, RestorePoint
 
 STATUS_FILE: Final = Path("/var/lib/manor/backup-status.json")
 LATE_AFTER_MS: Final = 6 * 3_600_000
@@ -58,6 +58,8 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     drill: Drill | None = None  # the last one
     drilled: str | None = None  # the snapshot that it used
     load_failure: LoadFailure | None = None
+    published_point: RestorePoint | None = None  # the last one that was copied into the repository
+    publish_retry: int = 0  # not before this time
     volume_id: str = ""  # of the volume that all this is about
 
 

@@ -33,12 +33,17 @@ _BACKUP: Final[Call[Request, Response]] = Call(
     older=lambda _: ["manor.backup.on_node"],
     timeout_s=TRANSFER_WITHIN_S,
 )
-_BACKUP_TOOLS: Final = dataclasses.replace(_BACKUP, needs=Feature.BACKUP_TOOLS)
+_LATER_OPERATIONS: Final = {
+    "measure": Feature.BACKUP_TOOLS,
+    "remove": Feature.BACKUP_TOOLS,
+    "check-upload": Feature.CONTENT_CHECKS,
+    "check-used": Feature.CONTENT_CHECKS,
+}
 
 
 def call(remote: Remote, request: Request) -> Response:
     """Raises BackupFailed, RemoteFailed."""
-    send = _BACKUP_TOOLS if request.operation in ("measure", "remove") else _BACKUP
+    send = dataclasses.replace(_BACKUP, needs=_LATER_OPERATIONS.get(request.operation, _BACKUP.needs))
     response = send(remote, request)
     if response.failure is not None:
         raise BackupFailed(response.failure.cause, f"{remote.login}: {response.failure.text}")
@@ -91,7 +96,7 @@ class BackupNodes:
             restored = {pin.id for pin in pins.values() if pin.restored}
             for file in sorted(self.list_stored(name), key=lambda file: (file.volume, file.node) not in homes):
                 snapshots.append(replace(file, cluster=listing.id, restored=file.volume_id in restored))
-        return Response(id=listing.id, snapshots=snapshots)
+        return replace(listing, snapshots=snapshots)
 
     def measure(self, snapshot: Snapshot, key: str, node: str) -> Space | None:
         """What a restore needs on `node`, and what it has. None if a node is too old to tell."""

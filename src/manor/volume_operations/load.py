@@ -13,6 +13,7 @@ from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
 from manor.volume_operations.sources import stage
+from manor.volume_operations.usage import check_upload, require_used
 from manor.volume_operations.verify import verify_volume
 from manor.volumes.operation import Operation, Step
 
@@ -29,6 +30,7 @@ class LoadPlan:
     volume: VolumeInfo
     node: str
     warning: str  # why the source may be the wrong one
+    needs_consent: bool = False  # the services probably would not find its data
 
 
 def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
@@ -41,17 +43,19 @@ def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
     if node != volume.node:
         _check_other_node(access, volume, node)
     stage(access, volume.name, node, request.source, is_replicated=volume.replicated)
-    surprise = ""
+    doubt = check_upload(access, volume.name, node)
+    surprise = doubt
     with contextlib.suppress(ManorError):  # an older node
-        surprise = access.on_node(node, "staged-surprise", volume.name)
+        surprise = doubt or access.on_node(node, "staged-surprise", volume.name)
     warning = f"{request.source} may be the wrong source: {surprise}" if surprise else ""
-    return LoadPlan(volume=volume, node=node, warning=warning)
+    return LoadPlan(volume=volume, node=node, warning=warning, needs_consent=bool(doubt))
 
 
 def run_load(access: VolumeAccess, plan: LoadPlan) -> None:
     """Swap the content in, and wait for the volume's services. Raises ManorError."""
     activate(access, plan.volume.name, plan.node)
     verify_volume(access, plan.volume.name)
+    require_used(access, [Step(volume=plan.volume.name, target=plan.node)])
 
 
 def activate(access: VolumeAccess, key: str, node: str) -> None:

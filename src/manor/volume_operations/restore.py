@@ -19,6 +19,7 @@ from manor.backup.restore_plan import (
     RestorePlan,
     RestoreRequest,
     RestoreStep,
+    chosen_backups,
     describe_step,
     plan_restore,
 )
@@ -76,7 +77,8 @@ class Restore:
         plan = checked.plan
         facts = _pin_shipped_directories(self.nodes, plan, checked.facts)
         steps = [_operation_step(step, facts) for step in plan.steps]
-        operation = Operation(reason="a restore", steps=steps, request=self._digest)
+        chosen = chosen_backups(plan, self.request, facts)
+        operation = Operation(reason="a restore", steps=steps, request=self._digest, chosen_backups=chosen)
         if access.operations.are_available():
             contents = {
                 step.volume: Content(snapshot=step.snapshot, may_defer=step.replaces == "new") for step in plan.steps
@@ -149,6 +151,7 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
         id=listing.id,
         now=int(time.time() * 1000),
         snapshots=listing.snapshots,
+        restore_points=listing.restore_points,
         pins=pins,
         inventory=inventory,
         move_sources=move_sources,

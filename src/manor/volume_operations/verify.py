@@ -8,14 +8,16 @@ from manor.deployment.verifier import verify_services
 from manor.verwalter.projects.volumes import VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume
+from manor.volume_operations.usage import require_used
 from manor.volumes.operation import Operation
 
 
 def verify_operation(access: VolumeAccess, operation: Operation) -> None:
-    """Wait for the services of an operation's volumes. Raises ManorError."""
+    """Wait for the services of an operation's volumes, and check that they use the data. Raises ManorError."""
     volumes = fetch_inventory(access).volumes
     users = {user for key in operation.volumes if key in volumes for user in volumes[key].users}
     verify_services(access.agent, sorted(users), access.say)
+    require_used(access, operation.steps)
 
 
 def verify_volume(access: VolumeAccess, key: str) -> None:

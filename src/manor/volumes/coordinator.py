@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.volumes.operation import Operation, Phase, Progress, Stage, Step
-from manor.volumes.pin import VolumeLock, VolumePin
+from manor.volumes.pin import RestorePoint, VolumeLock, VolumePin
 from manor.volumes.transitions import Event, advance, begin_generation, create
 
 LEASE_MS: Final = 90_000
@@ -42,7 +42,12 @@ class Coordinator:
     resumed: Mapping[str, Progress] = field(default_factory=dict)  # by replicated volume: swaps without a worker
 
     def submit(self, id: str, operation: Operation) -> None:
-        fresh = Operation(reason=operation.reason[:100], steps=operation.steps, request=operation.request)
+        fresh = Operation(
+            reason=operation.reason[:100],
+            steps=operation.steps,
+            request=operation.request,
+            chosen_backups=operation.chosen_backups,
+        )
         self.operations[id] = self._enter(fresh, Phase.PREPARING)
 
     def cancel(self, id: str) -> bool:
@@ -179,7 +184,11 @@ class Coordinator:
         if obstacle := self._changed_volume(id, operation):  # a first deployment, or a record that a merge revived
             return self._abort(operation, obstacle)
         for step in operation.steps:
-            self.pins[step.volume] = self._committed(id, operation, step)
+            pin = self._committed(id, operation, step)
+            if step.volume in operation.chosen_backups:
+                point = RestorePoint(backup_ts=operation.chosen_backups[step.volume], generation=pin.generation)
+                pin = replace(pin, restore_point=point)
+            self.pins[step.volume] = pin
         return self._enter(operation, Phase.SWAPPING)
 
     def _committed(self, id: str, operation: Operation, step: Step) -> VolumePin:

@@ -67,6 +67,7 @@ class Operation(_Record, frozen=True, kw_only=True):
     reason: str  # such as "a move to b"
     steps: list[Step]
     request: str = ""  # a digest, by which a repeated command finds its operation
+    chosen_backups: dict[str, int] = {}  # volume -> the time of the backup that becomes its restore point
     phase: int = Phase.PREPARING.value
     phase_ts: int = 0
     epoch: int = 0  # of the leader that began the phase

@@ -63,6 +63,14 @@ class Arrival(_Record, frozen=True, kw_only=True):
     generation: int
 
 
+class RestorePoint(_Record, frozen=True, kw_only=True):
+    """The backup that an operator has chosen. The later ones, up to that restore, count as rejected."""
+
+    backup_ts: int
+    generation: int  # that the restore began
+    is_replaced: bool = False  # other data has been put into the volume since, perhaps to undo the restore
+
+
 class VolumePin(_Record, frozen=True, kw_only=True):
     """The identity, node and state of a named volume.
 
@@ -88,6 +96,7 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     move_source: str = ""  # meanwhile: the node whose copy still has every write
     oldest_copy: int = 0  # a copy whose label has a lower generation is outdated, even on the right node
     restored: bool = False  # an operator has put data into it
+    restore_point: RestorePoint | None = None
     off_site: OffSiteBackup | None = None
     saved: SavedCopy | None = None
     replication: Replication | None = None

@@ -79,6 +79,8 @@ def advance(pin: VolumePin, event: Event, operation: str = "") -> VolumePin:
 def begin_generation(pin: VolumePin, event: Event, host: str, now: int) -> VolumePin:
     """Apply MOVED, FILLED or ADOPTED. Every copy but that on `host` is stale from now on."""
     generation = next_generation(pin, now)
+    if event is not Event.MOVED and pin.restore_point is not None:
+        pin = replace(pin, restore_point=replace(pin.restore_point, is_replaced=True))
     arrivals = pin.arrivals
     if host != pin.host:
         arrivals = [*arrivals, Arrival(host=host, generation=generation)][-_ARRIVALS_MAX:]

@@ -1,0 +1,115 @@
+"""Tell whether a volume's services use its new content: before the swap if possible, and again once they run.
+
+A database that does not find its files creates empty ones, and is healthy. So the databases of staged content are
+recorded, and compared with those that the services had before, and have afterwards.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from pathlib import Path
+
+import msgspec
+
+from manor.backup.databases import find_servers
+from manor.backup.inside import containers_using
+from manor.backup.model import BackupFailed, Target
+from manor.backup.paused_copy import find_sqlite_files
+from manor.backup.split_databases import running_servers
+from manor.kernel.files import remove_tree, write_whole
+from manor.volumes.disk.volume import Volume
+
+
+class _Staged(msgspec.Struct, frozen=True, kw_only=True):
+    inode: int  # of its top directory, which the swap keeps
+    databases: list[bytes]  # a file's name may be no text
+
+
+def check_staged(target: Target) -> set[str]:
+    """Record and return the staged content's databases.
+
+    If the running server would not find its files there, delete that content and raise BackupFailed.
+    """
+    staged = _staging(target) / "data"
+    record = _staging(target) / "databases.json"
+    record.unlink(missing_ok=True)
+    if not os.listdir(staged):  # there is nothing that could go unused
+        return set()
+    databases = _find_databases(staged)
+    served = _served_directories(target)
+    if served and served.isdisjoint(databases):
+        (_staging(target) / "complete").unlink(missing_ok=True)
+        remove_tree(staged)
+        remedy = "use a copy with that layout, or first deploy the data directory that this one needs"
+        raise BackupFailed("method", f"{_describe_mismatch(served, databases)}; {remedy}")
+    facts = _Staged(inode=staged.stat().st_ino, databases=sorted(map(os.fsencode, databases)))
+    write_whole(record, msgspec.json.encode(facts))
+    return databases
+
+
+def check_upload(target: Target) -> str:
+    """Like `check_staged`, and return why the services probably would not find the content, or nothing.
+
+    That is no proof, because the volume's present content may be the one that is wrong.
+    """
+    databases = check_staged(target)
+    staged = _staging(target) / "data"
+    if not target.path.exists() or not os.listdir(staged):
+        return ""
+    present_databases = _find_databases(target.path)
+    if present_databases and present_databases.isdisjoint(databases):
+        return _describe_mismatch(present_databases, databases)
+    present = set(os.listdir(target.path))
+    if present and present.isdisjoint(os.listdir(staged)):
+        for directory, subdirectories, files in os.walk(staged):
+            if common := present.intersection([*subdirectories, *files]):
+                deeper = os.path.relpath(directory, staged)
+                return f"the volume has {min(common)!a} at its top, but the new content has it in {deeper!a}"
+    return ""
+
+
+def require_used(target: Target) -> None:
+    """Raise BackupFailed if a service has created a new database in place of using the swapped-in content."""
+    try:
+        staged = msgspec.json.decode((_staging(target) / "databases.json").read_bytes(), type=_Staged)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return
+    if staged.inode != target.path.stat().st_ino:
+        return
+    loaded = set(map(os.fsdecode, staged.databases))
+    created = _served_directories(target) - loaded
+    if loaded:  # an application may add SQLite files of its own
+        added = set(find_sqlite_files(target.path)) - loaded
+        created |= {path for path in added if any(_differ_in_depth(path, other) for other in loaded)}
+    if created:
+        raise BackupFailed(
+            "method", f"the service has created an empty database: {_describe_mismatch(created, loaded)}"
+        )
+
+
+def _staging(target: Target) -> Path:
+    return Volume(target.path).hidden(".incoming")
+
+
+def _find_databases(directory: Path) -> set[str]:
+    """Return the relative paths of the servers' data directories and of SQLite files."""
+    return {*find_servers(directory), *find_sqlite_files(directory)}
+
+
+def _served_directories(target: Target) -> set[str]:
+    servers = find_servers(target.path)
+    return running_servers(target.path, servers, containers_using(target)) if servers else set()
+
+
+def _differ_in_depth(path: str, other: str) -> bool:
+    return path.endswith(f"/{other}") or other.endswith(f"/{path}")
+
+
+def _describe_mismatch(expected: Collection[str], found: Collection[str]) -> str:
+    has = f"its own at {_place(min(found))}" if found else "no database files"
+    return f"the database belongs at {_place(min(expected))}, but the new content has {has}"
+
+
+def _place(path: str) -> str:
+    return "the top of the volume" if path == "." else ascii(path)

@@ -1,0 +1,73 @@
+"""Check that services use what a restore or load has put into volumes. The nodes' side is `backup/content_check.py`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+
+from manor.backup.model import BackupFailed
+from manor.backup.protocol import Request
+from manor.config.errors import ManorError
+from manor.provision.remote import NodeTooOld
+from manor.verwalter.projects.volumes import VolumeInfo, users_of
+from manor.verwalter.views import ScheduleData
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.lookup import fetch_inventory
+from manor.volumes.operation import Step
+from manor.volumes.pin import excluded_volumes
+
+
+def check_upload(access: VolumeAccess, key: str, node: str) -> str:
+    """Return why services probably would not find an upload, or nothing. Raises ManorError if that is certain."""
+    try:
+        return BackupNodes(access).call(node, Request(operation="check-upload", volume=key)).doubt
+    except NodeTooOld:
+        return ""
+    except BackupFailed as error:
+        raise ManorError(f"nothing was loaded: {error}") from error
+
+
+def require_used(access: VolumeAccess, steps: Sequence[Step]) -> None:
+    """Raise ManorError if the services, which are ready by now, ignore the data of these steps."""
+    filled = [step for step in steps if not step.source and not step.empty]
+    if not filled:
+        return
+    volumes = fetch_inventory(access).volumes
+    for warning in check_mounted(filled, access.schedule(), volumes):
+        access.say(f"warning: {warning}")
+    for step in filled:
+        volume = volumes.get(step.volume)
+        if volume is None or volume.node is None or not volume.users:
+            continue
+        try:
+            with contextlib.suppress(NodeTooOld):
+                BackupNodes(access).call(volume.node, Request(operation="check-used", volume=step.volume))
+        except BackupFailed as error:
+            remedy = "deploy the path that the data has, or load it at the right depth"
+            raise ManorError(f"the data is in {step.volume}, but is not used: {error}; {remedy}") from error
+
+
+def check_mounted(filled: Sequence[Step], schedule: ScheduleData, volumes: Mapping[str, VolumeInfo]) -> list[str]:
+    """Raise ManorError if a deployed project runs without the data that it was given, and return warnings.
+
+    A project's restore also brings back volumes that it has stopped using. That only warns, unless one of them is new
+    here while a mounted volume got nothing, as after a rename.
+    """
+    sandbox = filled[0].volume.partition("/")[0]
+    unmounted = [step for step in filled if not users_of(schedule, step.volume)]
+    if not unmounted or not _is_deployed(schedule, sandbox):
+        return []
+    mounted = {key for key, volume in volumes.items() if key.startswith(f"{sandbox}/") and volume.users and volume.node}
+    left_out = sorted(mounted - {step.volume for step in filled} - excluded_volumes(schedule))
+    text = f"the data is in {', '.join(step.volume for step in unmounted)}, but no service mounts that"
+    may_be_renamed = bool(left_out) and any(not step.generation for step in unmounted)
+    if len(unmounted) < len(filled) and not may_be_renamed:
+        return [text]
+    instead = f" (they use {', '.join(left_out)})" if left_out else ""
+    raise ManorError(f"{text}{instead}; deploy a service that does")
+
+
+def _is_deployed(schedule: ScheduleData, sandbox: str) -> bool:
+    roles = (schedule.get("roles") or {}).values()
+    return any(role.get("sandbox") == sandbox and role.get("version") and not role.get("setup_only") for role in roles)

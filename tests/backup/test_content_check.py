@@ -1,0 +1,107 @@
+"""A restore or load fails if the services do not use its data."""
+
+import contextlib
+import shutil
+import sqlite3
+import tarfile
+
+import pytest
+
+from manor.backup import restore, stored
+from manor.backup.content_check import check_upload, require_used
+from manor.backup.model import BackupFailed
+from manor.config.errors import ManorError
+from manor.verwalter.projects.volumes import VolumeInfo, users_of
+from manor.volume_operations.usage import check_mounted
+from manor.volumes.disk.volume import Volume
+from manor.volumes.operation import Step
+from tests.backup.test_dumps import POSTGRES, PSQL, Database
+from tests.backup.test_methods import node  # noqa: F401
+from tests.backup.test_node import KEY, make_node
+from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.verwalter.scheduler.simulated_cluster import settle, simulate, site
+
+
+def create(file):
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.touch()
+    if file.suffix == ".db":
+        with contextlib.closing(sqlite3.connect(file)) as database:
+            database.execute("create table if not exists t (n)")
+
+
+def upload(target, name):
+    with Volume(target.path).staging("load") as data:
+        shutil.rmtree(data)
+        create(data / name)
+    return check_upload(target)
+
+
+@pytest.mark.parametrize(
+    ("present", "uploaded", "doubt"),
+    [
+        ("app.db", "app.db", ""),
+        ("a.jpg", "b.jpg", ""),
+        ("db/app.db", "app.db", "the database belongs at 'db/app.db', but the new content has its own at 'app.db'"),
+        ("app.db", "dump.sql", "the database belongs at 'app.db', but the new content has no database files"),
+        ("a.jpg", "_data/a.jpg", "the volume has 'a.jpg' at its top, but the new content has it in '_data'"),
+    ],
+)
+def test_an_upload_is_compared_with_the_volume(tmp_path, present, uploaded, doubt):
+    target = make_node(tmp_path).target(KEY)
+    create(target.path / present)
+    assert upload(target, uploaded) == doubt
+
+
+@pytest.mark.system
+def test_an_application_that_creates_its_sqlite_file_again_does_not_use_the_loaded_one(tmp_path):
+    target = make_node(tmp_path).target(KEY)
+    upload(target, "_data/app.db")
+    Volume(target.path).activate("load")
+    create(target.path / "cache.db")
+    require_used(target)
+    create(target.path / "app.db")
+    with pytest.raises(BackupFailed, match=r"created an empty database.*'_data/app\.db'"):
+        require_used(target)
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_postgres_must_find_its_files(machine, node, request):  # noqa: F811
+    start = POSTGRES.format(options="").replace("/data", "/data/pg")
+    database = Database(machine, node, request, f"mkdir -p pg; cd pg{start}", PSQL)
+    target = node.target(KEY)
+    machine.stop()
+    (node.stored / KEY).mkdir(parents=True)
+    with tarfile.open(node.stored / KEY / "20261224T180000Z.tar.gz", "w:gz", compresslevel=1) as archive:
+        archive.add(target.path, "_data")
+    [too_deep] = stored.list_stored(node)
+
+    restore.stage(node, too_deep, KEY, "transfer")  # no server runs, as after the loss of a node
+    Volume(target.path).activate("transfer")
+    database.start()
+    with pytest.raises(BackupFailed, match="created an empty database"):
+        require_used(target)
+
+    with pytest.raises(BackupFailed, match="belongs at 'pg', but the new content has its own at '_data/pg'"):
+        restore.stage(node, too_deep, KEY, "transfer")
+    with pytest.raises(BackupFailed, match="has no database files"):
+        upload(target, "dump.sql")
+    assert upload(target, "pg/global/pg_control") == ""
+
+
+def test_a_deployed_project_must_mount_what_it_is_given():
+    cluster = simulate(site(1, "volumes: [data, files]"))
+    settle(cluster)
+    schedule = cluster.round().outcome.data
+    volumes = {key: VolumeInfo(key, "n1", users=users_of(schedule, key)) for key in ("site/data", "site/files")}
+
+    def check(*keys):
+        return check_mounted([Step(volume=key, target="n1") for key in keys], schedule, volumes)
+
+    assert check("site/data") == check("undeployed/data") == []
+    assert check("site/data", "site/files", "site/old") == ["the data is in site/old, but no service mounts that"]
+    for keys in (["site/old"], ["site/old", "site/files"]):
+        with pytest.raises(ManorError, match=r"no service mounts that \(they use site/data"):
+            check(*keys)
