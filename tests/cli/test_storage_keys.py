@@ -1,8 +1,11 @@
 """The key file of `manor storage connect`, as people save it."""
 
+import base64
+import struct
+
 import pytest
 
-from manor.ceph.config import new_key
+from manor.ceph.config import is_aes_key, new_key
 from manor.cli.storage_enable import read_key
 from manor.config.errors import ManorError
 
@@ -21,3 +24,8 @@ def test_it_takes_no_other_users_key(tmp_path):
     (tmp_path / "key").write_text(f"[client.manor]\n[client.admin]\nkey = {new_key()}\n")
     with pytest.raises(ManorError, match=r"key:1:1: no key of client\.manor"):
         read_key(tmp_path / "key", "manor")
+
+
+def test_a_key_of_the_newer_type_is_recognised():
+    aes256k = base64.b64encode(struct.pack("<HIIH", 2, 0, 0, 32) + bytes(32)).decode()
+    assert (is_aes_key(new_key()), is_aes_key(aes256k)) == (True, False)

@@ -137,6 +137,11 @@ def new_key() -> str:
     return base64.b64encode(struct.pack("<HIIH", 1, 0, 0, 16) + secrets.token_bytes(16)).decode()
 
 
+def is_aes_key(key: str) -> bool:
+    """Return whether a cephx key has the cipher that every client supports."""
+    return base64.b64decode(key[:4])[:2] == struct.pack("<H", 1)
+
+
 def ini_section(name: str, settings: dict[str, object]) -> str:
     return f"[{name}]\n" + "".join(f"{option} = {value}\n" for option, value in settings.items())
 

@@ -37,6 +37,16 @@ def remove_daemons() -> None:
         remove_tree(DATA_DIRECTORY)
 
 
+def _cipher_options() -> list[str]:
+    """Return monmaptool's options that allow `aes` keys, the only kind that Linux supports before 7.0.
+
+    From Ceph 19.2.6 and 20.2.4, a new cluster refuses them by default. Earlier versions reject the option.
+    """
+    if "auth-allowed-ciphers" in run("monmaptool", "--help"):
+        return ["--auth-allowed-ciphers=aes,aes256k"]
+    return []
+
+
 @dataclass(frozen=True, slots=True)
 class Daemons:
     """Methods raise StorageError and OSError."""
@@ -101,7 +111,7 @@ class Daemons:
                     ("--addv", one.monitor_name(node), one.monitor_address) for node, one in config.servers.items()
                 ]
                 words = [word for member in members for word in member]
-                run("monmaptool", _CONF, "--create", "--fsid", config.fsid, *words, monitor_map)
+                run("monmaptool", _CONF, "--create", "--fsid", config.fsid, *words, *_cipher_options(), monitor_map)
             run("ceph-mon", _CONF, "--mkfs", "--id", name, "--monmap", monitor_map, "--keyring", keyring)
         self._mark_created("mon", name)
 

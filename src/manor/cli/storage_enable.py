@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.ceph.config import MONITOR_PORT, Disk, StorageConfig
+from manor.ceph.config import MONITOR_PORT, Disk, StorageConfig, is_aes_key
 from manor.ceph.health import usable_bytes
 from manor.ceph.protocol import NodeFacts, Request
 from manor.cli.confirmation import confirm
@@ -180,6 +180,11 @@ def connect(context: Context) -> None:
     options = context.options
     user = options.user.removeprefix("client.")
     key = read_key(options.key_file, user)
+    if not is_aes_key(key):
+        context.warn(
+            f"warning: {options.key_file}: this type of key needs Linux 7.0 and Ceph 19.2.6 or 20.2.4 on every node; "
+            "otherwise create an `aes` key, as in the guide to replicated volumes"
+        )
     config = StorageConfig(pool=options.pool, user=user, key=key, external_monitors=options.monitors)
     with open_storage_nodes(context.cluster, context.display) as nodes:
         before = storage_plan.current_config(nodes.inspect())
