@@ -185,3 +185,28 @@ def test_only_compress_needs_the_newest_ingress(known, compress, refused):
     routes = declared_routes("shop/web", {"routes": [{"domain": "a.test", "compress": compress}]})
     problems = route_problems(SimpleNamespace(get=lambda path, *_: responses[path]), ["shop"], routes)
     assert list(problems.values()) == ["manor on a is too old for `compress`; upgrade with `manor setup`"] * refused
+
+
+def test_labels_of_traefik_1_are_ignored_unless_they_restrict_access(tmp_path):
+    def compile_with(label):
+        return Compiled(tmp_path, f"{WEB}    labels: {json.dumps([f'traefik.http.{RULE}', f'traefik.{label}'])}\n")
+
+    for label in ("port=8008", "frontend.rule=Host:b.test", "admin.port=9000", "backend=web"):
+        compiled = compile_with(label)
+        assert "Traefik 1" in compiled.warnings
+        assert compiled.role["daemons"]["web"]["routes"] == [{"domain": "a.test", "port": 8000}]
+    for label in ("frontend.auth.basic=a:b", "admin.frontend.whiteList.sourceRange=10.0.0.0/8", "tcp.routers.port=1"):
+        with pytest.raises(ConfigError, match="cannot translate this label"):
+            compile_with(label)
+
+
+def test_the_limit_on_ports_is_for_the_whole_project(tmp_path):
+    text = "services:\n  a: {image: a, expose: [1001-1128]}\n  b: {image: b, expose: [1001-%d]}\n"
+    assert Compiled(tmp_path, text % 1128).role["daemons"].keys() == {"a", "b"}
+    with pytest.raises(ConfigError, match=r"compose\.yaml:3:.*257 ports.*256"):
+        Compiled(tmp_path, text % 1129)
+
+
+def test_listings_show_a_loopback_address():
+    routes = declared_routes("shop/db", {"publish": ["127.0.0.1:5433:5432", "53:53/udp"]})
+    assert [route.summary for route in routes] == ["127.0.0.1:5433->5432", "53->53/udp"]

@@ -53,7 +53,7 @@ def _run(context: Context) -> None:
 
         _write(json.dumps(compose_schema(), indent=2), options.output)
         return
-    selection = context.project.for_loader(scheduled=False)
+    selection = context.project.for_loader(scheduled=not options.listing)
     if options.listing == "profiles":
         selection = replace(selection, profiles=["*"])
     project = load_project(Path.cwd(), os.environ, selection, diagnostics)

@@ -59,7 +59,7 @@ def _declared(service: Service) -> list[str]:
             ports += [f"{port}/{protocol or 'tcp'}" for port in parse_port_range(numbers)[: PORTS_MAX + 1]]
         except ValueError as error:
             service.error(("expose", index), str(error))
-    if len(ports) > PORTS_MAX:
+    if max(len(set(ports)), len(service.spec.ports), len(service.spec.expose)) > PORTS_MAX:
         service.error(("ports",), f"a project can have {PORTS_MAX} ports; use a smaller range")
     return list(dict.fromkeys(ports))[:PORTS_MAX]
 
@@ -117,7 +117,9 @@ def _published_ports(service: Service) -> dict[KeyPath, str]:
 def check_routes(services: Iterable[Service], target: Target) -> None:
     """Report each domain and port that another service holds, or that the sandbox does not allow."""
     sources: dict[tuple[str, str], tuple[Route, Service, KeyPath]] = {}
-    for service in (one for one in services if not one.is_command):
+    daemons = [service for service in services if not service.is_command]
+    _check_port_count(daemons)
+    for service in daemons:
         for parse, texts in ((parse_domain, _domains(service)), (parse_published, _published_ports(service))):
             for path, text in texts.items():
                 with contextlib.suppress(ValueError):  # the role's schema reports it
@@ -133,6 +135,16 @@ def check_routes(services: Iterable[Service], target: Target) -> None:
     for route, service, path in sources.values():
         if route in problems:
             service.error(path, problems[route])
+
+
+def _check_port_count(daemons: list[Service]) -> None:
+    """Report too many ports in all, at the service that has the most."""
+    counts = [len(listening_ports(service)) for service in daemons]
+    if sum(counts) > PORTS_MAX:
+        largest = daemons[counts.index(max(counts))]
+        problem = f"the services have {sum(counts)} ports, and a project can have {PORTS_MAX}"
+        remedy = "list fewer, since services reach each other's ports without `expose`"
+        largest.error(("expose" if largest.spec.expose else "ports",), f"{problem}; {remedy}")
 
 
 def aliases(service: Service) -> list[str]:

@@ -1,4 +1,4 @@
-"""Format a project as `docker compose config --format json` does."""
+"""Format a project as `docker compose config --format json` does, but with its `x-manor` settings."""
 
 from __future__ import annotations
 
@@ -49,6 +49,8 @@ def _plain(value: Any) -> Any:
 
 
 def _is_shown(key: str, value: Any) -> bool:
+    if key == "x-manor":
+        return True
     if key.startswith("x-") or (key == "create_host_path" and value):
         return False
     return bool(value) or key in _ZERO_IS_SHOWN or type(value) in (dict, Seconds)

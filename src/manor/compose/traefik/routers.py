@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import Final
 
 from manor.compose.parser.model import Data, Diagnostics, Project, located
 from manor.compose.traefik import middlewares
@@ -13,6 +14,11 @@ from manor.compose.traefik.middlewares import is_true, items
 from manor.compose.traefik.rules import Match, Untranslatable, parse_rule
 from manor.compose.traefik.static_config import StaticConfig
 from manor.config.errors import Position
+
+# Later versions ignore these too. Those that restrict access are left out, so that they stay errors.
+_VERSION_1_LABEL: Final = re.compile(
+    r"(?i)traefik\.([^.]+\.)?(port|protocol|weight|domain|tags|backend(\..+)?|frontend\.(?!auth|whitelist).+)"
+)
 
 
 @dataclass
@@ -57,6 +63,8 @@ class Routers:
             option = option if kind == "middlewares" else option.lower()
             if section.options.setdefault(option, value) != value or (kind != "middlewares" and section.owner != owner):
                 self._diagnostics.error(at, f"`{found[2]}` is also defined on `{section.owner}`; rename one of them")
+        elif _VERSION_1_LABEL.fullmatch(key):
+            self._diagnostics.warn(at, "this label is for Traefik 1, and is ignored; remove it")
         elif not re.fullmatch(r"(?i)traefik\.(enable|constraint-label|(docker|swarm)\..+)", key):
             self._diagnostics.error(at, "cannot translate this label; remove it, and use `ports` for TCP and UDP")
 

@@ -55,7 +55,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def summary(self) -> str:
         """For listings: `shop.example/admin (password)`, or `8080->80`."""
         if self.domain is None:
-            return f"{self.port}->{self.target}{'/udp' * self.udp}"
+            address = "127.0.0.1:" if self.loopback else ""
+            return f"{address}{self.port}->{self.target}{'/udp' * self.udp}"
         options = self.options or RouteOptions()
         if options.redirect:
             return f"{self.address}->{options.redirect}"
