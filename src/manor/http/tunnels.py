@@ -19,6 +19,7 @@ SSH_ENDS_WITHIN_S: Final = 2.0
 IDLE_S_MAX: Final = 2.0  # a node may have lost power unnoticed
 _MESSAGE_HELD_S: Final = 1.0  # a failing ssh exits right after its message
 _CAUSE_LINES: Final = 2  # a banner or a long warning may precede them
+_HARMLESS: Final = b"already exists, disabling multiplexing"  # two commands have logged in at the same moment
 
 _idle: list[_Tunnel] = []
 _idle_lock = threading.Lock()
@@ -43,7 +44,8 @@ class _Tunnel:
                     self._ssh.wait(_MESSAGE_HELD_S)
                 except subprocess.TimeoutExpired:
                     for line in output.splitlines():
-                        _print_once(os.fsencode(prefix) + line + b"\n")
+                        if not line.endswith(_HARMLESS):
+                            _print_once(os.fsencode(prefix) + line + b"\n")
                 else:
                     self._last_output += output
 
