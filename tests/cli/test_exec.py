@@ -1,5 +1,6 @@
 """`manor exec` connects the caller to a program in a running instance. `top` and `kill` reach instances too."""
 
+import contextlib
 import json
 import os
 from types import SimpleNamespace
@@ -21,6 +22,16 @@ SCHEDULE = {
     "nodes": {"a": {"roles": {"store": WEB, "blog": WEB}}, "b": {"roles": {"store": WEB}}},
     "instances": {"store": {"web": [{"node": "a", "ready": False}, {"node": "b", "ready": True}]}},
 }
+
+
+@contextlib.contextmanager
+def standard_input(file):
+    with open(os.dup(0)) as saved:
+        os.dup2(file.fileno(), 0)
+        try:
+            yield
+        finally:
+            os.dup2(saved.fileno(), 0)
 
 
 def test_a_node_with_a_ready_instance_is_preferred():
@@ -56,6 +67,12 @@ def test_arguments_output_and_status_pass_through(machine, tmp_path, monkeypatch
     assert capfd.readouterr().out == "shop/web-b.0 it's  $HOME\n"
     assert manor_exec.main(["--index", "1", "store/web"]) == 1
     assert "not running on this node: shop/web-b.1" in capfd.readouterr().err
+
+    (tmp_path / "script").write_text("the rest\n")
+    for value, read, left in (("true", "the rest\n", ""), ("false", "", "the rest\n")):
+        with open(tmp_path / "script") as caller, standard_input(caller):
+            assert manor_exec.main([f"--interactive={value}", "store/web", "busybox", "cat"]) == 0
+            assert (capfd.readouterr().out, caller.read()) == (read, left)
 
     assert top.main(["store/web", "--json"]) == 0
     processes = json.loads(capfd.readouterr().out)

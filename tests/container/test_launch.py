@@ -341,10 +341,10 @@ def test_programs_run_beside_the_main_process(containers: Containers, tmp_path: 
         plan = containers.plan("/usr/bin/sleep", "1000", user=(7, 8))
         started = containers.start(plan, LaunchOptions(control=control.fileno()))
 
-    def ask(*words: str) -> socket.socket:
+    def ask(*words: str, variables: tuple[str, ...] = ()) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         connection.connect(str(tmp_path / "control"))
-        request = (str(len(words)), *words, "PATH=/usr/bin", "X=y")
+        request = (str(len(words)), *words, *variables, "PATH=/usr/bin", "X=y")
         reading, writing = os.pipe()
         socket.send_fds(connection, [b"".join(word.encode() + b"\0" for word in request)], [reading, writing, writing])
         os.close(writing)
@@ -357,6 +357,10 @@ def test_programs_run_beside_the_main_process(containers: Containers, tmp_path: 
     assert os.read(said[0], 100) == b"7\ny\n"
     with ask("/bin/sh", "-c", "kill -KILL $$") as connection:
         assert connection.recv(32) == b"137"
+    with ask("/usr/bin/env", variables=("TERM=vt52", "PATH=/new", "MANOR_MAIN_ENVIRON=1")) as connection:
+        assert connection.recv(32) == b"0"
+    given = [line for line in os.read(said[-1], 4096).split() if line.startswith((b"TERM=", b"PATH=", b"X="))]
+    assert sorted(given) == [b"PATH=/new", b"TERM=vt52"], "whether or not the main process has them"
     connection = ask("/bin/sh", "-c", "sleep 1000 & sleep 1000")
     wait_for(lambda: len(list(process.descendants(started.pid))) == 5)
     connection.close()  # who hangs up kills it, and what it has started

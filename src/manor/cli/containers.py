@@ -26,8 +26,17 @@ def add_process_options(parser: Parser) -> None:
     add("-u", "--user", metavar="USER[:GROUP]", help="run as this user of the container")
     add("-w", "--workdir", metavar="DIR", help="run in this directory")
     add("-T", "--no-TTY", "--no-tty", dest="no_tty", action="store_true", help="do not allocate a terminal")
-    add("-i", "--interactive", action="store_true", help="no effect: standard input is always connected")
+    add("-i", "--interactive", action="store_true", help="no effect: standard input is connected by default")
+    add("--interactive=false", dest="no_input", action="store_true", help="do not read standard input; implies -T")
+    add("--interactive=true", dest="interactive", action="store_true", help=argparse.SUPPRESS)
     add("-t", "--tty", action="store_true", help="no effect: on a terminal, the program gets one")
+
+
+def apply_input_option(options: argparse.Namespace) -> None:
+    """With `--interactive=false`, replace standard input with /dev/null, so that no ssh reads the caller's script."""
+    if options.no_input:
+        with open(os.devnull) as empty:
+            os.dup2(empty.fileno(), 0)
 
 
 def add_instance_options(parser: Parser) -> None:

@@ -11,6 +11,7 @@ from manor.cli.containers import (
     REQUIRE_NEW_NODE,
     add_instance_options,
     add_process_options,
+    apply_input_option,
     process_flags,
     reachable_hosts,
     script_command,
@@ -37,6 +38,7 @@ def _run(context: Context) -> int:
     options = context.options
     if options.words and options.words[0].startswith("-"):
         context.usage_error(f"options such as {options.words[0]} go before the service's name")
+    apply_input_option(options)
     inside = instance_command(context, options.service, process_flags(options), terminal=not options.no_tty)
     return subprocess.run(inside(options.words or SHELL)).returncode
 

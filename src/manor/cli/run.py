@@ -9,7 +9,14 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from manor.cli.containers import REQUIRE_NEW_NODE, add_process_options, process_flags, reachable_hosts, script_command
+from manor.cli.containers import (
+    REQUIRE_NEW_NODE,
+    add_process_options,
+    apply_input_option,
+    process_flags,
+    reachable_hosts,
+    script_command,
+)
 from manor.cli.run_containers import pin_written_volumes, run_attached, tracks_runs, wait_until_listed
 from manor.cli.runner import Command, Context, Parser
 from manor.compose.parser.model import Project
@@ -52,6 +59,7 @@ def _without_separator(words: list[str]) -> list[str]:
 
 def _run(context: Context) -> int:
     _take_late_cluster(context.options)
+    apply_input_option(context.options)
     options, view = context.options, ClusterView.fetch(context.agent)
     flags = process_flags(options) + ([] if options.entrypoint is None else [f"--entrypoint={options.entrypoint}"])
     if _names_a_role(context, view):

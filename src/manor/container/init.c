@@ -904,20 +904,22 @@ static void note_end(int status)
 
 /* ---- exec requests ---------------------------------------------------------------------------------------------- */
 
-/* The entry MANOR_MAIN_ENVIRON=1 selects the main process's initial environment. Entries before it override variables
- * of the same name there. Entries after it are for an older manor-init, and are ignored. */
+/* The entry MANOR_MAIN_ENVIRON=1 selects the main process's initial environment. Entries before it are set on top
+ * of that. Entries after it are for an older manor-init, and are ignored. */
 static char **requested_environment(char **variables)
 {
     char **marker = variables;
     while (*marker && strcmp(*marker, "MANOR_MAIN_ENVIRON=1") != 0) {
         marker++;
     }
-    for (char **given = variables; *marker && given < marker; given++) {
-        for (char **own = environment; *own; own++) {
-            *own = strncmp(*own, *given, strcspn(*given, "=") + 1) ? *own : *given;
-        }
+    if (!*marker) {
+        return variables;
     }
-    return *marker ? environment : variables;
+    environ = environment;
+    for (char **given = variables; given < marker; given++) {
+        must(putenv(*given) ? -1 : 0, "environment");
+    }
+    return environ;
 }
 
 /* In a child: exec a requested program. If its first word is EXEC_OPTIONS, these follow: a directory and

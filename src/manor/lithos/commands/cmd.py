@@ -356,7 +356,7 @@ def _exec_in_instance(places: Places, name: str, command: Sequence[str], overrid
         )
         words = overrides.exec_request(record.init_pid, [found, *command[1:]])
         # Servers that set their process title overwrite /proc/PID/environ, so prefer the copy in manor-init.
-        term = [f"TERM={os.environ['TERM']}"] if os.isatty(0) and "TERM" in os.environ else []
+        term = [f"TERM={os.environ.get('TERM') or 'xterm'}"] if os.isatty(0) else []
         variables = [*term, MAIN_ENVIRON, *variables]
         return run_inside(places.files_of(record.id), record.init_pid, uid, words, variables)
     except OSError as error:
