@@ -63,4 +63,5 @@ def test_an_ssh_that_waits_for_the_user_is_heard(capfd):
 def test_the_notice_of_a_simultaneous_login_is_not_shown(capfd):
     script = r"printf 'ControlSocket /s already exists, disabling multiplexing\r\nNext\r\n' >&2; exec cat"
     with tunnels.tunnel(("sh", "-c", script)):
-        assert wait_until("ssh's message", lambda: capfd.readouterr().err, within_s=60) == "Next\n"
+        printed, _ = wait_until("the message", lambda: capfd.readouterr().err or None, within_s=60)
+    assert printed == "Next\n"

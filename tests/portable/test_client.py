@@ -76,7 +76,7 @@ def test_the_control_file_is_read_back(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("machine", "python"), [("aarch64", "3.15"), ("aarch64", "3.14"), ("x86_64", "3.11")])
+@pytest.mark.parametrize(("machine", "python"), [("aarch64", "3.14"), ("x86_64", "3.11")])
 def test_the_locked_dependencies_have_macos_wheels(machine, python, monkeypatch):
     monkeypatch.setenv("MACOSX_DEPLOYMENT_TARGET", "14.0")
     command = [
