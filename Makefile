@@ -5,7 +5,7 @@ SEEDS ?= full
 # Without byte code, every pytest process would compile the source and the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo deb test test-quick test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage chaos-storage test-benchmarks test-examples test-soaks nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
+.PHONY: setup demo deb test test-quick test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage chaos-storage test-benchmarks test-examples test-soaks nightly nightly-status simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
 setup:
 	@scripts/setup demo
 
@@ -46,10 +46,13 @@ test-benchmarks:
 	@scripts/setup demo test slow
 	.venv/bin/python -m pytest -m benchmark $(ARGS)
 
-# What takes too long for .ci/run. Every target runs, also after a failure.
-NIGHTLY = test-chaos test-soaks test-examples test-benchmarks simulate fuzz test-install test-targets test-backups test-storage test-machines sequences chaos chaos-storage bench
+# What takes too long for .ci/run. Every target runs, also after a failure, unless it has passed on this source.
+NIGHTLY = test-chaos test-soaks test-examples test-benchmarks simulate fuzz test-install test-targets test-backups test-storage test-machines sequences chaos chaos-storage
 nightly:
-	@scripts/run-stages $(NIGHTLY:%="make %")
+	@scripts/run-stages --resume .nightly $(NIGHTLY:%="make %")
+
+nightly-status:
+	@scripts/run-stages --status .nightly $(NIGHTLY:%="make %")
 
 # The package on QEMU virtual machines. CI runs the quick subset.
 DEBIAN ?= 12 13

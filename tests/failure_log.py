@@ -1,4 +1,4 @@
-"""A pytest plugin that appends each failure's name and cause to $MANOR_FAILURE_LOG, for scripts/run-stages."""
+"""A pytest plugin that records failures in $MANOR_FAILURE_LOG and skips in $MANOR_SKIP_LOG, for scripts/run-stages."""
 
 import os
 
@@ -10,6 +10,21 @@ def pytest_configure(config):
     # Removed from the environment, because xdist's workers would record each failure a second time.
     if path := os.environ.pop("MANOR_FAILURE_LOG", None):
         config.pluginmanager.register(_FailureLog(path))
+    if path := os.environ.pop("MANOR_SKIP_LOG", None):
+        config.pluginmanager.register(_SkipLog(path))
+
+
+class _SkipLog:
+    def __init__(self, path):
+        self._path = path
+
+    def pytest_runtest_logreport(self, report):
+        if report.skipped and not hasattr(report, "wasxfail"):
+            reason = report.longrepr[2].removeprefix("Skipped: ")
+            with open(self._path, "a", errors="backslashreplace") as log:
+                print(f"skipped in {report.fspath}: {reason}", file=log)
+
+    pytest_collectreport = pytest_runtest_logreport
 
 
 class _FailureLog:
