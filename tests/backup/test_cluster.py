@@ -30,7 +30,7 @@ services:
     build: .
     command: [sh, -c, "while echo row >> /data/rows; do sleep 0.1; done"]
     stop_grace_period: 1s
-    volumes: [data:/data]
+    volumes: [data:/data, ./site:/site]
 volumes: { data: }
 """
 
@@ -78,6 +78,9 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch):
     shutil.copy(shutil.which("busybox"), project)
     (project / "Dockerfile").write_text(DOCKERFILE)
     (project / "compose.yaml").write_text(COMPOSE)
+    (project / "site").mkdir()
+    for name in ("index", "install"):
+        (project / "site" / name).touch()
     with installed_machines(2) as cluster:
         old, new = cluster.names
         user = Deployer(cluster, tmp_path / "old", None)
@@ -95,10 +98,14 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch):
         repository = s3_repository(cluster, new, monkeypatch) if is_s3 else sftp_repository(cluster, new, tmp_path)
         manor("setup", old)
         manor("deploy")
-        rows = int(in_db("echo first > /data/note; wc -l < /data/rows"))
+        rows = int(in_db("rm /site/install; echo first > /data/note; wc -l < /data/rows"))
         token = manor("token", "create", "ci", "--role=deployer").strip()
         key = re.search(r"recovery key: (\w+)", manor("backup", "enable", *repository, "--schedule", "every 5s"))[1]
-        wait_until("a scheduled backup", lambda: json.loads(manor("backup", "list", "--json")) or None, within_s=180)
+
+        def has_both_backups():
+            return len({backup["volume"] for backup in json.loads(manor("backup", "list", "--json"))}) == 2 or None
+
+        wait_until("the scheduled backups", has_both_backups, within_s=180)
         check_deploy_rights(cluster, old, token, key)
         cluster.kill_node(old)
 
@@ -110,18 +117,22 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch):
 
         # Restore, then deploy.
         manor("backup", "restore", "shop", "-p", "staging")
+        (project / "site/new").touch()
         manor("deploy", "-p", "staging")
+        assert in_db("ls /site", "staging").split() == ["index", "new"]  # it is still files, and `install` is deleted
         assert in_db("touch /data/writable; cat /data/note", "staging") == "first"
 
         cluster.run(new, "sh", "-c", "rm -f /home/store/backups/locks/*")  # a dead node's would last for 30 minutes
 
-        # Deploy, then restore: the backup of the new, empty volume does not count.
+        # Deploy, then restore: the backup of the new, empty volume does not count. This clone lacks ./site.
+        shutil.rmtree(project / "site")
         manor("deploy")
         manor("backup", "now", "shop")
         assert "off-site" in manor("volumes")
         assert "replaces: the live copy" in manor("backup", "restore", "shop/data", "--dry-run")
         in_db("test ! -e /data/note")
-        manor("backup", "restore", "shop/data")
+        manor("backup", "restore", "shop")
+        assert in_db("ls /site") == "index"
         note, restored_rows = in_db("cat /data/note; wc -l < /data/rows").split()
         assert note == "first"
         assert int(restored_rows) >= rows
