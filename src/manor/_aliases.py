@@ -347,6 +347,8 @@ NAMES: Final[dict[str, str]] = {
     "deployment.scaling:set_counts": "deployment.deprecated:set_counts",
     "deployment.release_diff:describe_changes": "deployment.deprecated:describe_changes",
     "deployment.release_diff:describe_differences": "deployment.deprecated:describe_differences",
+    "deployment.volume_notices:adopted_volumes": "deployment.deprecated:adopted_volumes",
+    "deployment.volume_notices:takes_over_volumes": "deployment.deprecated:takes_over_volumes",
     "deployment.hazards:volumes_replaced": "deployment.deprecated:volumes_replaced",
     "cli.rollback:finish_rollbacks": "deployment.deprecated:follow_rollbacks",
     "cli.restart:POLL_S": "deployment.updates:RESTART_POLL_S",

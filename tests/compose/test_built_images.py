@@ -2,16 +2,19 @@
 
 import os
 import shutil
+import subprocess
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from manor.delivery.progress import QuietDisplay
 from manor.deployment.build_images import build as build_images
 from manor.deployment.file_times import image_times, mounted_paths
+from manor.deployment.lacking_files import find_lacking_files
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, release_of
-from manor.deployment.shipped_notices import review_shipped_files
+from manor.deployment.shipped_notices import record_file_counts, review_shipped_files
 from manor.deployment.start_times import record_base_images
 from manor.deployment.volume_notices import review_volumes
 from tests.compose.test_compiler import Compiled
@@ -40,6 +43,9 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
         release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
         mounted = mounted_paths(compiled.native.containers["shop-web"]["setup"], project.root)
         release.mounted = {release.image_name: mounted}
+        records = msgspec.to_builtins(compiled.native.sources.records())
+        release.metadata["project"] = {"name": "shop", "kind": "compose", "mounts": records}
+        record_file_counts(release, compiled.native.sources)
         (shared,) = release.layers()
         times = release.times_of(shared) | image_times(release.root_of(release.image_name), mounted)
         assert (times[b".manor/mounts/0/index.html"], times[b"static/site.css"]) == (page_time, 0)
@@ -63,8 +69,16 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
     assert "warning: the volume `assets` hides files in /static" in notice
     was_shipped = {"daemons": {"web": {"shipped_volumes": [assets]}}}
     frozen, journal = review_shipped_files(changed, was_shipped, [assets])
-    assert "`assets` keeps its files and gets no more updates" in frozen
+    assert "`assets` keeps its files and gets no updates" in frozen
     assert "pages/open.db is shipped without the changes in its -wal file" in journal
+
+    (hazard,) = find_lacking_files(changed.metadata, first.metadata, ())
+    assert "lacks 2 of the 3 files that the running release has in `pages`" in hazard.message
+    assert not any(find_lacking_files(changed.metadata, first.metadata, web["shipped_volumes"]))  # its node keeps them
+    subprocess.run(["sh", "-ec", "git init -q; git add -f pages"], check=True)
+    _, tracked = build(b"new", 2000)
+    assert not any(find_lacking_files(changed.metadata, tracked.metadata, ()))
+    assert not any(find_lacking_files(tracked.metadata, first.metadata, ()))
 
 
 @pytest.mark.system

@@ -69,16 +69,6 @@ def test_the_volumes_of_images_and_dockerfiles_are_announced(cluster):
     assert len(cluster.said) == 5
 
 
-def test_only_a_volume_that_was_dropped_is_called_unused(cluster, tmp_path):
-    (tmp_path / "compose.yaml").write_text(
-        "services: {a: {image: 'oci:x'}, b: {image: 'oci:x', network_mode: 'service:a'}}"
-    )
-    cluster.role["volumes"] = {"a.network": "node1", "old": "node1"}
-    daemon = {"named_volumes": ["a.network", "old"], "hostname": {}}
-    prepare(cluster, {"daemons": {"a": daemon}, "container_format": 2})
-    assert cluster.said == ["shop: warning: no service mounts the volume `old` any more; its data is kept"]
-
-
 def test_a_renamed_service_with_the_same_domain_needs_remove_orphans(cluster, tmp_path):
     routes = "[{domain: a.test, port: 80, timeout: 30s, max-body-size: 1Mi}]"
     (tmp_path / "compose.yaml").write_text(f"services: {{api: {{image: 'oci:x', x-manor: {{routes: {routes}}}}}}}")

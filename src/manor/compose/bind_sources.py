@@ -163,6 +163,14 @@ class BindSources:
             records.append(record)
         return records
 
+    def undeclared_directories(self) -> dict[Path, str]:
+        """Return the volumes of the writable directories that are files without `x-manor` saying so, by real path."""
+        return {
+            source.path.resolve(): source.volume
+            for source in self._sources.values()
+            if source.kind is Kind.SHIPPED and not source.is_file and not self.is_declared(source)
+        }
+
     def is_declared(self, source: Source) -> bool:
         return source.path in self._declared
 

@@ -12,6 +12,11 @@ FILES: Final = "files"  # they come with the release
 DATA: Final = "data"  # it stays on the node
 
 
+class FileCounts(msgspec.Struct, frozen=True, kw_only=True):
+    total: int
+    untracked: int  # by git
+
+
 class MountRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What was decided about a mounted path. The pin of its volume and its backups have a copy."""
 
@@ -21,6 +26,7 @@ class MountRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     is_file: bool = False  # rather than a directory; as DATA, it was missing and is only named like one
     parts: dict[str, str] = {}  # the mounted paths inside it that share its volume, with their kinds
     absolute: str = ""  # how the Compose file writes it, if that is an absolute path into the project
+    counts: FileCounts | None = None  # of a writable directory that is only guessed to be files
 
 
 class ProjectSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

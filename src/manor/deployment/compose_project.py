@@ -45,10 +45,10 @@ from manor.deployment.mount_records import fetch_pins, known_mounts, mounted_vol
 from manor.deployment.options import DeployOptions
 from manor.deployment.published_routes import is_in_roles_file, refuse_routes_of_orphans, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
-from manor.deployment.shipped_notices import review_shipped_files
+from manor.deployment.shipped_notices import record_file_counts, review_shipped_files
 from manor.deployment.start_times import extend_up_timeout, limit_patience, record_base_images
 from manor.deployment.stored_release import fetch_release_file
-from manor.deployment.volume_notices import adopted_volumes, preview_volumes, review_volumes, takes_over_volumes
+from manor.deployment.volume_notices import preview_volumes, review_volumes
 from manor.http.client import Client
 from manor.kernel.files import write_whole
 from manor.verwalter.allowances import Allowances
@@ -236,7 +236,8 @@ class ComposeDeployment:
         self._refuse_shared_volumes(release.metadata)
         processes = release.metadata["daemons"] | release.metadata["commands"]
         release.mounted = {processes[name]["image"]: paths for name, paths in self._mounted.items()}
-        release.adopted = adopted_volumes(release, facts.current)
+        if self.native is not None and self.native.sources is not None:
+            record_file_counts(release, self.native.sources)
         notices = review_volumes(self.project, release, facts.current, facts.volumes or ())
         unshipped = review_shipped_files(release, facts.current, facts.volumes or ())
         for notice in (*notices, *unshipped, *self._hostname_notices(release.metadata)):
@@ -282,8 +283,7 @@ class ComposeDeployment:
             named = {volume.name for volume in expected[name].values() if volume.name and not volume.ship}
             shipped = {volume.name for volume in expected[name].values() if volume.ship}
             daemons[name] = native.release["daemons"][name] | {"named_volumes": named, "shipped_volumes": shipped}
-            if not takes_over_volumes(name, named, current):
-                native.volumes.update({volume: {} for volume in named - native.volumes.keys()})
+            native.volumes.update({volume: {} for volume in named - native.volumes.keys()})
         self._refuse_shared_volumes({"daemons": daemons})
         assert native.sources is not None
         self._announced = [

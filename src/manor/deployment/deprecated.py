@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
 from msgspec import to_builtins
 from msgspec.structs import replace
 
 from manor.delivery.progress import Display
 from manor.deployment.change import apply_changes, rollback_of
+from manor.deployment.formats import FORMAT_KEY
 from manor.deployment.hazards import name_volumes
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan import Wanted
@@ -21,7 +23,9 @@ from manor.deployment.services import ServiceStatus
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.stored_release import fetch_release_file
 from manor.deployment.verifier import Goal, settled_services, verify, verify_services
+from manor.deployment.volume_notices import built_daemons
 from manor.http.client import Client
+from manor.lithos.formats.container import DataVolume
 from manor.provision.clusters import Cluster
 from manor.verwalter.scheduler.versions import Version
 
@@ -90,3 +94,19 @@ def volumes_replaced(name: str, left: Collection[str], empty: Collection[str]) -
         "The data stays on its node, but no service would see it. "
         "Keep the old name, or copy the data with `manor volumes`"
     )
+
+
+def adopted_volumes(release: Release, current: Mapping[str, Any]) -> set[str]:
+    """Return the new volumes that take over an anonymous one of the running release, and so do not start empty."""
+    adopted: set[str] = set()
+    for name, daemon, _, config in built_daemons(release):
+        if takes_over_volumes(name, daemon.get("named_volumes", ()), current):
+            volumes = (volume for volume in config.volumes.values() if isinstance(volume, DataVolume))
+            adopted.update(volume.name for volume in volumes if volume.adopts and volume.name)
+    return adopted
+
+
+def takes_over_volumes(daemon: str, named: Iterable[str], current: Mapping[str, Any]) -> bool:
+    """Whether the daemon runs with anonymous VOLUMEs. One that drops a named volume may have had that instead."""
+    running = (current.get("daemons") or {}).get(daemon)
+    return running is not None and FORMAT_KEY not in current and set(running.get("named_volumes", ())) <= set(named)

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from manor.config.errors import ConfigError
+from manor.deployment.lacking_files import find_lacking_files
 from manor.deployment.plan import (
     Action,
     Hazard,
@@ -253,6 +254,8 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
         state.sandbox, state.release, wanted.release, state.volumes, is_rollback=is_rollback, orphans=wanted.orphans
     ):
         yield Hazard(hazard.message, hazard.service, hazard.volume)
+    if state.version and not is_rollback:
+        yield from find_lacking_files(state.release, wanted.release, state.volumes)
 
 
 def _sharing_hazards(state: ProjectState, counts: Mapping[str, int | None]) -> Iterator[Hazard]:

@@ -14,8 +14,15 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
 
+import msgspec
+from msgspec.structs import replace
+
+from manor.compose.bind_sources import BindSources
+from manor.compose.git_files import tracked_files
 from manor.compose.parser.resolve import shown_path
 from manor.config.errors import visible
+from manor.delivery.project_section import DATA, PROJECT_KEY, FileCounts
+from manor.deployment.mount_records import mounts_of
 from manor.deployment.node_features import nodes_without
 from manor.deployment.release import Release
 from manor.deployment.safeguard import volumes_of
@@ -30,10 +37,11 @@ _NODES_AT_ONCE: Final = 16
 def review_shipped_files(release: Release, current: Mapping[str, Any], existing: Collection[str]) -> Iterator[str]:
     """Yield the warnings that need no node. `current` is the running release, and `existing` has its volumes."""
     no_longer_shipped = volumes_of(current, "shipped_volumes") & volumes_of(release.metadata, "named_volumes")
+    no_longer_shipped -= {record.volume for record in mounts_of(release.metadata) if record.kind == DATA}
     for volume in sorted(no_longer_shipped.intersection(existing)):
         yield (
-            f"{release.name}: warning: the volume `{volume}` keeps its files and gets no more updates, because its"
-            " local directory is now missing, empty, ignored by git, or a database server's"
+            f"{release.name}: warning: the volume `{volume}` keeps its files and gets no updates from this checkout,"
+            " where its path is missing, empty, ignored by git, or a database server's"
         )
     for database in sorted(set(_databases_with_wal(release))):
         yield (
@@ -42,15 +50,38 @@ def review_shipped_files(release: Release, current: Mapping[str, Any], existing:
         )
 
 
+def record_file_counts(release: Release, sources: BindSources) -> None:
+    """Add to a built release what `lacking_files.py` compares."""
+    volumes = sources.undeclared_directories()
+    counts = {}
+    for source, files in _files_by_source(release).items():
+        volume = volumes.get(source.resolve())
+        if volume is not None:
+            tracked = {f"{source}/{path}" for path in tracked_files(source)}
+            counts[volume] = FileCounts(total=len(files), untracked=len(files - tracked))
+    if counts:
+        records = [replace(record, counts=counts.get(record.volume)) for record in mounts_of(release.metadata)]
+        release.metadata[PROJECT_KEY]["mounts"] = msgspec.to_builtins(records)
+
+
 def _databases_with_wal(release: Release) -> Iterator[Path]:
+    for files in _files_by_source(release).values():
+        for file in files:
+            with contextlib.suppress(OSError):
+                if file.endswith((".db", ".sqlite", ".sqlite3")) and os.path.getsize(f"{file}-wal"):
+                    yield Path(file)
+
+
+def _files_by_source(release: Release) -> dict[Path, set[str]]:
+    """Return the local paths of the files that the release has from each mounted path."""
+    files: dict[Path, set[str]] = {}
     for image, mounted in release.mounted.items():
-        if (root := release.root_of(image)) is None:
+        root = release.root_of(image)
+        if root is None:
             continue
         for inside, source in mounted.items():
-            for file in _shipped_files(root, inside, source):
-                with contextlib.suppress(OSError):
-                    if file.endswith((".db", ".sqlite", ".sqlite3")) and os.path.getsize(f"{file}-wal"):
-                        yield Path(file)
+            files.setdefault(source, set()).update(_shipped_files(root, inside, source))
+    return files
 
 
 def _shipped_files(root: Path, inside: str, source: Path) -> Iterator[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,11 +13,9 @@ from manor.compose.mounts import KEEP_IMAGE_VOLUMES
 from manor.compose.parser.model import Project
 from manor.delivery.layers import read_layer_file
 from manor.delivery.source import shared_layers
-from manor.deployment.formats import FORMAT_KEY
 from manor.deployment.release import Release
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.process_config import ContainerConfig
-from manor.vagga.steps.image_config import is_image_volume
 
 SEEDS: Final = "seeds"  # of a daemon in a release: volume -> digest of the image's files at its mount point
 
@@ -32,21 +30,15 @@ def preview_volumes(
     existing: Collection[str],
 ) -> Iterator[str]:
     """Yield those notices of `review_volumes` that are known before the build."""
-    known = _mounted(current)
     for name in filter(expected.__contains__, native.release["daemons"]):
         yield from _mount_notices(project, name, expected[name], existing)
-    mounted = {volume.name for volumes in expected.values() for volume in volumes.values()} | _mounted(native.release)
-    for unused in sorted(known.intersection(existing) - mounted):
-        if not any(is_image_volume(unused, service) for service in expected):
-            yield _unused_notice(project, unused)
 
 
 def review_volumes(
     project: Project, release: Release, current: Mapping[str, Any], existing: Collection[str]
 ) -> Iterator[str]:
     """Yield notices, and record in the release what the next deployment compares. `current` is the running release."""
-    known = _mounted(current)
-    for name, daemon, root, config in _daemons(release):
+    for name, daemon, root, config in built_daemons(release):
         volumes = {path: volume for path, volume in config.volumes.items() if isinstance(volume, DataVolume)}
         yield from _mount_notices(project, name, volumes, existing)
         before = ((current.get("daemons") or {}).get(name) or {}).get(SEEDS) or {}
@@ -61,27 +53,10 @@ def review_volumes(
                     f" that the new image of `{name}` has changed; copy them there when the service starts, or mount no"
                     " volume over them"
                 )
-    for unused in sorted((known - _mounted(release.metadata)).intersection(existing)):
-        yield _unused_notice(project, unused)
 
 
-def adopted_volumes(release: Release, current: Mapping[str, Any]) -> set[str]:
-    """Return the new volumes that take over an anonymous one of the running release, and so do not start empty."""
-    adopted: set[str] = set()
-    for name, daemon, _, config in _daemons(release):
-        if takes_over_volumes(name, daemon.get("named_volumes", ()), current):
-            volumes = (volume for volume in config.volumes.values() if isinstance(volume, DataVolume))
-            adopted.update(volume.name for volume in volumes if volume.adopts and volume.name)
-    return adopted
-
-
-def takes_over_volumes(daemon: str, named: Iterable[str], current: Mapping[str, Any]) -> bool:
-    """Whether the daemon runs with anonymous VOLUMEs. One that drops a named volume may have had that instead."""
-    running = (current.get("daemons") or {}).get(daemon)
-    return running is not None and FORMAT_KEY not in current and set(running.get("named_volumes", ())) <= set(named)
-
-
-def _daemons(release: Release) -> Iterator[tuple[str, dict[str, Any], Path, ContainerConfig]]:
+def built_daemons(release: Release) -> Iterator[tuple[str, dict[str, Any], Path, ContainerConfig]]:
+    """Yield the name, entry, image directory and config of each daemon whose image this release has built."""
     for name, daemon in release.metadata["daemons"].items():
         if (root := release.root_of(daemon["image"])) is not None:
             yield name, daemon, root, release.read_config(root, daemon["config"]).value
@@ -104,10 +79,6 @@ def _mount_notices(
             )
 
 
-def _unused_notice(project: Project, volume: str) -> str:
-    return f"{project.name}: warning: no service mounts the volume `{volume}` any more; its data is kept"
-
-
 def _digest_below(root: Path, config: ContainerConfig, mount_point: str) -> str | None:
     """Hash the image's files that a volume covers. None if there are none."""
     from manor.delivery.manifest import read_cached_hashes
@@ -120,8 +91,3 @@ def _digest_below(root: Path, config: ContainerConfig, mount_point: str) -> str 
         files |= {path: digest for path, (_, _, digest) in read_cached_hashes(layer.parent / "files", prefix).items()}
     covered = sorted((path, digest) for path, digest in files.items() if path not in hidden)
     return hashlib.sha256(repr(covered).encode()).hexdigest()[:16] if covered else None
-
-
-def _mounted(release: Mapping[str, Any]) -> set[str]:
-    processes = [*(release.get("daemons") or {}).values(), *(release.get("commands") or {}).values()]
-    return {name for one in processes for kind in ("named_volumes", "shipped_volumes") for name in one.get(kind, ())}
