@@ -1,5 +1,7 @@
-"""`manor deploy` says which env files it reads."""
+"""`manor deploy` says which env files it reads, and which secrets a second environment takes from the first."""
 
+import os
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -7,25 +9,66 @@ import pytest
 from manor.cli import deploy
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
+from manor.deployment.options import DeployOptions
+from manor.deployment.release import DeployFailed
 
-READS = "staging: variables are read from "
+
+@pytest.fixture(autouse=True)
+def checkout(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in (".env", "web.env", "key.txt"):
+        Path(name).write_text("KEY=live")
+    Path("staging.env").write_text("KEY=sandbox\nSECRETS_FILE=staging.env")
+
+
+def review(keys, name="staging", given=("staging.env",), deployed=()):
+    """Return what a deployment with --strict prints, and whether it stops."""
+    secrets = "secrets: {key: {file: key.txt}}" if "secrets" in keys else ""
+    Path("compose.yaml").write_text(f"name: shop\nservices: {{web: {{image: x, {keys}}}}}\n{secrets}")
+    files = list(map(Path, given))
+    project = load_project(Path.cwd(), os.environ, Selection(name=name, env_files=files), Diagnostics())
+    options = DeployOptions(project_name=name, env_file=files, strict=True)
+    lines = []
+    try:
+        deploy._review_env_files(options, project, deployed, SimpleNamespace(say=lines.append))
+    except DeployFailed:
+        return lines, True
+    return lines, False
 
 
 @pytest.mark.parametrize(
-    ("given", "is_first", "expected"),
+    ("keys", "how", "shared", "stops"),
     [
-        ([], True, f"warning: {READS}.env, web.env; if `.env` belongs to another environment, pass --env-file"),
-        ([], False, f"{READS}.env, web.env"),
-        (["staging.env"], True, f"{READS}staging.env, web.env"),
+        ("env_file: .env", {}, ".env", True),
+        ("env_file: ./.env", {"deployed": ["staging"]}, ".env", True),
+        ("env_file: .env", {"name": None}, ".env", True),
+        ("env_file: .env", {"name": None, "deployed": ["shop"]}, ".env", False),
+        ("env_file: web.env, secrets: [key]", {"deployed": ["shop", "staging"]}, "key.txt, web.env", True),
+        ("env_file: web.env", {}, "web.env", False),
+        ("hostname: '${UNSET:?}'", {"given": [], "deployed": ["shop"]}, ".env", True),
+        ("", {"given": []}, ".env", False),
     ],
 )
-def test_the_env_files_are_named(tmp_path, monkeypatch, given, is_first, expected):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "compose.yaml").write_text("services: {web: {image: x, env_file: web.env}}")
-    for name in (".env", "staging.env", "web.env"):
-        (tmp_path / name).write_text("A=secret")
-    project = load_project(tmp_path, {}, Selection(name="staging", env_files=given), Diagnostics())
-    lines = []
-    options = SimpleNamespace(project_name="staging", env_file=given)
-    deploy._report_env_files(options, project, SimpleNamespace(say=lines.append), is_first=is_first)
-    assert lines == [expected]
+def test_shared_secrets_are_named(keys, how, shared, stops):
+    (_, warning), has_stopped = review(keys, **how)
+    assert warning.startswith("warning: ") and f", from {shared}. " in warning
+    assert has_stopped == stops
+
+
+@pytest.mark.parametrize(
+    ("keys", "how", "read"),
+    [
+        ("env_file: '${SECRETS_FILE:-.env}'", {"deployed": ["shop"]}, "staging.env"),
+        ("env_file: web.env", {"given": ["web.env", "staging.env"], "deployed": ["shop"]}, "web.env, staging.env"),
+        ("env_file: web.env", {"given": [], "deployed": ["staging"]}, ".env, web.env"),
+        ("env_file: .env", {"given": [], "name": "shop"}, ".env"),
+    ],
+)
+def test_own_files_and_those_shared_on_purpose_are_only_listed(keys, how, read):
+    assert review(keys, **how) == ([f"{how.get('name', 'staging')}: variables are read from {read}"], False)
+
+
+def test_the_shell_may_name_the_copy(monkeypatch):
+    monkeypatch.setenv("COMPOSE_PROJECT_NAME", "staging")
+    lines, has_stopped = review("", name=None, given=[], deployed=["shop"])
+    assert has_stopped and "`staging` would get the same secrets as `shop`, from .env" in lines[1]

@@ -35,10 +35,11 @@ from manor.deployment.plan import Plan
 from manor.deployment.preflight import check_native_roles, check_project, require_right_to_deploy
 from manor.deployment.published_routes import check_routes
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
-from manor.deployment.safeguard import Safeguard, choose_reaction
+from manor.deployment.safeguard import Safeguard, choose_reaction, confirm_hazards
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import schedule_of
 from manor.deployment.session import Session
+from manor.deployment.shared_secrets import find_shared_secrets
 from manor.deployment.start_times import limit_patience, record_base_images
 from manor.deployment.updates import destination
 from manor.http.client import Client
@@ -135,15 +136,19 @@ def _safeguard(options: DeployOptions, reads: CachedReads, directory: Path, disp
     return Safeguard(reads, directory, reaction, display, options.env_file or ())
 
 
-def _report_env_files(options: DeployOptions, project: Project, display: Display, *, is_first: bool) -> None:
-    """A project that is named with -p is often a second environment, while `.env` has the values of the first."""
+def _review_env_files(options: DeployOptions, project: Project, deployed: Sequence[str], display: Display) -> None:
+    """Name the env files, and warn of another environment's secrets. Raises DeployFailed to stop the deployment."""
     files = list(dict.fromkeys(shown_path(file) for file in project.env_files))
-    if not files:
+    if files:
+        display.say(visible(f"{project.name}: variables are read from {', '.join(files)}"))
+    shared = find_shared_secrets(project, options, deployed)
+    if shared is None:
         return
-    text = f"{project.name}: variables are read from {', '.join(files)}"
-    if is_first and options.project_name and not options.env_file and shown_path(project.directory / ".env") in files:
-        text = f"warning: {text}; if `.env` belongs to another environment, pass --env-file"
-    display.say(visible(text))
+    if shared.is_hazard:
+        reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask)
+        confirm_hazards([shared.message], reaction, display.say, is_deployment=True)
+    else:
+        display.say(f"warning: {shared.message}")
 
 
 def deploy_compose(
@@ -187,7 +192,8 @@ def deploy_compose(
     assert compose.native is not None
     _check_options(options, cluster, agent, [compose.name], display)
     _refuse_unplaceable(options, check_project(reads, compose.project, compose.native), display)
-    _report_env_files(options, compose.project, display, is_first=not destination(present))
+    deployed = [name for name, listed in reads.get("/v1/roles").items() if destination(listed)]
+    _review_env_files(options, compose.project, deployed, display)
     safeguard = _safeguard(options, reads, compose.project.directory, display)
     safeguard.check_project(compose.native, is_named=bool(options.project_name))
     if options.no_build and (options.builder == BuilderKind.NODE or sys.platform != "linux"):
