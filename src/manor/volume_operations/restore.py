@@ -78,7 +78,10 @@ class Restore:
         facts = _pin_shipped_directories(self.nodes, plan, checked.facts)
         steps = [_operation_step(step, facts) for step in plan.steps]
         chosen = chosen_backups(plan, self.request, facts)
-        operation = Operation(reason="a restore", steps=steps, request=self._digest, chosen_backups=chosen)
+        mounts = {step.volume: step.snapshot.mount for step in plan.steps if step.snapshot and step.snapshot.mount}
+        operation = Operation(
+            reason="a restore", steps=steps, request=self._digest, chosen_backups=chosen, mounts=mounts
+        )
         if access.operations.are_available():
             contents = {
                 step.volume: Content(snapshot=step.snapshot, may_defer=step.replaces == "new") for step in plan.steps
@@ -133,7 +136,6 @@ def _operation_step(step: RestoreStep, facts: ClusterFacts) -> Step:
         generation=generation,
         lost=step.replaces == "lost",
         empty=step.snapshot is None,
-        mount=None if step.snapshot is None else step.snapshot.mount,
     )
 
 

@@ -47,6 +47,7 @@ class Coordinator:
             steps=operation.steps,
             request=operation.request,
             chosen_backups=operation.chosen_backups,
+            mounts=operation.mounts,
         )
         self.operations[id] = self._enter(fresh, Phase.PREPARING)
 
@@ -196,7 +197,7 @@ class Coordinator:
         pin = self.pins.get(key)
         if pin is None:
             pin = advance(create(key, step.target, operation.generation - 1, self.deleted.get(key, 0)), Event.STORED)
-        pin = replace(pin, mount=pin.mount or step.mount)
+        pin = replace(pin, mount=pin.mount or operation.mounts.get(key))
         if key in operation.deferred:
             return advance(pin, Event.DUMP_KEPT)
         pin = begin_generation(pin, Event.MOVED if step.source else Event.FILLED, step.target, operation.generation)

@@ -53,7 +53,6 @@ class Step(_Record, frozen=True, kw_only=True):
     generation: int = 0  # that the plan replaces; 0 if there was no such volume
     lost: bool = False  # the plan assumed so
     empty: bool = False  # it has no backup
-    mount: MountRecord | None = None  # from the backup
 
 
 class Progress(_Record, frozen=True, kw_only=True):
@@ -68,6 +67,7 @@ class Operation(_Record, frozen=True, kw_only=True):
     steps: list[Step]
     request: str = ""  # a digest, by which a repeated command finds its operation
     chosen_backups: dict[str, int] = {}  # volume -> the time of the backup that becomes its restore point
+    mounts: dict[str, MountRecord] = {}  # by volume, from its backup; an older leader drops them
     phase: int = Phase.PREPARING.value
     phase_ts: int = 0
     epoch: int = 0  # of the leader that began the phase
