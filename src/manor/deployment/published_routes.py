@@ -13,7 +13,9 @@ from manor.deployment.release import DeployFailed, Release, fetch_default_sandbo
 from manor.http.client import Client, ClientError
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
 from manor.verwalter.models import CertificateInfo, NodeInfo
+from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.verwalter.scheduler.services import PORTS_PER_ROLE_MAX
 
 LONG_ROUTES_FORMAT: Final = 2
 COMPRESS_FORMAT: Final = 3
@@ -23,9 +25,25 @@ def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles
     """Return the releases' domains. Raises DeployFailed with every conflict and everything the sandbox forbids."""
     declaring = [one for one in releases if not is_in_roles_file(roles.get(one.name) or {})]
     wanted = [route for release in declaring for route in routes_of(release)]
+    for release in declaring:
+        _check_port_count(release)
     if problems := route_problems(agent, {one.name for one in declaring}, wanted):
         raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
     return list(dict.fromkeys(route.domain for route in wanted if route.domain and "*" not in route.domain))
+
+
+def _check_port_count(release: Release) -> None:
+    """Raise DeployFailed if the service map would leave the role out. The ports that images expose count too."""
+    ports = {(route.service, route.target_port.removesuffix("/tcp")) for route in routes_of(release)}
+    daemons: Any = found_at(release.metadata, "role", "daemons") or {}
+    for name, daemon in daemons.items():
+        listen: Any = found_at(daemon, "listen")
+        if listen is None:
+            listen = found_at(release.metadata, "daemons", name, "exposed_ports") or ()
+        ports.update((f"{release.name}/{name}", str(port).removesuffix("/tcp")) for port in listen)
+    if len(ports) > PORTS_PER_ROLE_MAX:
+        problem = f"its services and their images have {len(ports)} ports, and a project can have {PORTS_PER_ROLE_MAX}"
+        raise DeployFailed(f"{release.name}: {problem}; list fewer, or build the images with a smaller EXPOSE")
 
 
 def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: Sequence[Route]) -> dict[Route, str]:
