@@ -10,7 +10,7 @@ from importlib import import_module
 import pytest
 
 from manor.packaging.sources import SHARE
-from tests.system.releases import FIRST, SECOND, THIRD, require
+from tests.system.releases import FIRST, FOURTH, SECOND, THIRD, require
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -67,9 +67,8 @@ def constructor_problem(released, current):
     }
     names = [name for name, default in fields.items() if name[0] != "_" and "init=False" not in (default or "")]
     required = [name for name in names if is_required(fields[name])]
-    if "kw_only=True" in heading:
-        return call_problem(current, [], required, names)
-    return call_problem(current, names, required)
+    keywords = [name for name in names if "kw_only=True" in f"{heading} {fields[name]}"]
+    return call_problem(current, [name for name in names if name not in keywords], required, keywords)
 
 
 def is_required(default):
@@ -93,7 +92,7 @@ def problems(module, released):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("commit", [FIRST, SECOND, THIRD])
+@pytest.mark.parametrize("commit", [FIRST, SECOND, THIRD, FOURTH])
 def test_released_calls_are_still_accepted(commit):
     checked = [
         (f"{name}:{definition}", problem)

@@ -16,7 +16,7 @@ from manor.shell import shell_script
 from manor.verwalter.scheduler.reports import NodeReport
 from manor.volume_operations.access import VolumeAccess
 from tests.provision.installed_node import installed_node
-from tests.system.releases import FIRST, SECOND, THIRD, require
+from tests.system.releases import FIRST, FOURTH, SECOND, THIRD, require
 
 # A text that a package of the source has, if the release has the feature.
 EVIDENCE = {
@@ -36,7 +36,7 @@ EVIDENCE = {
 }
 
 
-@pytest.mark.parametrize("commit", [FIRST, SECOND, THIRD, "56ac7a2b"])
+@pytest.mark.parametrize("commit", [FIRST, SECOND, THIRD, FOURTH, "56ac7a2b"])
 def test_inferred_features_are_those_of_the_release(tmp_path, commit):
     def grep(path, text):
         command = ["git", "-C", SHARE, "grep", "-hFe", text, commit, "--", f"src/manor/{path}"]

@@ -14,6 +14,7 @@ from manor.packaging.sources import SHARE
 FIRST = "28d913c"
 SECOND = "fd6cf22"
 THIRD = "abaa6b83"
+FOURTH = "a6bd35c7"
 
 _CACHE = Path("/var/cache/manor-tests/releases")
 _CHECK_OUT = """

@@ -82,9 +82,9 @@ class Wiki:
 
 
 @contextlib.contextmanager
-def deployed_by(release, home):
+def deployed_by(release, home, nodes=2):
     checkout = releases.check_out(release)
-    with machines(2) as cluster:
+    with machines(nodes) as cluster:
         wiki = Wiki(cluster, home, checkout)
         wiki.old_manor("setup", *cluster.names)
         wiki.old_manor("deploy")
@@ -92,13 +92,13 @@ def deployed_by(release, home):
         yield wiki
 
 
-def upgrade_without_a_restart(wiki, home):
+def upgrade_without_a_restart(wiki, home, words="one\n"):
     containers = wiki.containers()
     sandboxes = wiki.on_each_node("cat", SANDBOX)
     Computer(wiki.cluster, home).follow("Upgrades")
     assert set(wiki.on_each_node("dpkg-query", "-Wf${Version}", "manor")) == {package_version()}
     wiki.old_manor("deploy")  # a colleague who has not upgraded; nothing has changed
-    assert wiki.fetch_everywhere("http://db/words") == {"one\n"}
+    assert wiki.fetch_everywhere("http://db/words") == {words}
     assert wiki.containers() == containers
     assert wiki.on_each_node("cat", SANDBOX) == sandboxes
 
@@ -134,3 +134,25 @@ def test_a_compose_project_of_the_third_release(tmp_path):
         assert "NoNewPrivs:\t1" in wiki.manor("exec", "db", "cat", "/proc/self/status")
         wiki.manor("deploy")
         assert "NoNewPrivs:\t0" in wiki.manor("exec", "db", "cat", "/proc/self/status")
+
+
+def test_the_directories_of_the_fourth_release_keep_their_volumes(tmp_path):
+    with deployed_by(releases.FOURTH, tmp_path, nodes=1) as wiki:
+
+        def written():
+            return wiki.manor("exec", "db", "cat", "/uploads/new", "/state/new", "/uploads/logo").split()
+
+        (wiki.directory / "uploads").mkdir()
+        (wiki.directory / "uploads/logo").write_text("logo\n")
+        mounts = '"data:/data", "./uploads:/uploads", "./state:/state"'
+        (wiki.directory / "compose.yaml").write_text(COMPOSE.replace('"data:/data"', mounts))
+        wiki.old_manor("deploy")
+        wiki.manor("exec", "db", "sh", "-c", "echo photo > /uploads/new; echo row > /state/new")
+        wait_until("the volume of ./uploads", lambda: "wiki/uploads-" in wiki.manor("volumes"), within_s=120)
+        upgrade_without_a_restart(wiki, tmp_path, words="one\none\n")
+
+        (wiki.directory / ".env").write_text("WORD=two\n")
+        wiki.manor("deploy", "--strict")
+        assert written() == ["photo", "row", "logo"]
+        wiki.manor("rollback", "--strict")
+        assert written() == ["photo", "row", "logo"]
