@@ -3,7 +3,7 @@ import { test } from "node:test"
 import type { Process } from "../src/api/cantal.ts"
 import { commandOf, mayActOn } from "../src/lib/commands.ts"
 import { gridOf, parseRange, rangeParams, SPANS, windowOf } from "../src/lib/time-range.ts"
-import { findIncidents, mostFailing } from "../src/lib/incidents.ts"
+import { findIncidents, mostFailing, unsuspectedFor } from "../src/lib/incidents.ts"
 import { graphGroups, replacementOf } from "../src/lib/cluster.ts"
 import { publicHost, urlOf } from "../src/lib/endpoints.ts"
 import { bytes, count, duration, listed, percent, short, withUnit } from "../src/lib/format.ts"
@@ -60,6 +60,16 @@ test("errors go to the release that served them, not to its fix or its predecess
   const canary = { service: "web", versions: ["v1", "v2"], errors: 200, requests: 800 }
   const background = { ...canary, versions: ["v1"], errors: 1 }
   assert.equal(mostFailing(releases, [canary, background], { from: 0, to: 40 })?.version, "v2")
+})
+
+test("a release is not blamed for errors that begin long after it, unless it was found bad", () => {
+  const release = { version: "v2", result: "current" as const, periods: [{ since: 0 }] }
+  const verdict = { version: "v2", compared_with: "v1", outcome: "passed" as const, since: 0, until: 300_000 }
+  const minute = (number: number) => ({ from: number * 60_000, to: (number + 1) * 60_000 })
+  assert.equal(unsuspectedFor(release, minute(6)), undefined)
+  assert.equal(unsuspectedFor({ ...release, verdict }, minute(6)), 360_000)
+  assert.equal(unsuspectedFor(release, minute(60)), 3_600_000)
+  assert.equal(unsuspectedFor({ ...release, result: "rolled back" }, minute(60)), undefined)
 })
 
 test("a time range survives a link, in any zone", () => {

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict"
 import { test } from "node:test"
 import type { Page } from "playwright-core"
-import { INCIDENT } from "../dev/traffic.ts"
+import { FAILED_RELEASE, INCIDENT } from "../dev/traffic.ts"
 import { accessible, visit } from "./browser.ts"
 
 const PROJECT = { project: true }
@@ -149,6 +149,23 @@ test("failing requests and a crash loop are at the top of a project", async (t) 
   await row(page, "Instances", "crash loop, up at the moment").waitFor()
   await page.getByRole("list", { name: "Problems" }).getByRole("link", { name: "Show logs" }).click()
   await page.getByRole("button", { name: "Access log", pressed: true }).waitFor()
+})
+
+test("a phone shows a failing service above the graphs, and one outcome for a release", async (t) => {
+  const { page, server, world } = await visit(t, null, PROJECT, {}, { viewport: { width: 390, height: 800 } })
+  world.report({ kind: "requests_failing", role: "shop", subject: "web", message: "shop: web fails 50 %" })
+  await page.route("**/v1/projects/shop", async (route) => {
+    const json = await (await route.fetch()).json()
+    const verdict = { ...FAILED_RELEASE.verdict, outcome: "worse" }
+    json.releases = [{ ...FAILED_RELEASE, result: "rolled back", reason: null, verdict }]
+    await route.fulfill({ json })
+  })
+  await page.goto(`${server.url}/project?name=shop`)
+  await row(page, "Services", "web fails 50 %").getByText("failing", { exact: true }).waitFor()
+  await row(page, "Releases", "rolled back").getByText("worse than v2", { exact: true }).waitFor()
+  const top = async (name: string) => (await page.getByRole("heading", { name }).boundingBox())!.y
+  assert.ok((await top("Services")) < (await top("Traffic")))
+  await page.unrouteAll({ behavior: "ignoreErrors" })
 })
 
 test("a restart is not called a rollback, and marks no instance as a new version", async (t) => {

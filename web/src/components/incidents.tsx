@@ -9,6 +9,7 @@ import {
   findIncidents,
   mostFailing,
   total,
+  unsuspectedFor,
   valuesOf,
   type Incident,
   type Served,
@@ -67,6 +68,7 @@ function IncidentRow({ name, releases, incident }: Props & { incident: Incident 
   const { from, to, errors, peak } = incident
   const served = useLive(traffic.served(name, incident))
   const release = served.data && mostFailing(releases, served.data, incident)
+  const ranFor = release && unsuspectedFor(release, incident)
   const now = Math.ceil(Date.now() / MINUTE_MS) * MINUTE_MS
   const zoomed = rangeParams({ from: from - ZOOM_MARGIN_MS, to: Math.min(to + ZOOM_MARGIN_MS, now) })
   return (
@@ -82,7 +84,12 @@ function IncidentRow({ name, releases, incident }: Props & { incident: Incident 
         <LoadError of={served} />
         <ServedList rows={served.data ?? []} />
       </div>
-      {release && <ReleaseSummary release={release} />}
+      {release && !ranFor && <ReleaseSummary release={release} />}
+      {release && ranFor && (
+        <p class="soft">
+          This did not begin with a deployment: {release.version} had run for {duration(ranFor)}.
+        </p>
+      )}
     </li>
   )
 }

@@ -39,13 +39,14 @@ export function Changes({ release: { changes, follows } }: { release: ReleaseInf
   )
 }
 
-export function WatchVerdict({ verdict }: { verdict: Verdict }) {
+export function WatchVerdict({ verdict, result }: { verdict: Verdict; result: ReleaseInfo["result"] }) {
   const { outcome = "watching", compared_with: older, until, reason, kept_because: kept, evidence = [] } = verdict
   const summary = {
     watching: `being compared with ${older}${until ? ` until ${time(until)}` : ""}`,
     passed: `no worse than ${older}`,
-    worse: `worse than ${older}, not rolled back`,
-    "rolled back": `worse than ${older}, rolled back`,
+    worse: `worse than ${older}${result === "current" ? ", not rolled back" : ""}`,
+    "rolled back":
+      result === "rolled back" ? `by hand, while being compared with ${older}` : `worse than ${older}, rolled back`,
     inconclusive: `too little data to compare with ${older}`,
     superseded: `replaced while being compared with ${older}`,
   }[outcome]
@@ -63,7 +64,7 @@ export function WatchVerdict({ verdict }: { verdict: Verdict }) {
       {evidence.length === 0 && <p>Nothing was counted.</p>}
       {kept && (
         <p>
-          Not rolled back, because <Prose text={kept} />.
+          The watch only reported it, because <Prose text={kept} />.
         </p>
       )}
     </details>
@@ -99,8 +100,8 @@ export function Result({ release: { result, reason, kept } }: { release: Release
       {result === "current" ? <strong>{result}</strong> : result}
       {result === "replaced" && !kept && ", no longer kept"}
       {reason && (
-        <span class="breaks">
-          : <Prose text={reason} />
+        <span class="reason small breaks">
+          <Prose text={reason} />
         </span>
       )}
     </span>

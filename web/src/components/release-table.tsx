@@ -52,7 +52,7 @@ export function ReleaseTable({ name, project: { releases, role } }: { name: stri
                   <td class="rare">{origin?.deployer ?? "–"}</td>
                   <td>
                     <Result release={release} />
-                    {release.verdict && <WatchVerdict verdict={release.verdict} />}
+                    {release.verdict && <WatchVerdict verdict={release.verdict} result={release.result} />}
                   </td>
                   <td class="right">{role.update === null && <RollBack name={name} release={release} />}</td>
                 </tr>

@@ -2,12 +2,13 @@
 import { useLive } from "../api/polling.ts"
 import type { ImageSource, JobInfo, Project, ServiceStatus } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
-import { naturally, type Instance } from "../lib/cluster.ts"
+import { naturally, withFailingRequests, type Instance } from "../lib/cluster.ts"
 import { plural, time } from "../lib/format.ts"
 import { link, setParams } from "../lib/router.ts"
 import { LoadError } from "./async.tsx"
 import { ActionButton } from "./dialog.tsx"
 import { InstanceTable } from "./instance-table.tsx"
+import { useProblems } from "./problems.tsx"
 import { Prose } from "./prose.tsx"
 import { LastRun, WhyUnplaced } from "./role-state.tsx"
 
@@ -24,6 +25,7 @@ type Props = { project: Project; instances: Instance[]; open: string | null }
 
 export function ServiceTable({ project, instances, open }: Props) {
   const images = new Map(Object.entries(project.images))
+  const problems = useProblems()
   return (
     <section aria-labelledby="services">
       <h2 id="services">Services</h2>
@@ -47,7 +49,11 @@ export function ServiceTable({ project, instances, open }: Props) {
             const isOpen = status.service === open && status.state !== "job"
             return (
               <tbody key={status.service}>
-                <Row status={status} image={images.get(status.service)} isOpen={isOpen} />
+                <Row
+                  status={withFailingRequests(status, problems)}
+                  image={images.get(status.service)}
+                  isOpen={isOpen}
+                />
                 {isOpen && (
                   <tr>
                     <td class="details" colSpan={COLUMNS}>

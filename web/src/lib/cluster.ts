@@ -1,5 +1,5 @@
 /** Presentation of the server's problems, roles and instances. Nothing here decides what is a problem. */
-import type { InstanceInfo, Kind, Problem, ProjectSummary, RoleInfo } from "../api/types.ts"
+import type { InstanceInfo, Kind, Problem, ProjectSummary, RoleInfo, ServiceStatus } from "../api/types.ts"
 import { plural } from "./format.ts"
 
 export const naturally = new Intl.Collator("en", { numeric: true }).compare
@@ -87,4 +87,13 @@ export function graphGroups(role: RoleInfo, instances: InstanceInfo[]): { name: 
       const sandbox = members[0]!.name.split("/")[0]
       return { name, matcher: `sandbox=${JSON.stringify(sandbox)},process=~${JSON.stringify(processes)}` }
     })
+}
+
+/** Notes the server errors of a service whose instances are ready, as `manor ps` does. */
+export function withFailingRequests(status: ServiceStatus, problems: Problem[]): ServiceStatus {
+  const own = problems.filter(({ role, subject }) => role === status.project && subject === status.service)
+  const problem = own.find((problem) => isKind(problem, "requests_failing"))
+  if (problem === undefined || status.state !== "running") return status
+  const error = problem.message.replace(`${status.project}: `, "")
+  return { ...status, error, state: problem.severity === "critical" ? "failing" : "running" }
 }

@@ -8,6 +8,7 @@ export type Interval = { from: number; to: number }
 export type Incident = Interval & { errors: number; peak: number }
 
 export const ERROR_SHARE_MIN = 0.01
+const SUSPECT_MS = 10 * 60_000 // an update and its watch
 const QUIET_STEPS_MAX = 2 // within one incident
 
 export const total = (values: (number | null)[]): number => values.reduce<number>((sum, value) => sum + (value ?? 0), 0)
@@ -80,4 +81,13 @@ export function mostFailing(releases: ReleaseInfo[], served: Served[], interval:
   const running = runningIn(releases, interval)
   const candidates = running.length > 0 ? running : releases.filter(errorsOf)
   return candidates.toSorted((a, b) => errorsOf(b) - errorsOf(a))[0]
+}
+
+/** How long a release had run when an incident began, if nothing links the two. A dead node causes errors too. */
+export function unsuspectedFor({ result, verdict, periods }: ReleaseInfo, { from, to }: Interval): number | undefined {
+  const since = periods?.findLast((period) => period.since < to)?.since
+  if (since === undefined || result === "failed" || result === "rolled back" || verdict?.outcome === "worse") return
+  const passedAt = verdict?.outcome === "passed" ? (verdict.until ?? 0) : 0
+  const suspectUntil = passedAt > since ? passedAt : since + SUSPECT_MS
+  return from > suspectUntil ? from - since : undefined
 }
