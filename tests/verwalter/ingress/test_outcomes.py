@@ -66,3 +66,31 @@ def test_nor_does_a_label_that_is_late_or_changes_again():
 def test_a_client_that_gave_up_waiting_was_not_served():
     found = OutcomeCounter().count([b"shop/web 499 2.001", b"shop/web 499 0.100"], [b"", b""], {}, 0.0)
     assert found == {("shop/web", "abandoned"): 1, ("shop/web", "ok"): 1}
+
+
+def pages(client, status, numbers):
+    return [f"{client} /page/{number} {status}" for number in numbers]
+
+
+def test_one_visitor_on_pages_that_never_worked_is_one_error():
+    counter = OutcomeCounter()
+    count(counter, ["ann / 200"])
+    found = Counter()
+    for second, request in enumerate(pages("ann", 500, range(60))):
+        found += count(counter, [request, "ann / 200"], "v2", second)
+    assert found == Counter(ok=60, error=1, repeated=59)
+    assert count(counter, ["bob /other 500"], "v2", 60.0) == Counter(error=1)
+    assert count(counter, ["ann /later 500"], "v2", 200.0) == Counter(error=1)
+
+
+def test_each_page_that_has_served_anyone_is_an_error():
+    counter = OutcomeCounter()
+    count(counter, pages("bob", 200, range(12)))
+    assert count(counter, pages("ann", 500, range(12)), "v2", 100.0) == Counter(error=12)
+
+
+def test_a_client_whose_new_pages_worked_until_the_release_counts_every_time():
+    counter = OutcomeCounter()
+    for request in pages("proxy", 200, range(30)):
+        count(counter, [request])
+    assert count(counter, pages("proxy", 500, range(30, 60)), "v2", 1.0) == Counter(error=30)
