@@ -19,6 +19,7 @@ from manor.deployment.one_off import OneOff, deployed_setup, plan_one_off
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import ClusterView
 from manor.provision.clusters import Cluster, ClusterFile
+from manor.verwalter.ingress.routes import declared_routes
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.releases import ReleaseInfo
 from manor.verwalter.scheduler.reports import CommandContainer
@@ -97,6 +98,18 @@ def test_ps_lists_stopped_services_and_who_stopped_them(manor, monkeypatch):
     assert manor("ps --format json") == manor("ps --json")
     monkeypatch.chdir("/")
     assert manor("ps --services") == (0, "shop/db\nshop/web\n")
+
+
+@pytest.mark.parametrize(("severity", "state"), [("critical", "failing"), ("warning", "running")])
+def test_ps_shows_a_ready_service_that_fails_its_requests(manor, severity, state):
+    routes = declared_routes("shop/web", {"domains": ["shop.test:8000"]})
+    manor.responses["/v1/schedule"]["schedule"]["network"] = {"ingress": msgspec.to_builtins(routes)}
+    problem = SimpleNamespace(
+        kind="requests_failing", severity=severity, role="shop", subject="web", message="shop: web fails 50%"
+    )
+    manor.responses["/v1/problems"] = SimpleNamespace(problems=[problem])
+    row = manor(f"ps --status {state}")[1].splitlines()[1]
+    assert row.split()[:3] == ["web", state, "1/1"] and row.endswith("  web fails 50%")
 
 
 def test_ps_lists_jobs_and_one_off_containers(manor):

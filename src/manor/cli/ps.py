@@ -8,8 +8,9 @@ from typing import Final, get_args
 from manor.cli.local import add_local_option, local_run, local_services, print_services
 from manor.cli.runner import Command, Context, Parser
 from manor.deployment.services import ClusterView, ServiceStatus, pick_services
+from manor.http.client import ClientError
 from manor.verwalter.ctl.tables import ago, span_ms
-from manor.verwalter.models import InstanceInfo, JobInfo
+from manor.verwalter.models import InstanceInfo, JobInfo, Kind, Problems
 from manor.verwalter.projects.runs import RunInfo
 from manor.verwalter.projects.services import ServiceState
 
@@ -42,6 +43,7 @@ def _run(context: Context) -> None:
     if len(projects) != 1:
         projects = [name for name in view.projects if not projects or name in projects]
     services = [one for name in projects for one in pick_services(_services(view, name), options.names, name)]
+    _add_failing_requests(context, services)
     shows_runs = not states or "running" in states
     runs = [(service, run) for service in services for run in service.runs or () if shows_runs]
     services = [service for service in services if not states or service.state in states]
@@ -79,6 +81,23 @@ def _services(view: ClusterView, project: str) -> dict[str, ServiceStatus]:
         own = [run for run in runs if run.service == name]
         services[name] = ServiceStatus(project=project, service=name, state="job", job=JobInfo(running=True), runs=own)
     return services
+
+
+def _add_failing_requests(context: Context, services: list[ServiceStatus]) -> None:
+    """Note the server errors of services whose instances are ready. If they are critical, the service is failing."""
+    running = {(service.project, service.service): service for service in services if service.state == "running"}
+    if not any(service.published for service in running.values()):  # only the ingress counts requests
+        return
+    try:
+        problems = context.agent.get("/v1/problems", Problems).problems
+    except ClientError:  # an older node lacks the route
+        return
+    for problem in problems:
+        service = running.get((problem.role, problem.subject))
+        if service is not None and problem.kind == Kind.REQUESTS_FAILING:
+            service.error = problem.message.removeprefix(f"{service.project}: ")
+            if problem.severity == "critical":
+                service.state = "failing"
 
 
 def _run_cells(run: RunInfo) -> tuple[str, ...]:

@@ -60,7 +60,7 @@ def _describe_verdict(verdict: Verdict) -> Iterator[str]:
     yield f"{verdict.version} compared with {verdict.compared_with}: {verdict.outcome}{until}{reason}"
     yield from (f"  {evidence}" for evidence in verdict.evidence)
     if verdict.kept_because:
-        yield f"  not rolled back, because {verdict.kept_because}"
+        yield f"  the watch only reported it, because {verdict.kept_because}"
 
 
 def _fetch(context: Context) -> list[ReleaseInfo]:

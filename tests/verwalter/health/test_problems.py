@@ -346,3 +346,20 @@ def test_a_failed_job_is_no_problem_once_it_is_removed():
     assert world.look() == ["job_failed"]
     del world.site["jobs"]
     assert world.look() == []
+
+
+def test_the_advice_for_failing_requests_names_the_changed_service_and_knows_of_a_rollback():
+    world = World()
+    world.site["info"] = {"project": {"name": "site", "kind": "compose"}}
+    world.serve(error=100)
+    world.judge()
+    world.state["site"]["watch"]["changed_behind"] = {"web": ["api"]}
+
+    def problem():
+        kinds = world.look()
+        return world.problems[kinds.index("requests_failing")]
+
+    assert problem().command == "manor logs -p site api web"
+    assert problem().remedy.startswith("Read the output of api, ")
+    world.site |= {"version": "v1", "failed_versions": {"v2": {"manual": True}}}
+    assert problem().remedy.startswith("v2 was rolled back. If the errors continue")

@@ -1,12 +1,14 @@
 """A release is judged by its traffic and its crashes, during its update and afterwards."""
 
 import copy
+from types import SimpleNamespace
 
 import pytest
 
 from manor.verwalter.health.role_checks import check_roles
 from manor.verwalter.health.snapshot import Snapshot
 from manor.verwalter.health.traffic_checks import check_traffic
+from manor.verwalter.ingress.publisher import version_label
 from manor.verwalter.models import Status
 from manor.verwalter.scheduler.verdict import Counts, Evidence, has_more_repeats, judge_crashes, judge_errors
 from manor.verwalter.views import describe_roles
@@ -388,3 +390,20 @@ def test_failures_that_are_neither_errors_nor_crashes_do_not_pass(edit, reason):
     shop.edit = edit
     assert (shop.run(80), shop.verdict.outcome, shop.verdict.hangs) == ("v2", "inconclusive", edit is hang)
     assert reason in shop.verdict.reason
+
+
+def test_errors_of_an_unchanged_service_belong_to_the_change_behind_it():
+    shop = WatchedProject()
+
+    def label(*entries):
+        backends = dict.fromkeys(shop.play.machines, SimpleNamespace(entries=entries))
+        return version_label(shop.play.schedule, "shop", SimpleNamespace(backends=backends))
+
+    shop.deploy("v2", "db")
+    assert [label("web-a"), label(), label("db-a")] == ["v1,v2", "v1,v2", "v1"]
+    assert shop.run(30) == label("web-a") == "v2"
+    shop.failing["web"] = 0.5
+    assert shop.run(60) == "v1"
+    failure = shop.state.failed["v2"]
+    assert failure.reason.startswith("web failed ") and failure.reason.endswith(" after a change to db")
+    assert failure.entries == ["db-b", "web-a"]

@@ -9,6 +9,7 @@ from typing import Final
 from manor.verwalter.health.role_checks import logs_command
 from manor.verwalter.health.snapshot import Snapshot
 from manor.verwalter.models import Kind, Problem, RoleInfo
+from manor.verwalter.schedule import found_at
 
 _FAILURES_MIN: Final = 10
 _SHARE_WARNING: Final = 0.05
@@ -55,15 +56,30 @@ def _failing_requests(snapshot: Snapshot) -> Iterator[Problem]:
         is_scheduled = any((instance.role, instance.daemon) == (name, daemon) for instance in snapshot.instances)
         if not is_scheduled or daemon in snapshot.roles[name].maintenance_services:
             continue
+        behind = _changed_behind(snapshot, name, daemon)
         yield snapshot.problem(
             Kind.REQUESTS_FAILING,
             "critical" if share >= _SHARE_CRITICAL and (both["error"] >= _FAILURES_MIN or share == 1) else "warning",
             f"{daemon} fails {share:.0%} of its requests with a server error",
             role=name,
             subject=daemon,
-            remedy="Read its output. If a release caused this, roll back.",
-            command=logs_command(snapshot, name, daemon),
+            remedy=_advise(snapshot.roles[name], behind),
+            command=logs_command(snapshot, name, *behind, daemon),
         )
+
+
+def _changed_behind(snapshot: Snapshot, name: str, daemon: str) -> list[str]:
+    """Return the dependencies of an unchanged daemon that the last watched release changed."""
+    changed = found_at(snapshot.schedule, "state", name, "watch", "changed_behind", daemon)
+    return changed if isinstance(changed, list) else []
+
+
+def _advise(role: RoleInfo, behind: list[str]) -> str:
+    output = f"the output of {', '.join(behind)}, which changed last" if behind else "its output"
+    if role.verdict is not None and role.verdict.version in role.failed_versions:
+        progress = "was" if role.update is None else "is being"
+        return f"{role.verdict.version} {progress} rolled back. If the errors continue, read {output}."
+    return f"Read {output}. If a release caused this, roll back."
 
 
 def _outcomes(snapshot: Snapshot, query: str) -> defaultdict[tuple[str, str], Counter[str]]:

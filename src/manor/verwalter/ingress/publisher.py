@@ -39,7 +39,15 @@ class CertificateSource(Protocol):
 
 
 def version_label(schedule: Mapping[str, Any], role: str, service: lithos.Service) -> str:
-    """The version behind a virtual IP; `v1,v2` while there are two, since nginx cannot see which one responds."""
+    """The version behind a virtual IP; `v1,v2` while there are two, since nginx cannot see which one responds.
+
+    During an update, a service that is unchanged or has no instance gets both too: either may cause its errors.
+    """
+    slots = found_at(schedule, "state", role, "slots")
+    if found_at(schedule, "state", role, "update") and isinstance(slots, dict):
+        entries = {entry for backend in service.backends.values() for entry in backend.entries}
+        if all(_is_in_slot(entry, name, slot) for entry in entries for name, slot in slots.items()):
+            return ",".join(sorted({str(found_at(slot, "version")) for slot in slots.values()}))
     versions = {
         found_at(schedule, "nodes", host, "roles", role, "daemons", entry, "version")
         for host, backend in service.backends.items()
@@ -47,6 +55,12 @@ def version_label(schedule: Mapping[str, Any], role: str, service: lithos.Servic
     }
     label = ",".join(sorted(map(str, versions - {None})))
     return label or str(found_at(schedule, "roles", role, "version") or "")
+
+
+def _is_in_slot(entry: str, name: str, slot: object) -> bool:
+    """Whether a lithos entry, such as `web-a` or `web-a-0`, runs for this slot of the scheduler's state."""
+    daemon, _, suffix = entry.rstrip("0123456789").rstrip("-").rpartition("-")
+    return suffix == (found_at(slot, "suffixes", daemon) or name)
 
 
 def _read_proxies() -> TrustedProxies:

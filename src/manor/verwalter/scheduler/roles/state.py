@@ -136,6 +136,7 @@ class Watch(_State, kw_only=True):
     crashes_ts: int | None = None  # likewise
     settle_ms: int = 0  # how long after the present interruption counting resumes
     excused: list[str] = []  # daemons whose crashes do not count, because a changed dependency was down
+    changed_behind: dict[str, list[str]] = {}  # unchanged daemon -> the changed ones that it depends on
     suspected_ts: int | None = None
     noted_ts: int = 0  # when the verdict's evidence last changed
     doubt: str | None = None  # why it cannot pass any more

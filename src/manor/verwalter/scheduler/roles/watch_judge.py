@@ -36,6 +36,7 @@ def judge_release(this: RoleRound, roles: Iterable[RoleRound], died: Mapping[str
     watch = this.state.watch
     if watch is None or watch.verdict.outcome != "watching":
         return
+    watch.changed_behind = _changed_behind(this, watch)
     if watch.baseline.counts is None:
         watch_queries.measure_baseline(this, watch.baseline)
     reachable = watch_pauses.reachable_roles(this, roles)
@@ -84,6 +85,15 @@ def conclude(
         watch.baseline.counts = {}
         this.state.previous_watch = None
     this.say(f"verdict on {watch.verdict.version}: {outcome}{f'; {reason}' if reason else ''}")
+
+
+def _changed_behind(this: RoleRound, watch: Watch) -> dict[str, list[str]]:
+    changed = set(watch.changed)
+    return {
+        daemon: sorted(changed.intersection(this.role.with_dependencies([daemon])))
+        for daemon in watch_pauses.affected_daemons(this, watch.changed)
+        if daemon not in changed
+    }
 
 
 def _shown(evidence: Sequence[Evidence]) -> list[Evidence]:
@@ -159,10 +169,14 @@ def _react(this: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[
     is_own = finding.service in (None, *watch_pauses.affected_daemons(this, watch.fallback.changed))
     fallback = watch.fallback if is_own or watch.earlier is None else watch.earlier
     obstacle = _obstacle(this, watch, fallback)
+    behind = watch.changed_behind.get(finding.service or "", [])
+    if behind:
+        finding = finding._replace(reason=f"{finding.reason} after a change to {', '.join(behind)}")
     watch.verdict = replace(watch.verdict, service=finding.service, fallback=fallback.version, kept_because=obstacle)
     conclude(this, watch, "worse" if obstacle else "rolled back", finding.reason, evidence)
     update = this.state.update
-    entries = [this.entry(finding.service, watch_queries.watched_slot(this, watch))] if finding.service else []
+    slot = watch_queries.watched_slot(this, watch)
+    entries = [this.entry(daemon, slot) for daemon in (*behind, finding.service) if daemon]
     if obstacle is None and update is None:
         rollback.roll_back_to(this, fallback.version, Failure(ts=this.now, reason=finding.reason, entries=entries))
     elif obstacle is None:
@@ -212,7 +226,7 @@ def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
     if this.now - (watch.requests_ts or this.now) < watch.settings.seconds * 1000 * _COUNTED_SHARE_MIN:
         doubt = doubt or "it was interrupted until shortly before the end"
     if repeating := next(filter(rule.has_more_repeats, evidence or ()), None):
-        doubt = doubt or f"{repeating.service} also failed {repeating.new.repeats} repeats of a client's failing URL"
+        doubt = doubt or f"{repeating.service} also failed {repeating.new.repeats} repeats of a client's failing URLs"
     if doubtful := next(filter(rule.is_doubtful, evidence or ()), None):
         doubt = f"too little evidence against {doubtful.service}"
     if looping := next(_new_restart_loops(this, watch), None):
