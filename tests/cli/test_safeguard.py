@@ -61,7 +61,7 @@ class Cluster:
         self.said.append(text)
 
     def check(self, directory, *, volume="data", name="shop", is_named=False, reaction=OnHazard.WARN):
-        text = f"services: {{db: {{image: db, volumes: ['{volume}:/data']}}}}\nvolumes: {{{volume}: }}"
+        text = f"services: {{db: {{image: db, volumes: ['{volume}:/data']}}}}\nvolumes: {{data: }}"
         (directory / "compose.yaml").write_text(text)
         project = load_project(directory, {}, Selection(name=name), Diagnostics())
         self.said, self.safeguard = [], Safeguard(self, directory, reaction, self)
@@ -151,6 +151,13 @@ def test_a_renamed_project(acme, tmp_path):
     assert "already runs as `shop`" in cluster.check(acme, name="store")
     assert cluster.check(acme, name="staging", is_named=True) == ""
     assert cluster.check(repository(tmp_path / "blog", None), name="blog") == ""
+
+
+def test_a_renamed_project_whose_only_volume_is_a_written_directory(acme):
+    (acme / "uploads").mkdir()
+    (acme / "uploads/logo.png").write_text("logo")
+    cluster = Cluster(acme, volumes=["uploads-9ba88c"])
+    assert "already runs as `shop`" in cluster.check(acme, volume="./uploads", name="store")
 
 
 def test_only_a_yes_continues(acme, monkeypatch):

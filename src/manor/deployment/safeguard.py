@@ -91,9 +91,8 @@ class Safeguard:
     def check_project(self, project: NativeProject, *, is_named: bool) -> None:
         """Check a Compose project before the build. `is_named`: on the command line, as for a second environment."""
         name = project.name
-        volumes = {volume for volume, options in project.volumes.items() if "ship" not in options}
-        found = list(self._source_hazards(name, has_volumes=bool(volumes)))
-        self._confirm(found if is_named else [*found, *self._rename_hazards(name, volumes)])
+        found = list(self._source_hazards(name, has_volumes=bool(project.volumes)))
+        self._confirm(found if is_named else [*found, *self._rename_hazards(name, project.volumes)])
 
     def check_releases(self, releases: Iterable[Release]) -> None:
         """Check that the nodes know the releases' options, and record each one's origin."""
