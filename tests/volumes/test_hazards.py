@@ -83,12 +83,11 @@ def test_a_rollback_expects_its_volumes_to_exist():
     assert found(release(web=""), release(web="", db="a:/d"), is_rollback=True) == []
 
 
-def test_the_message_says_how_to_copy_the_data():
+def test_the_message_says_how_to_keep_the_data():
     [hazard] = find_hazards("shop", release(db="a:/d"), release(db="new:/d"), {"a"})
     assert hazard.message == (
         "`db` would start on the empty volume `new` at /d instead of the volume `a`, which has its current data; "
-        "keep the old name, or deploy and then copy the data: `manor volumes save shop/a data.tar.gz --archive`, "
-        "`manor volumes load shop/new data.tar.gz`"
+        "to keep the data, mount `a:/d`, and list `a` in the top-level `volumes`"
     )
 
 

@@ -135,8 +135,7 @@ class _Change:
             names = ", ".join(f"`{name}`" for name in gained)
             for volume in dropped:
                 consequence = f"`{successor}` would start on {names}, without the data in the volume `{volume}`"
-                remedy = "keep the old name, or copy the data with `manor volumes save` and `manor volumes load`"
-                yield self._hazard(kind, service, volume, consequence, remedy)
+                yield self._hazard(kind, service, volume, consequence, _mount_by_name(volume))
 
     def _unmounted(self, service: str, successor: str | None) -> Iterator[VolumeHazard]:
         old = self.before[service]
@@ -161,7 +160,7 @@ class _Change:
                     service=service,
                     volume=volume,
                     consequence=f"the volume `{volume}` no longer exists, so `{service}` would start on an empty one",
-                    remedy=f"restore its backup, or fill it with `manor volumes load {self.project}/{volume} FILE`",
+                    remedy=f"first run `manor backup restore {self.project}/{volume}`",
                 )
 
     def _replaced(
@@ -177,17 +176,18 @@ class _Change:
             return self._hazard(HazardKind.DIFFERENT, service, volume, consequence, remedy)
         state = "new" if replacement in self.after[successor].shipped else "empty"
         consequence = f"`{successor}` would start on the {state} volume `{replacement}`{instead}"
-        remedy = "keep the old mount, or copy the files out and in with `manor cp`"
-        if len(old.parts) == len(new.parts) == 1:
-            save = f"manor volumes save {self.project}/{volume} data.tar.gz --archive"
-            load = f"manor volumes load {self.project}/{replacement} data.tar.gz"
-            remedy = f"keep the old name, or deploy and then copy the data: `{save}`, `{load}`"
+        remedy = _mount_by_name(volume, path) if len(old.parts) == 1 else "keep the old mount"
         return self._hazard(HazardKind.EMPTY, service, volume, consequence, remedy)
 
     def _hazard(self, kind: HazardKind, service: str, volume: str, consequence: str, remedy: str) -> VolumeHazard:
         if self.is_rollback:
             remedy = "to keep using the data, deploy the earlier code with the current mounts"
         return VolumeHazard(kind=kind, service=service, volume=volume, consequence=consequence, remedy=remedy)
+
+
+def _mount_by_name(volume: str, path: str | None = None) -> str:
+    """Return a remedy that keeps the volume. A copy after the deployment would drop what was written until then."""
+    return f"to keep the data, mount `{volume}:{path or 'PATH'}`, and list `{volume}` in the top-level `volumes`"
 
 
 def _describe(source: PurePosixPath) -> str:
