@@ -4,10 +4,12 @@ import contextlib
 import shutil
 import sqlite3
 import tarfile
+import tempfile
+from pathlib import Path
 
 import pytest
 
-from manor.backup import restore, stored
+from manor.backup import restore, stored, take
 from manor.backup.content_check import check_upload, require_used
 from manor.backup.model import BackupFailed
 from manor.config.errors import ManorError
@@ -16,9 +18,10 @@ from manor.volume_operations.usage import check_mounted
 from manor.volumes.disk.volume import Volume
 from manor.volumes.operation import Step
 from tests.backup.test_dumps import POSTGRES, PSQL, Database
-from tests.backup.test_methods import node  # noqa: F401
+from tests.backup.test_methods import config, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY, make_node
 from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 from tests.verwalter.scheduler.simulated_cluster import settle, simulate, site
 
 
@@ -89,6 +92,38 @@ def test_postgres_must_find_its_files(machine, node, request):  # noqa: F811
     with pytest.raises(BackupFailed, match="has no database files"):
         upload(target, "dump.sql")
     assert upload(target, "pg/global/pg_control") == ""
+
+
+def test_emptying_a_database_needs_consent(tmp_path):
+    target = make_node(tmp_path).target(KEY)
+    create(target.path / "app.db")
+    with Volume(target.path).staging("load"):
+        pass
+    assert check_upload(target) == "the database belongs at 'app.db', but the new content has no database files"
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "read", "ignored"), [("yes", "appendonly.aof", "dump.rdb"), ("no", "dump.rdb", "appendonly.aof")]
+)
+def test_redis_must_read_the_kind_of_file_that_has_the_data(machine, node, mode, read, ignored):  # noqa: F811
+    unpacked_packages()
+    with tempfile.TemporaryDirectory(dir=CACHE) as images:
+        text = config(f"exec redis-server --appendonly {mode}", "redis-cli ping | grep PONG")
+        make_image(Path(images, "v1"), {"config/app.yaml": text})
+        (machine.images / "shop").symlink_to(images)
+        start_service(machine)
+        target = node.target(KEY)
+
+        own_backup = take.back_up(node, KEY)
+        restore.stage(node, own_backup, KEY, "transfer")
+        assert upload(target, read) == ""
+        assert "none of its files" in upload(target, "notes.txt")
+        with pytest.raises(BackupFailed, match="deploy with `--appendonly"):
+            upload(target, ignored)
+        with pytest.raises(BackupFailed, match="has its files in '_data'"):
+            upload(target, f"_data/{read}")
 
 
 def test_a_deployed_project_must_mount_what_it_is_given():

@@ -27,7 +27,7 @@ def test_after_a_move_and_a_load(monkeypatch, was_saved, is_enabled, warning):
     pin = begin_generation(pin, Event.FILLED, "b", 4000)
     volume = production.VolumeInfo(KEY, pin.host, off_site=pin.off_site)
     inventory = SimpleNamespace(volumes={KEY: volume}, live_nodes={"b"})
-    monkeypatch.setattr(backups.Transfer, "schedule", lambda _: {})
+    monkeypatch.setattr(backups.VolumeAccess, "schedule", lambda _: {})
     monkeypatch.setattr(backups.BackupNodes, "inventory", lambda _: inventory)
     monkeypatch.setattr(backups.BackupNodes, "call", lambda *_: Response(id="c" if is_enabled else ""))
     hosts = [SimpleNamespace(login="b")]

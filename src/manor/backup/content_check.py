@@ -12,10 +12,12 @@ from pathlib import Path
 
 import msgspec
 
+from manor.backup import redis
 from manor.backup.databases import find_servers
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Target
 from manor.backup.paused_copy import find_sqlite_files
+from manor.backup.redis_stores import Store, find_stores, require_read
 from manor.backup.split_databases import running_servers
 from manor.kernel.files import remove_tree, write_whole
 from manor.volumes.disk.volume import Volume
@@ -24,6 +26,7 @@ from manor.volumes.disk.volume import Volume
 class _Staged(msgspec.Struct, frozen=True, kw_only=True):
     inode: int  # of its top directory, which the swap keeps
     databases: list[bytes]  # a file's name may be no text
+    redis_stores: list[Store] = []
 
 
 def check_staged(target: Target) -> set[str]:
@@ -37,15 +40,24 @@ def check_staged(target: Target) -> set[str]:
     if not os.listdir(staged):  # there is nothing that could go unused
         return set()
     databases = _find_databases(staged)
-    served = _served_directories(target)
-    if served and served.isdisjoint(databases):
+    stores = find_stores(staged)
+    try:
+        _require_served_directory(target, databases)
+        require_read(target, stores)
+    except BackupFailed:
         (_staging(target) / "complete").unlink(missing_ok=True)
         remove_tree(staged)
-        remedy = "use a copy with that layout, or first deploy the data directory that this one needs"
-        raise BackupFailed("method", f"{_describe_mismatch(served, databases)}; {remedy}")
-    facts = _Staged(inode=staged.stat().st_ino, databases=sorted(map(os.fsencode, databases)))
+        raise
+    facts = _Staged(inode=staged.stat().st_ino, databases=sorted(map(os.fsencode, databases)), redis_stores=stores)
     write_whole(record, msgspec.json.encode(facts))
     return databases
+
+
+def _require_served_directory(target: Target, databases: Collection[str]) -> None:
+    served = _served_directories(target)
+    if served and served.isdisjoint(databases):
+        remedy = "use a copy with that layout, or first deploy the data directory that this one needs"
+        raise BackupFailed("method", f"{_describe_mismatch(served, databases)}; {remedy}")
 
 
 def check_upload(target: Target) -> str:
@@ -55,11 +67,13 @@ def check_upload(target: Target) -> str:
     """
     databases = check_staged(target)
     staged = _staging(target) / "data"
-    if not target.path.exists() or not os.listdir(staged):
+    if not target.path.exists():
         return ""
     present_databases = _find_databases(target.path)
     if present_databases and present_databases.isdisjoint(databases):
         return _describe_mismatch(present_databases, databases)
+    if not find_stores(staged) and redis.find_server(target) is not None:
+        return "Redis runs on the volume, but the new content has none of its files"
     present = set(os.listdir(target.path))
     if present and present.isdisjoint(os.listdir(staged)):
         for directory, subdirectories, files in os.walk(staged):
@@ -77,15 +91,15 @@ def require_used(target: Target) -> None:
         return
     if staged.inode != target.path.stat().st_ino:
         return
+    require_read(target, staged.redis_stores)
     loaded = set(map(os.fsdecode, staged.databases))
     created = _served_directories(target) - loaded
     if loaded:  # an application may add SQLite files of its own
         added = set(find_sqlite_files(target.path)) - loaded
         created |= {path for path in added if any(_differ_in_depth(path, other) for other in loaded)}
     if created:
-        raise BackupFailed(
-            "method", f"the service has created an empty database: {_describe_mismatch(created, loaded)}"
-        )
+        cause = f"the service has created an empty database: {_describe_mismatch(created, loaded)}"
+        raise BackupFailed("method", f"{cause}; deploy the path that the data has, or load it at the right depth")
 
 
 def _staging(target: Target) -> Path:

@@ -15,6 +15,7 @@ from manor.backup.data_checks import check_server, check_sqlite_files
 from manor.backup.databases import find_servers
 from manor.backup.model import Snapshot, Target
 from manor.backup.node import Node, now_ms
+from manor.backup.redis_stores import find_stores, require_read
 from manor.backup.restore import fetch
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
@@ -79,6 +80,7 @@ def _restore_and_start(node: Node, target: Target, snapshot: Snapshot, directory
     if fetched.dump is not None:
         dumps.feed(target, fetched)
     volume = fetched.data.rename(scratch / "restored" / target.name)
+    require_read(target, find_stores(volume))
     results = [f"restored {snapshot.id[:8]}", *check_sqlite_files(volume)]
     results += _start_service(target, snapshot, scratch, directory / "drill.log")
     if (damage := check_repository(node, key)) is not None:

@@ -44,8 +44,7 @@ def require_used(access: VolumeAccess, steps: Sequence[Step]) -> None:
             with contextlib.suppress(NodeTooOld):
                 BackupNodes(access).call(volume.node, Request(operation="check-used", volume=step.volume))
         except BackupFailed as error:
-            remedy = "deploy the path that the data has, or load it at the right depth"
-            raise ManorError(f"the data is in {step.volume}, but is not used: {error}; {remedy}") from error
+            raise ManorError(f"the data is in {step.volume}, but is not used: {error}") from error
 
 
 def check_mounted(filled: Sequence[Step], schedule: ScheduleData, volumes: Mapping[str, VolumeInfo]) -> list[str]:
