@@ -103,10 +103,10 @@ test-chaos:
 	@scripts/setup demo test chaos
 	MANOR_CHAOS=1 .venv/bin/python -m pytest -v --timeout 1200 tests/chaos tests/sequences $(ARGS)
 
-# Random operator commands on real nodes: SEED=, COMMANDS=, or REPLAY=FILE. See docs/internals/sequences.md.
+# Random operator commands on real nodes: SEED=, COMMANDS=, MIX=data, or REPLAY=FILE. See docs/internals/sequences.md.
 sequences:
 	@scripts/setup demo test
-	.venv/bin/python -m tests.sequences $(SEED:%=--seed %) $(COMMANDS:%=--commands %) $(REPLAY:%=--replay %) $(ARGS)
+	.venv/bin/python -m tests.sequences $(SEED:%=--seed %) $(MIX:%=--mix %) $(COMMANDS:%=--commands %) $(REPLAY:%=--replay %) $(ARGS)
 
 # What containers observe, and what a Dockerfile builds, under a real Docker engine; see docs/internals/docker-reference.md
 record-docker:

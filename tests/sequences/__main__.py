@@ -12,6 +12,7 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.demo.main import CACHE, exclusive_lock
+from tests.demo.snapshot import installed_tree
 from tests.sequences import plan
 from tests.sequences.model import Step, Violation
 from tests.sequences.run import Run
@@ -25,11 +26,15 @@ def main():
     add = parser.add_argument
     add("--seed", type=int, default=random.randrange(1_000_000), help="default: a random one")
     add("--commands", type=int, default=100, help="not counting failures of nodes (default: %(default)s)")
+    add("--mix", choices=plan.MIXES, default="all", help="`data` has only projects, volumes and backups, on two nodes")
     add("--replay", type=Path, metavar="FILE", help="play the steps of a saved list instead")
     add("--keep", action="store_true", help="leave the nodes running until the next run")
+    add("--resume", action="store_true", help="go on after a run with --keep, without the project of its last step")
     options = parser.parse_args()
     if os.geteuid() != 0:
         parser.error("the nodes need root")
+    if options.resume and not (DIRECTORY / "last/run.pickle").exists():
+        parser.error("there is no run to resume; start one with --keep")
     try:
         replayed = options.replay and msgspec.yaml.decode(options.replay.read_bytes(), type=list[Step])
     except (OSError, msgspec.MsgspecError) as error:
@@ -37,9 +42,13 @@ def main():
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     saved = DIRECTORY / ("replayed.yaml" if options.replay else f"seed-{options.seed}.yaml")
-    with exclusive_lock(DIRECTORY), open_testbed(DIRECTORY / "last", keep=options.keep) as bed:
+    base = installed_tree if options.mix == "data" else None
+    testbed = open_testbed(DIRECTORY / "last", keep=options.keep, resume=options.resume, base=base)
+    with exclusive_lock(DIRECTORY), testbed as bed:
         run = Run(bed)
         try:
+            if options.resume:
+                run.resume()
             play(run, replay(run, replayed) if options.replay else generate(run, options), saved)
         except Violation as violation:
             bed.save_journals(run.model.running)
@@ -48,6 +57,8 @@ def main():
         except KeyboardInterrupt:
             return 130
         finally:
+            if options.keep:
+                run.save()
             for counts in (run.played, run.totals):
                 print(", ".join(f"{number} {name}" for name, number in sorted(counts.items())))
             print(f"{count_commands(run)} commands held the invariants; to repeat: make sequences REPLAY={saved}")
@@ -59,9 +70,11 @@ def count_commands(run):
 
 
 def generate(run, options):
-    rng = random.Random(options.seed)
+    rng = random.Random(options.seed + len(run.steps))
+    if options.mix == "data" and not run.model.members:
+        yield Step("create", "ann", "node2")
     while count_commands(run) < options.commands:
-        yield plan.choose_step(run, rng)
+        yield plan.choose_step(run, rng, plan.MIXES[options.mix])
 
 
 def replay(run, steps):
@@ -73,11 +86,10 @@ def replay(run, steps):
 
 
 def play(run, steps, saved):
-    played = []
     for step in steps:
-        played.append(step)
-        saved.write_bytes(msgspec.yaml.encode(played))
-        print(f"{time.strftime('%X')} {len(played):3} {describe(step)}", flush=True)
+        run.steps.append(step)
+        saved.write_bytes(msgspec.yaml.encode(run.steps))
+        print(f"{time.strftime('%X')} {len(run.steps):3} {describe(step)}", flush=True)
         run.play(step, plan.action_of(step))
 
 

@@ -1,8 +1,10 @@
 """Steps that concern computers, tokens and keys. `plan.py` says when each is possible."""
 
 import shutil
+from dataclasses import replace
 
 from tests.sequences.model import CI, token_name
+from tests.sequences.project_steps import deploy_words
 
 LOGIN_REFUSED = 5
 
@@ -60,8 +62,8 @@ def list_tokens(run, step):
 
 def use_revoked(run, step):
     project = run.model.projects[step.subject]
-    run.bed.write_compose(project.name, project.volume, run.next_number())
-    run.once("deploy", *(["--cluster", f"root@{step.node}"] if step.who == CI else []), statuses=(1, LOGIN_REFUSED))
+    release = replace(project.release, version=run.next_number())
+    run.once(*deploy_words(run, project, release), statuses=(1, LOGIN_REFUSED))
 
 
 def rotate(run, step):

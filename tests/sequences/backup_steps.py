@@ -6,16 +6,11 @@ import shutil
 
 from manor.demo.wait import wait_until
 from tests.backup.test_cluster import sftp_repository
-from tests.sequences.model import STORE, Invariant, Violation
+from tests.sequences.model import STORE, Invariant, Violation, project_name
 from tests.sequences.run import COMMAND_WITHIN_S, SETTLE_WITHIN_S
 from tests.sequences.testbed import VOLUMES
 
-POLICY = ("--schedule", "every 3m", "--keep", "last=1", "--drill-schedule", "never")
-NOTES = """\
-name: notes
-services:
-  app: { build: ., command: [sleep, "9999"], init: true, volumes: [./notes:/notes] }
-"""
+POLICY = ("--schedule", "every 5m", "--keep", "last=1", "--drill-schedule", "never")
 
 
 def enable(run, step):
@@ -33,13 +28,18 @@ def _remove_abandoned_locks(run):
     run.bed.cluster.run(STORE, "find", "/home/store/backups/locks", "-type", "f", "-mmin", "+0.5", "-delete")
 
 
-def back_up(run, step):
+def back_up_volumes(run, keys):
     _remove_abandoned_locks(run)
-    volume = run.model.volumes[step.subject]
-    rows = set(volume.rows)
-    with run.writing():
-        run.once("backup", "now", step.subject)
-    volume.saved_rows, volume.earlier_contents = rows, []
+    for key in keys:
+        volume = run.model.volumes[key]
+        rows = set(volume.rows)
+        with run.writing():
+            run.once("backup", "now", key)
+        volume.saved_rows, volume.earlier_contents = rows, []
+
+
+def back_up(run, step):
+    back_up_volumes(run, [step.subject])
     list_backups(run, step)
 
 
@@ -55,35 +55,40 @@ def second_cluster(run, step):
     """Another cluster deploys a project of the same name, and backs up its empty volume to the same repository."""
     bed, project = run.bed, run.model.projects[step.subject]
     _remove_abandoned_locks(run)
-    bed.write_compose(project.name, project.volume, project.version)
+    deploy = ("deploy", "-f", str(bed.checkout(project.name).write_compose(project.name, project.release)))
     setup = ("setup", "--package", str(bed.package), STORE)
-    for words in (setup, ("backup", "enable", *run.model.repository, *POLICY), ("deploy",), ("backup", "now")):
+    for words in (setup, ("backup", "enable", *run.model.repository, *POLICY), deploy, ("backup", "now")):
         done = bed.manor("second", words, kill_after_s=COMMAND_WITHIN_S, variables={})
         run.require(done.returncode == 0, done.stdout)
     run.model.has_second_cluster = True
 
 
 def restore(run, step):
-    """If it refuses to choose, the operator names the present volume of this cluster."""
+    """If it refuses to choose, or may prefer a lost cluster's data, the operator names the present volume."""
     key, volume = step.subject, run.model.volumes[step.subject]
     words = ["backup", "restore", key, *(["--node", step.node] if step.node else [])]
     plan = run.once(*words, "--dry-run", statuses=(0, 1)).stdout
-    if "--from-cluster" in plan or "--at now" in plan:
+    if run.model.lost_clusters or "--from-cluster" in plan or "--at now" in plan:
         words += ["--from-cluster", "this", "--at", "now"]
     run.manor(*words)
     home = step.node or volume.home
     rows = run.bed.stored_rows(home, key)
     if not volume.may_be_newest_backup(rows):
-        raise Violation((Invariant.FRESHNESS, f"{key} was restored with the rows {sorted(rows)}"))
+        raise Violation(
+            (Invariant.FRESHNESS, f"{key} was restored with {len(rows)} rows, up to {max(rows, default=None)}")
+        )
     volume.replace_content(home, rows)
-    run.may_stop |= run.model.database_of(key)
+    run.note_restarted(key)
+
+
+def list_volumes(run):
+    done = run.once("volumes", "--json", statuses=(0, 1))
+    return next((json.loads(line) for line in done.stdout.splitlines() if line.startswith("[")), [])
 
 
 def _wait_until_lost(run, key):
     def is_lost():
-        done = run.once("volumes", "--json", statuses=(0, 1))
-        listed = next((json.loads(line) for line in done.stdout.splitlines() if line.startswith("[")), [])
-        return any(volume["name"] == key and volume["lost"] for volume in listed)
+        return any(volume["name"] == key and volume["lost"] for volume in list_volumes(run))
 
     wait_until(f"the loss of {key}", is_lost, within_s=SETTLE_WITHIN_S)
 
@@ -98,8 +103,8 @@ def partition(run, step):
     model.current = model.current - {home}
     _wait_until_lost(run, key)
     restore(run, step)
-    with bed.file(home, f"{VOLUMES}/{key}/rows").open("a") as rows:
-        rows.write("stale\n")
+    response = bed.request_rows(home, project_name(key), "row-stale")
+    run.require(response is not None, f"{home} no longer serves its copy")
     _remove_abandoned_locks(run)
     request = json.dumps({"operation": "back-up", "volume": key})
     script = 'echo "$0" | /usr/lib/manor/bin/python3 -Im manor.backup.on_node'
@@ -133,35 +138,9 @@ def boot_without_disk(run, step):
     status = bed.cluster.file(home, "/run/lithos/status.json")  # or a retry may start it just before that schedule
     wait_until(
         "the end of its retries",
-        lambda: f"{key.partition('/')[0]}/db-" not in status.read_text(),
+        lambda: f"{run.model.projects[project_name(key)].database}-" not in status.read_text(),
         within_s=SETTLE_WITHIN_S,
     )
     shutil.rmtree(volumes, ignore_errors=True)
     disk.rename(volumes)
     run.may_stop |= {home, *(f"{name}/web" for name in run.model.projects)}
-
-
-def down_with_volumes(run, step):
-    model, project = run.model, run.model.projects[step.subject]
-    run.once("down", "-p", project.name, "-v", "--yes")
-    project.is_deployed = False
-    run.may_stop |= {f"{project.name}/db", f"{project.name}/web"}
-    for key in model.volumes_of(project.name):
-        del model.volumes[key]
-        run.require(not run.bed.copies(key), f"{key} still exists")
-
-
-def ship_directory(run, step):
-    """A database in a shipped directory has its rows in its log, and is then changed on the developer's computer."""
-    checkout, file = run.bed.checkout, ("-f", "notes.yaml")
-    (checkout / "notes.yaml").write_text(NOTES)
-    (checkout / "notes").mkdir(exist_ok=True)
-    for version in ("first", "second"):
-        (checkout / "notes/app.db").write_text(f"SQLite format 3\0{version}")
-        run.once("deploy", *file)
-        script = "echo row >> /notes/app.db-wal; tail -c +17 /notes/app.db; cat /notes/app.db-wal"
-        found = run.once("exec", *file, "app", "sh", "-c", script).stdout
-    if found.split() != ["firstrow", "row"]:
-        raise Violation((Invariant.DURABILITY, f"the shipped database has {found!r}"))
-    wait_until("its volume", lambda: "notes/" in run.once("volumes").stdout, within_s=SETTLE_WITHIN_S)
-    run.once("down", *file, "-v", "--yes")

@@ -5,10 +5,10 @@ again. Its health check is nearly always running, and every third one times out.
 """
 
 import socket
-import struct
 
 from tests.compose.stand_in_images import write_postgres
 from tests.sequences.model import Invariant
+from tests.sequences.postgres import Connection
 
 PROJECT, SERVICE = "ledger", "ledger/postgres"
 RESPONDS_WITHIN_S = 120
@@ -36,7 +36,7 @@ def deploy(run):
 
 
 def interrupt_exec(run, step):
-    program = "echo running; busybox sleep 100 | cat"
+    program = "echo running; busybox sleep 10 | cat"  # the step lasts as long: ssh's master keeps the output open
     words = ["exec", "-f", str(run.bed.directory / PROJECT / "compose.yaml"), "postgres", "sh", "-c", program]
     done = run.bed.manor(step.who, words, kill_after_s=RESPONDS_WITHIN_S, variables={}, kill_on_output=True)
     run.require("running" in done.stdout, f"the program did not start:\n{done.stdout}")
@@ -46,21 +46,14 @@ def widen_sandbox(run, step):
     run.manor("sandbox", "allow", PROJECT, "--host-port", 10_000 + run.next_number())
 
 
-class Session:
-    """The few messages of PostgreSQL's protocol 3.0 that a trusted client needs."""
-
+class Session(Connection):
     def __init__(self, pid):
         self.pid = pid
-        self._socket = socket.socket(socket.AF_UNIX)
-        self._socket.settimeout(RESPONDS_WITHIN_S)
-        self._socket.connect(f"/proc/{pid}/root/var/run/postgresql/.s.PGSQL.5432")
-        self._responses = self._socket.makefile("rb")
-        self._exchange(b"", struct.pack("!HH", 3, 0) + b"user\0app\0\0")
+        connected = socket.socket(socket.AF_UNIX)
+        connected.settimeout(RESPONDS_WITHIN_S)
+        connected.connect(f"/proc/{pid}/root/var/run/postgresql/.s.PGSQL.5432")
+        super().__init__(connected)
         self._first = self._config_time()
-
-    def close(self):
-        self._responses.close()
-        self._socket.close()
 
     def disturbance(self):
         try:
@@ -69,22 +62,7 @@ class Session:
             return f"ended its session: {error}"
 
     def _config_time(self):
-        (row,) = self._exchange(b"Q", b"select pg_conf_load_time()\0")
-        return row
-
-    def _exchange(self, kind, body):
-        self._socket.sendall(kind + struct.pack("!I", len(body) + 4) + body)
-        rows = []
-        while header := self._responses.read(5):
-            kind, length = struct.unpack("!cI", header)
-            message = self._responses.read(length - 4)
-            if kind == b"Z":
-                return rows
-            if kind == b"E":
-                raise ConnectionError(message)
-            if kind == b"D":
-                rows.append(message)
-        raise ConnectionError("the server closed the connection")
+        return self.query("select pg_conf_load_time()")
 
 
 def disturbances(run):
@@ -104,5 +82,4 @@ def disturbances(run):
                 run.sessions.pop(key).close()
                 yield Invariant.UNDISTURBED, f"PostgreSQL on {instance.node} {disturbance}"
         elif instance.ready:
-            processes = run.bed.nodes[instance.node].processes()
-            run.sessions[key] = Session(next(process.pid for process in processes if process.node_pid == instance.pid))
+            run.sessions[key] = Session(run.bed.host_pid(instance))

@@ -3,7 +3,7 @@
 import sys
 
 from manor import cli
-from manor.deployment import hazards
+from manor.deployment import change, planner
 from manor.provision import administration, credentials
 from manor.volume_operations import move
 
@@ -21,7 +21,23 @@ def move_deletes_the_source_without_copying():
 
 
 def deploy_replaces_a_volume_silently():
-    hazards.volumes_replaced = lambda name, left, empty: None
+    planner.find_hazards = lambda *arguments, **options: []
+
+
+def move_brings_back_a_deleted_file():
+    move_volume = move._run
+
+    def move_and_ship(access, plan):
+        move_volume(access, plan)
+        script = 'echo present:draft-1 > "/var/lib/manor/volumes/$1/draft-1"'
+        access.remote(plan.request.target).run(script, plan.request.volume)
+
+    move._run = move_and_ship
+
+
+def start_neither_executes_nor_verifies():
+    change.send_counts = lambda *arguments: None
+    change.verify = lambda *arguments, **options: None
 
 
 def revoke_keeps_the_token():
@@ -41,6 +57,16 @@ def login_restarts_the_containers():
             cluster.remote(host).run("systemctl stop lithos; systemctl start lithos")
 
     administration.log_in = log_in_and_restart
+
+
+def make_lithos_overlook_databases(bed, node):
+    """Unlike the others, this defect is planted on a node, and stays."""
+    (module,) = bed.file(node, "/usr/lib/manor").rglob("lithos/instance/database_claims.py")
+    source = module.read_text()
+    for path in list(module.parent.rglob("database_claims.*")):  # with its bytecode
+        path.unlink()
+    module.write_text(f"{source}\nfind_claims = lambda *arguments: []\n")
+    bed.cluster.run(node, "systemctl", "restart", "lithos")
 
 
 if __name__ == "__main__":

@@ -6,20 +6,24 @@
 from manor.config.errors import ManorError
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.provision.forgetting import read_view
-from tests.sequences.model import Invariant, Violation, token_name
-from tests.sequences.testbed import SECRET
+from tests.sequences.checkout import SECRET
+from tests.sequences.engines import find_rows, find_undeleted
+from tests.sequences.model import LOCAL_ROWS, Invariant, Violation, project_name, token_name
 
 REVOKED_CHECKED = 3  # the latest ones; ten wrong tokens would block a name
 
 
-def require_fresh(key, volume, served, node):
-    """Raises Violation unless a response has exactly the rows that were written."""
+def require_fresh(key, volume, response, node):
+    """Raises Violation unless a response has exactly the rows that were written, and no deleted file."""
+    served = find_rows(response.encode())
     if missing := volume.rows - served:
         message = f"{key} was served through {node} with {len(served)} rows, without {sorted(missing)[:5]}"
         raise Violation((Invariant.FRESHNESS, message))
-    if extra := served - volume.rows - volume.unconfirmed:
+    if extra := served - volume.rows - volume.unconfirmed - LOCAL_ROWS:
         message = f"{key} was served through {node} with rows of another copy: {sorted(extra)[:5]}"
         raise Violation((Invariant.FRESHNESS, message))
+    if undeleted := find_undeleted(response):
+        raise Violation((Invariant.DELETIONS, f"{key} has {sorted(undeleted)[:5]} again"))
 
 
 def lost_rows(bed, model):
@@ -98,13 +102,14 @@ def _containers(run):
         return
     instances = run.bed.instances(model.running)
     for project in model.projects.values():
-        hosts = sorted(instance.node for instance in instances if instance.service == f"{project.name}/db")
+        own = [instance for instance in instances if project_name(instance.service) == project.name]
+        hosts = sorted(instance.node for instance in own if instance.service != project.web)
         is_wanted = project.is_deployed and model.is_available(project.key)
-        expected = [model.volumes[project.key].home] if is_wanted else []
+        expected = [model.volumes[project.key].home] * project.count if is_wanted else []
         if hosts != expected:
             invariant = Invariant.FRESHNESS if hosts else Invariant.DURABILITY
-            yield invariant, f"{project.name}/db runs on {hosts}, not on {expected}"
-        hosts = [instance.node for instance in instances if instance.service == f"{project.name}/web"]
+            yield invariant, f"{project.database} runs on {hosts}, not on {expected}"
+        hosts = [instance.node for instance in own if instance.service == project.web]
         if model.active and (len(hosts) != project.is_deployed or not model.active.issuperset(hosts)):
             yield Invariant.RESULTS, f"{project.name}/web runs on {hosts}"
 
@@ -113,12 +118,13 @@ def _services(run):
     bed, model = run.bed, run.model
     for project in model.deployed:
         volume = model.volumes[project.key]
+        version = project.release.version
         must_serve = model.is_available(project.key) and (model.has_majority or volume.home in model.current)
-        for node in sorted(model.current) if must_serve else ():
+        for node in sorted(model.current) if must_serve and project.count else ():
             if (served := bed.request_rows(node, project.name)) is None:
                 yield Invariant.DURABILITY, f"{project.key} is not served through {node}"
             else:
                 require_fresh(project.key, volume, served, node)
         for node in sorted(model.up) if model.has_majority and model.active else ():
-            if (page := bed.request_page(node, project.name)) != [str(project.version), SECRET]:
-                yield Invariant.RESULTS, f"{project.name} shows {page} through {node}, not version {project.version}"
+            if (page := bed.request_page(node, project.name)) != [str(version), SECRET]:
+                yield Invariant.RESULTS, f"{project.name} shows {page} through {node}, not version {version}"

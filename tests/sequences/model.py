@@ -1,6 +1,7 @@
 """What the operators may expect of the cluster, given the commands that they have run. No I/O."""
 
-from dataclasses import dataclass, field
+from collections import Counter
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
 
@@ -10,12 +11,45 @@ NODES = ("node1", "node2", "node3", "node4")
 STORE = "node5"  # has the backup repository, and a second cluster
 ADMINISTRATORS = ("ann", "bob")
 CI = "ci"
-PORTS = {"shop": (8001, 8002), "store": (8003, 8004)}  # of each project's db and web
+IMAGE_VOLUME = "VOLUME"  # as a source: the file mounts nothing, and the image declares a volume
+SERVICES = ("db", "backend")  # the names that a project's database takes in turn
+LOCAL_ROWS = frozenset({"row-local1", "row-local2"})  # left in a checkout by a local run, so a release may bring them
+
+
+class Engine(Enum):
+    POSTGRES = "postgres"
+    SQLITE = "sqlite"
+    UPLOADS = "uploads"
+
+
+@dataclass(frozen=True)
+class Application:
+    repository: str
+    engine: Engine
+    sources: tuple  # the names that its mount takes in turn
+    db_port: int
+    web_port: int
+
+    @property
+    def mounts_directory(self):
+        return self.sources[0].startswith("./")
+
+
+APPLICATIONS = {
+    "shop": Application("shop", Engine.POSTGRES, ("data", "files"), 8001, 8002),
+    "store": Application("shop", Engine.POSTGRES, ("data", "files"), 8003, 8004),
+    "wiki": Application("wiki", Engine.POSTGRES, (IMAGE_VOLUME,), 8005, 8006),
+    "notes": Application("notes", Engine.SQLITE, ("./data", "./state"), 8007, 8008),
+    "photos": Application("photos", Engine.UPLOADS, ("./uploads", "./media"), 8009, 8010),
+}
 
 
 class Invariant(Enum):
     DURABILITY = "every acknowledged write is served, or an explicit command gave it up"
     FRESHNESS = "no stale or empty data is served silently"
+    DELETIONS = "a file that a service deleted stays deleted"
+    ONE_SERVER = "two database servers never run on one directory"
+    SERVING = "a service responds as soon as the command that starts it exits with 0"
     LAST_COPY = "the last backup of a volume id is never deleted unasked"
     CREDENTIALS = "valid credentials work and revoked ones do not"
     RESULTS = "a command that reports success did what it said"
@@ -37,6 +71,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_field
     who: str | None = None
     node: str | None = None
     subject: str | None = None  # a project, a volume or a token's name
+    number: int | None = None  # of a release in the project's history
     kill_at: float | None = None  # a share of the time that the command took last
 
 
@@ -52,26 +87,68 @@ class Volume:
 
     def may_be_newest_backup(self, rows):
         contents = [*self.earlier_contents, (self.saved_rows, self.rows | self.unconfirmed)]
-        return any(least <= rows <= most for least, most in contents)
+        return any(least <= rows <= most | LOCAL_ROWS for least, most in contents)
 
     def replace_content(self, home, rows):
         if self.saved_rows is not None:
             self.earlier_contents.append((self.saved_rows, self.rows | self.unconfirmed))
-            self.saved_rows = set(rows)
-        self.home, self.rows, self.unconfirmed, self.is_destroyed = home, set(rows), set(), False
+            self.saved_rows = rows - self.unconfirmed
+        self.home = home
+        self.rows = rows - self.unconfirmed  # a row may be in the files without its commit
+        self.is_destroyed = False
+
+
+@dataclass(frozen=True)
+class Release:
+    source: str
+    service: str = SERVICES[0]
+    starts_first: bool = False
+    revision: int = 0  # of the database's settings
+    version: int = 0  # of `web`
+    checkout: int = 0  # see `Model.checkouts`
+
+    @property
+    def mount(self):
+        """What identifies the data to the operator. An image's volume belongs to its service."""
+        return f"{IMAGE_VOLUME} of {self.service}" if self.source == IMAGE_VOLUME else self.source
 
 
 @dataclass
 class Project:
+    """A stateless service and a database, which here is also the service that stores uploads."""
+
     name: str
-    volume: str = "data"
-    version: int = 0
+    release: Release
     is_deployed: bool = False
-    has_old_key: bool = False  # so its next deployment encrypts the secret again
+    count: int = 1  # of the database's instances
+    has_old_key: bool = False  # so its next deployment encrypts the variables again
+    keys: dict = field(default_factory=dict)  # mount -> the volume that it was seen to use
+    history: dict = field(default_factory=dict)  # manor's version -> Release, of those that the nodes keep
+    lost_volume: Volume | None = None  # what it used in a lost cluster, until it is recovered
+
+    @property
+    def application(self):
+        return APPLICATIONS[self.name]
 
     @property
     def key(self):
-        return f"{self.name}/{self.volume}"
+        return self.keys.get(self.release.mount)
+
+    @property
+    def database(self):
+        return f"{self.name}/{self.release.service}"
+
+    @property
+    def web(self):
+        return f"{self.name}/web"
+
+    def with_other_source(self):
+        (source,) = set(self.application.sources) - {self.release.source}
+        return replace(self.release, source=source)
+
+    def with_other_service(self):
+        (service,) = set(SERVICES) - {self.release.service}
+        return replace(self.release, service=service)
 
 
 class Model:
@@ -80,7 +157,8 @@ class Model:
         self.current = set()  # running members that have had the leader's schedule since they booted
         self.forgotten = set()  # machines that still have their keys
         self.reinstalled = set()  # members that are blank until the next setup
-        self.projects = {name: Project(name) for name in PORTS}
+        self.projects = {name: Project(name, Release(APPLICATIONS[name].sources[0])) for name in APPLICATIONS}
+        self.checkouts = Counter()  # repository -> how often its untracked files have changed
         self.volumes = {}  # by PROJECT/NAME
         self.tokens = {}  # who -> the token that they use
         self.valid_tokens, self.revoked_tokens = [], []
@@ -88,6 +166,20 @@ class Model:
         self.repository = None  # the arguments of `manor backup enable`
         self.backed_up_ids = set()
         self.has_second_cluster = False
+        self.lost_clusters = []  # their ids
+
+    def after_disaster(self, cluster_id):
+        """Return the model of what outlasts the cluster: the projects' files and the backup repository."""
+        model = Model()
+        model.checkouts = self.checkouts
+        model.repository = self.repository
+        model.backed_up_ids = self.backed_up_ids
+        model.has_second_cluster = self.has_second_cluster
+        model.lost_clusters = [*self.lost_clusters, cluster_id]
+        for name, project in self.projects.items():
+            lost_volume = self.volumes.get(project.key)
+            model.projects[name] = Project(name, project.release, keys=project.keys, lost_volume=lost_volume)
+        return model
 
     @property
     def up(self):
@@ -109,6 +201,19 @@ class Model:
     def deployed(self):
         return [project for project in self.projects.values() if project.is_deployed]
 
+    def running_twin(self, project):
+        """Return the project that is deployed from the same repository, if there is one."""
+        repository = project.application.repository
+        return next((other for other in self.deployed if other.application.repository == repository), None)
+
+    def discard(self, project):
+        """Forget a project's deployment and volumes, and return their keys."""
+        self.projects[project.name] = Project(project.name, project.release, keys=project.keys)
+        keys = self.volumes_of(project.name)
+        for key in keys:
+            del self.volumes[key]
+        return keys
+
     def is_available(self, key):
         """Whether a service could run on this volume. A new one is created on demand."""
         volume = self.volumes.get(key, Volume())
@@ -122,7 +227,7 @@ class Model:
 
     def database_of(self, key):
         """The services that mount a volume."""
-        return {f"{project.name}/db" for project in self.deployed if project.key == key}
+        return {project.database for project in self.deployed if project.key == key}
 
     def revoke(self, name):
         revoked = [token for token in self.valid_tokens if token_name(token) == name]
@@ -132,6 +237,10 @@ class Model:
     def leave(self, node):
         for nodes in (self.members, self.drained, self.current, self.reinstalled):
             nodes.discard(node)
+
+
+def project_name(key):
+    return key.partition("/")[0]
 
 
 def token_name(token):

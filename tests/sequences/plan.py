@@ -1,77 +1,116 @@
 """Which steps are possible in the current state, and how likely each is."""
 
 from collections import defaultdict
+from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
 from manor.provision.clusters import ClusterFile
-from tests.sequences import access_steps, backup_steps, bystander, node_steps, project_steps
+from tests.sequences import (
+    access_steps,
+    backup_steps,
+    bystander,
+    disaster_steps,
+    node_steps,
+    project_steps,
+    volume_steps,
+)
 from tests.sequences.model import ADMINISTRATORS, CI, NODES, Step, token_name
 
 KILLED_SHARE = 0.12
 FAILURES = ("kill", "boot", "reinstall")  # the steps that are not commands
-# kind -> its function and its weight. Steps that are rarely possible weigh more.
+
+
+class Kind(NamedTuple):
+    """Steps that are rarely possible weigh more."""
+
+    action: Callable
+    weight: float
+    data_weight: float = 0
+
+
 KINDS = {
-    "create": (node_steps.create, 1),
-    "setup": (node_steps.setup, 3),
-    "add": (node_steps.add, 4),
-    "add_again": (node_steps.add, 8),
-    "remove": (node_steps.remove, 3),
-    "abandon": (node_steps.abandon, 1.5),
-    "forget": (node_steps.forget, 8),
-    "drain": (node_steps.drain, 2),
-    "activate": (node_steps.activate, 6),
-    "kill": (node_steps.kill, 5),
-    "boot": (node_steps.boot, 6),
-    "reinstall": (node_steps.reinstall, 1),
-    "login": (access_steps.login, 3),
-    "lose_laptop": (access_steps.lose_laptop, 3),
-    "adopt": (access_steps.adopt, 2),
-    "create_token": (access_steps.create_token, 8),
-    "revoke": (access_steps.revoke, 4),
-    "list_tokens": (access_steps.list_tokens, 1),
-    "use_revoked": (access_steps.use_revoked, 3),
-    "rotate": (access_steps.rotate, 4),
-    "deploy": (project_steps.deploy, 5),
-    "deploy_unchanged": (project_steps.deploy_unchanged, 3),
-    "rename_volume": (project_steps.rename_volume, 1.5),
-    "rename_project": (project_steps.rename_project, 2),
-    "remove_project": (project_steps.remove_project, 1.5),
-    "exec": (project_steps.read_with_exec, 2),
-    "back_up": (project_steps.back_up, 4),
-    "archive": (project_steps.archive, 1),
-    "fetch_backup": (project_steps.fetch_backup, 2),
-    "restore": (project_steps.restore, 2),
-    "restore_elsewhere": (project_steps.restore, 20),
-    "promote": (project_steps.promote, 30),
-    "move": (project_steps.move, 4),
-    "delete_stale_copy": (project_steps.delete_stale_copy, 2),
-    "delete_volume": (project_steps.delete_volume, 1),
-    "enable_backups": (backup_steps.enable, 30),
-    "back_up_off_site": (backup_steps.back_up, 8),
-    "list_backups": (backup_steps.list_backups, 2),
-    "restore_backup": (backup_steps.restore, 6),
-    "restore_lost": (backup_steps.restore, 25),
-    "second_cluster": (backup_steps.second_cluster, 1),
-    "partition": (backup_steps.partition, 5),
-    "boot_without_disk": (backup_steps.boot_without_disk, 2),
-    "down_with_volumes": (backup_steps.down_with_volumes, 1.5),
-    "ship_directory": (backup_steps.ship_directory, 1),
-    "interrupt_exec": (bystander.interrupt_exec, 2),
-    "widen_sandbox": (bystander.widen_sandbox, 2),
+    "create": Kind(node_steps.create, 1, 1),
+    "setup": Kind(node_steps.setup, 3),
+    "add": Kind(node_steps.add, 4),
+    "add_again": Kind(node_steps.add, 8),
+    "remove": Kind(node_steps.remove, 3),
+    "abandon": Kind(node_steps.abandon, 1.5),
+    "forget": Kind(node_steps.forget, 8),
+    "drain": Kind(node_steps.drain, 2),
+    "activate": Kind(node_steps.activate, 6),
+    "kill": Kind(node_steps.kill, 5),
+    "boot": Kind(node_steps.boot, 6),
+    "reinstall": Kind(node_steps.reinstall, 1),
+    "login": Kind(access_steps.login, 3),
+    "lose_laptop": Kind(access_steps.lose_laptop, 3),
+    "adopt": Kind(access_steps.adopt, 2),
+    "create_token": Kind(access_steps.create_token, 8),
+    "revoke": Kind(access_steps.revoke, 4),
+    "list_tokens": Kind(access_steps.list_tokens, 1),
+    "use_revoked": Kind(access_steps.use_revoked, 3),
+    "rotate": Kind(access_steps.rotate, 4),
+    "deploy": Kind(project_steps.deploy, 5, 2),
+    "deploy_unchanged": Kind(project_steps.deploy_unchanged, 3, 1),
+    "deploy_new": Kind(project_steps.deploy, 3, 40),
+    "update_database": Kind(project_steps.update_database, 1, 2),
+    "start_first": Kind(project_steps.start_first, 2, 7),
+    "deploy_clean_clone": Kind(project_steps.deploy_clean_clone, 1.5, 5),
+    "deploy_after_local_run": Kind(project_steps.deploy_after_local_run, 1, 3),
+    "rollback": Kind(project_steps.rollback, 2, 6),
+    "rollback_across_rename": Kind(project_steps.rollback, 3, 8),
+    "restart": Kind(project_steps.restart, 2, 6),
+    "scale_up": Kind(project_steps.scale_up, 1.5, 5),
+    "scale_down": Kind(project_steps.scale_down, 4, 6),
+    "stop": Kind(project_steps.stop, 1, 3),
+    "start": Kind(project_steps.start, 8, 12),
+    "rename_service": Kind(project_steps.rename_service, 1.5, 5),
+    "rename_volume": Kind(project_steps.rename_source, 1.5, 2.5),
+    "rename_directory": Kind(project_steps.rename_source, 1.5, 3),
+    "rename_project": Kind(project_steps.rename_project, 2),
+    "remove_project": Kind(project_steps.remove_project, 1.5, 0.7),
+    "exec": Kind(project_steps.read_with_exec, 2, 1),
+    "back_up": Kind(volume_steps.back_up, 3, 1.5),
+    "archive": Kind(volume_steps.archive, 3, 3),
+    "fetch_backup": Kind(volume_steps.fetch_backup, 2, 0.5),
+    "restore": Kind(volume_steps.restore, 2, 5),
+    "restore_elsewhere": Kind(volume_steps.restore, 20),
+    "promote": Kind(volume_steps.promote, 30),
+    "move": Kind(volume_steps.move, 4, 7),
+    "delete_stale_copy": Kind(volume_steps.delete_stale_copy, 2, 2),
+    "delete_volume": Kind(volume_steps.delete_volume, 1, 1),
+    "enable_backups": Kind(backup_steps.enable, 30, 30),
+    "back_up_off_site": Kind(backup_steps.back_up, 8, 6),
+    "list_backups": Kind(backup_steps.list_backups, 2, 0.5),
+    "restore_backup": Kind(backup_steps.restore, 6, 7),
+    "restore_lost": Kind(backup_steps.restore, 25),
+    "second_cluster": Kind(backup_steps.second_cluster, 1),
+    "lose_cluster": Kind(disaster_steps.lose_cluster, 0.7, 1.2),
+    "restore_then_deploy": Kind(disaster_steps.restore_then_deploy, 40, 60),
+    "deploy_then_restore": Kind(disaster_steps.deploy_then_restore, 40, 60),
+    "partition": Kind(backup_steps.partition, 5),
+    "boot_without_disk": Kind(backup_steps.boot_without_disk, 2),
+    "down_with_volumes": Kind(project_steps.down_with_volumes, 1.5, 0.5),
+    "interrupt_exec": Kind(bystander.interrupt_exec, 2),
+    "widen_sandbox": Kind(bystander.widen_sandbox, 2),
+}
+MIXES = {
+    "all": {name: kind.weight for name, kind in KINDS.items()},
+    "data": {name: kind.data_weight for name, kind in KINDS.items() if kind.data_weight},
 }
 
 
 def action_of(step):
-    return KINDS[step.kind][0]
+    return KINDS[step.kind].action
 
 
-def choose_step(run, rng, kinds=KINDS, killed_share=KILLED_SHARE):
+def choose_step(run, rng, weights, killed_share=KILLED_SHARE):
     by_kind = defaultdict(list)
     for step in possible_steps(run):
-        if step.kind in kinds:
+        if step.kind in weights:
             by_kind[step.kind].append(step)
-    (kind,) = rng.choices(list(by_kind), [KINDS[kind][1] for kind in by_kind])
+    (kind,) = rng.choices(list(by_kind), [weights[kind] for kind in by_kind])
     step, kill_at = rng.choice(by_kind[kind]), round(rng.uniform(0.2, 0.95), 2)
     is_killed = rng.random() < killed_share and kind not in FAILURES
     return msgspec.structs.replace(step, kill_at=kill_at) if is_killed else step
@@ -85,8 +124,6 @@ def possible_steps(run):
     model = run.model
     if not model.members:
         return [Step("create", "ann", node) for node in NODES]
-    if not model.volumes and not model.deployed and model.has_majority and _can_work(run, "ann"):
-        return [Step("deploy", "ann", subject="shop")]
     steps = [*_failures(model), *_ci_steps(model)]
     for who in ADMINISTRATORS:
         steps += _joining_steps(run, who)
@@ -183,21 +220,56 @@ def _can_deploy(model, key):
     return model.has_majority and model.active and model.is_available(key)
 
 
+def _can_change(model, project, release):
+    """A count that was set by hand belongs to one service's name, and replicas share only a directory with data."""
+    if _is_renamed(project, release) and (project.count != 1 or not model.is_available(project.key)):
+        return False
+    return _can_deploy(model, project.keys.get(release.mount))
+
+
+def _is_renamed(project, release):
+    return (release.service, release.source) != (project.release.service, project.release.source)
+
+
 def _project_steps(model, who):
     for project in model.projects.values():
-        name = project.name
-        if (project.is_deployed or not model.deployed) and _can_deploy(model, project.key):
-            yield Step("deploy", who, subject=name)
-        if project.is_deployed:
-            yield Step("remove_project", who, subject=name)
-            if model.is_available(project.key):
-                yield Step("exec", who, subject=name)
-            if _can_deploy(model, project.key):
-                yield Step("deploy_unchanged", who, subject=name)
-                if _can_deploy(model, f"{name}/{project_steps.OTHER_VOLUME[project.volume]}"):
-                    yield Step("rename_volume", who, subject=name)
-        elif model.deployed and _can_deploy(model, f"{name}/{model.deployed[0].volume}"):
-            yield Step("rename_project", who, subject=name)
+        kinds = _changes(model, project) if project.is_deployed else _first_deployments(model, project)
+        yield from (Step(kind, who, subject=project.name) for kind in kinds)
+    for project in model.deployed:
+        for number, release in enumerate(project.history.values()):
+            if release != project.release and _can_change(model, project, release):
+                kind = "rollback_across_rename" if _is_renamed(project, release) else "rollback"
+                yield Step(kind, who, subject=project.name, number=number)
+
+
+def _first_deployments(model, project):
+    if not _can_deploy(model, project.key):
+        return
+    twin = model.running_twin(project)
+    if project.lost_volume:
+        yield from ("restore_then_deploy", "deploy_then_restore")
+    elif twin is None and project.name == project.application.repository:
+        yield "deploy_new"
+    elif twin and _can_change(model, project, twin.release):
+        yield "rename_project"
+
+
+def _changes(model, project):
+    application = project.application
+    if project.count == 1:
+        yield "remove_project"
+    if project.count and model.is_available(project.key):
+        yield "exec"
+    if not _can_deploy(model, project.key):
+        return
+    yield from ("deploy", "deploy_unchanged", "update_database", "start_first", "deploy_clean_clone")
+    yield from {0: ["start"], 1: ["restart", "stop", "scale_up"], 2: ["restart", "stop", "scale_down"]}[project.count]
+    if application.mounts_directory:
+        yield "deploy_after_local_run"
+    if _can_change(model, project, project.with_other_service()):
+        yield "rename_service"
+    if len(application.sources) > 1 and _can_change(model, project, project.with_other_source()):
+        yield "rename_directory" if application.mounts_directory else "rename_volume"
 
 
 def _volume_steps(run, who):
@@ -225,8 +297,11 @@ def _backup_steps(model, who):
             yield Step("enable_backups", who)
         return
     yield Step("list_backups", who)
-    if not model.has_second_cluster:
-        yield from (Step("second_cluster", who, subject=project.name) for project in model.deployed)
+    if not model.has_second_cluster and model.projects["shop"].is_deployed:
+        yield Step("second_cluster", who, subject="shop")
+    is_recovering = any(project.lost_volume for project in model.projects.values())
+    if model.deployed and not is_recovering and all(map(model.is_available, model.volumes)):
+        yield Step("lose_cluster", who, NODES[len(model.members) - 1])
     for key, volume in model.volumes.items():
         if model.is_available(key):
             yield Step("back_up_off_site", who, subject=key)
@@ -243,7 +318,6 @@ def _mishaps(run, who):
     model = run.model
     if model.down or not model.active:
         return
-    yield Step("ship_directory", who)
     yield Step("widen_sandbox", who)
     if run.sessions:
         yield Step("interrupt_exec", who)
@@ -251,7 +325,7 @@ def _mishaps(run, who):
         key, volume = project.key, model.volumes[project.key]
         if all(run.bed.copies(name) <= model.up for name in model.volumes_of(project.name)):
             yield Step("down_with_volumes", who, subject=project.name)
-        if not model.is_available(key):
+        if not model.is_available(key) or not project.count:
             continue
         yield Step("boot_without_disk", who, subject=key)
         if len(model.members) > 2 and volume.saved_rows is not None:

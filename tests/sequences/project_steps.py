@@ -1,151 +1,223 @@
-"""Steps that deploy projects and handle their volumes. `plan.py` says when each is possible."""
+"""Steps that change what a project runs. `plan.py` says when each is possible."""
 
+from dataclasses import replace
+
+from manor.demo.wait import wait_until
+from tests.sequences.engines import ENGINES
 from tests.sequences.invariants import require_fresh
-from tests.sequences.model import CI, Volume
-from tests.sequences.testbed import archived_rows
-
-OTHER_VOLUME = {"data": "files", "files": "data"}
+from tests.sequences.model import CI, LOCAL_ROWS, Engine, Invariant, Violation, Volume
+from tests.sequences.run import SETTLE_WITHIN_S
 
 
-def _deploy_words(step):
-    return ("deploy", "--cluster", f"root@{step.node}", "--strict") if step.who == CI else ("deploy",)
+def deploy_words(run, project, release):
+    """Write the Compose file, and return the command that deploys it."""
+    words = ["deploy", "-f", run.bed.checkout(project.name).write_compose(project.name, release)]
+    if run.step.who == CI:
+        words += ["--cluster", f"root@{run.step.node}", "--strict"]
+    return words
 
 
-def _deploy(run, project, volume):
-    """Deploy a new version, and return the output."""
-    version = run.next_number()
-    run.bed.write_compose(project.name, volume, version)
-    if volume == project.volume:
+def _change(run, project, release, words):
+    """Run a command that leads to a release. If `--strict` lets it pass, the operator expects the same rows."""
+    if release.mount == project.release.mount or not project.is_deployed:
         with run.writing():
-            done = run.manor(*_deploy_words(run.step))
+            run.manor(*words)
+    elif run.once(*words, "--strict", statuses=(0, 1)).returncode == 0:
+        project.keys[release.mount] = project.key
     else:
-        done = run.manor(*_deploy_words(run.step))
-    project.version, project.is_deployed, project.has_old_key = version, True, False
-    run.may_stop.add(f"{project.name}/web")
+        run.totals["refusals by --strict"] += 1
+        run.require_serving(project)
+        run.manor(*words)
+    _check_change(run, project, release)
+
+
+def _check_change(run, project, release):
+    note_release(run, project, release)
+    if project.key not in run.model.volumes:
+        discover_volume(run, project)
+    run.require_serving(project)
     ready = {instance.service for instance in run.bed.instances(run.model.up) if instance.ready}
-    run.require({f"{project.name}/db", f"{project.name}/web"} <= ready, f"only {ready} are ready")
-    return done.stdout
+    run.require(project.web in ready, f"only {ready} are ready")
 
 
-def _use_volume(run, project, volume):
-    project.volume = volume
-    run.model.volumes.setdefault(project.key, Volume())
-
-
-def deploy(run, step):
-    project = run.model.projects[step.subject]
-    _deploy(run, project, project.volume)
-    _use_volume(run, project, project.volume)
-
-
-def deploy_unchanged(run, step):
-    project = run.model.projects[step.subject]
-    run.bed.write_compose(project.name, project.volume, project.version)
-    with run.writing():
-        run.manor(*_deploy_words(step))
-    if project.has_old_key:
-        run.may_stop.add(f"{project.name}/web")
+def note_release(run, project, release):
+    before = project.release
+    if project.has_old_key or (release.version, release.checkout) != (before.version, before.checkout):
+        run.may_stop.add(project.web)
+    if project.has_old_key or replace(release, version=before.version) != before:
+        run.may_stop.add(project.database)
+    project.release = release
+    project.is_deployed = True
     project.has_old_key = False
 
 
-def rename_volume(run, step):
-    """Starting an empty volume needs a warning. Without one, the operator still expects the old rows."""
-    model, project = run.model, run.model.projects[step.subject]
-    volume = OTHER_VOLUME[project.volume]
-    is_new = f"{project.name}/{volume}" not in model.volumes
-    output = _deploy(run, project, volume)
-    run.may_stop.add(f"{project.name}/db")
-    if not is_new or f"start the volume `{volume}` empty" in output:
-        _use_volume(run, project, volume)
+def discover_volume(run, project):
+    """Add the project's new volume to the model. A directory may become one only at its first write."""
+    bed, model = run.bed, run.model
+    row = run.next_row()
+    response = run.request_at_once(project, row)
+    volume = Volume(rows={row} | {local for local in LOCAL_ROWS if local in response})
+    require_fresh(f"the new volume of {project.name}", volume, response, "its node")
+    key, _ = wait_until("the new volume", lambda: bed.mounted_volume(project, model.up), within_s=SETTLE_WITHIN_S)
+    if project.keys.setdefault(project.release.mount, key) != key:
+        raise Violation((Invariant.FRESHNESS, f"{project.release.mount} was {project.key}, and is now {key}"))
+    model.volumes[key] = volume
+
+
+def _next_release(run, project, **changes):
+    return replace(project.release, checkout=run.model.checkouts[project.application.repository], **changes)
+
+
+def _deploy(run, step, **changes):
+    project = run.model.projects[step.subject]
+    release = _next_release(run, project, **changes)
+    _change(run, project, release, deploy_words(run, project, release))
+
+
+def deploy(run, step):
+    _deploy(run, step, version=run.next_number())
+
+
+def deploy_unchanged(run, step):
+    _deploy(run, step)
+
+
+def update_database(run, step):
+    _deploy(run, step, revision=run.next_number(), starts_first=False)
+
+
+def start_first(run, step):
+    """The order stays in the file, so it also applies to later restarts, renames and rollbacks."""
+    _deploy(run, step, revision=run.next_number(), starts_first=True)
+
+
+def clone(run, project):
+    """Replace the checkout with a clean clone, and return the release that it would deploy."""
+    run.bed.checkout(project.name).replace_with_clone()
+    run.model.checkouts[project.application.repository] += 1
+    return _next_release(run, project)
+
+
+def deploy_clean_clone(run, step):
+    clone(run, run.model.projects[step.subject])
+    _deploy(run, step)
+
+
+def deploy_after_local_run(run, step):
+    project = run.model.projects[step.subject]
+    run.bed.checkout(project.name).run_locally(project.release.source)
+    run.model.checkouts[project.application.repository] += 1
+    _deploy(run, step)
+
+
+def rename_source(run, step):
+    """Rename the volume or the directory, or give it its old name back."""
+    _deploy(run, step, source=run.model.projects[step.subject].with_other_source().source)
+
+
+def rename_service(run, step):
+    """If a deployment refuses to hand a volume to another service, the operator takes the project down first."""
+    project = run.model.projects[step.subject]
+    release = _next_release(run, project, service=project.with_other_service().service)
+    words = [*deploy_words(run, project, release), "--remove-orphans"]
+    if release.mount != project.release.mount:
+        _change(run, project, release, words)
+        return
+    with run.writing():
+        if run.manor(*words, statuses=(0, 1)).returncode:
+            run.once("down", "-p", project.name, "--yes")
+            run.may_stop.add(project.web)
+            run.once(*words)
+    _check_change(run, project, release)
 
 
 def rename_project(run, step):
     """Deploy the running project under the other name: `--strict` refuses, and without it both run."""
-    (running,), project = run.model.deployed, run.model.projects[step.subject]
-    run.bed.write_compose(project.name, running.volume, run.next_number())
-    refusal = run.once("deploy", "--strict", statuses=(1,)).stdout
+    project = run.model.projects[step.subject]
+    running = run.model.running_twin(project)
+    refusal = run.once(*deploy_words(run, project, running.release), "--strict", statuses=(1,)).stdout
     run.require(f"already runs as `{running.name}`" in refusal, f"the refusal does not explain:\n{refusal}")
-    _deploy(run, project, running.volume)
-    _use_volume(run, project, running.volume)
+    _deploy(run, step, source=running.release.source)
+
+
+def rollback(run, step):
+    """A command that may be repeated names the release, or it would go back twice."""
+    project = run.model.projects[step.subject]
+    version = list(project.history)[step.number]
+    words = ["rollback", "-p", project.name]
+    if step.kill_at or version != run.observe().get("/v1/roles")[project.name]["rollback_to"]:
+        words.append(version)
+    project.has_old_key = run.played["rotate"] > 0
+    _change(run, project, project.history[version], words)
+    project.has_old_key = run.played["rotate"] > 0
+
+
+def restart(run, step):
+    project = run.model.projects[step.subject]
+    before = run.bed.databases(project, run.model.up)
+    with run.writing():
+        run.manor("restart", project.database)
+    run.may_stop.add(project.database)
+    run.require_serving(project)
+    run.require(before.isdisjoint(run.bed.databases(project, run.model.up)), f"one of {before} still runs")
+
+
+def _set_count(run, project, count, *words, statuses=(0,)):
+    """It is never killed, because the status tells which count applies."""
+    with run.writing():
+        done = run.once(*words, statuses=statuses)
+    if count < project.count:
+        run.may_stop.add(project.database)
+    if done.returncode == 0:
+        project.count = count
+    run.require_serving(project)
+    ready = [instance for instance in run.bed.databases(project, run.model.up) if instance.ready]
+    run.require(len(ready) >= project.count, f"only {ready} are ready")
+
+
+def scale_up(run, step):
+    """Replicas may share uploads. For a database, the command may refuse, and must then change nothing."""
+    project = run.model.projects[step.subject]
+    statuses = (0,) if project.application.engine is Engine.UPLOADS else (0, 1)
+    _set_count(run, project, 2, "scale", f"{project.database}=2", statuses=statuses)
+
+
+def scale_down(run, step):
+    project = run.model.projects[step.subject]
+    _set_count(run, project, 1, "scale", f"{project.database}=auto")
+
+
+def stop(run, step):
+    project = run.model.projects[step.subject]
+    _set_count(run, project, 0, "stop", project.database)
+    run.require(not run.bed.databases(project, run.model.up), f"{project.database} still runs")
+
+
+def start(run, step):
+    project = run.model.projects[step.subject]
+    _set_count(run, project, 1, "start", project.database)
 
 
 def remove_project(run, step):
+    project = run.model.projects[step.subject]
     with run.writing():
-        run.manor("remove", step.subject)
-    run.model.projects[step.subject].is_deployed = False
-    services = {f"{step.subject}/db", f"{step.subject}/web"}
+        run.manor("remove", project.name)
+    project.is_deployed = False
+    services = {project.database, project.web}
     run.may_stop |= services
     left = [instance for instance in run.bed.instances(run.model.up) if instance.service in services]
     run.require(not left, f"{left} still run")
 
 
+def down_with_volumes(run, step):
+    project = run.model.projects[step.subject]
+    run.once("down", "-p", project.name, "-v", "--yes")
+    run.may_stop |= {project.database, project.web}
+    for key in run.model.discard(project):
+        run.require(not run.bed.copies(key), f"{key} still exists")
+
+
 def read_with_exec(run, step):
-    key = run.model.projects[step.subject].key
-    output = run.once("exec", f"{step.subject}/db", "sh", "-c", "touch /data/rows; cat /data/rows").stdout
-    require_fresh(key, run.model.volumes[key], set(output.split()), "exec")
-
-
-def _save(run, key, *options):
-    volume, path = run.model.volumes[key], run.bed.directory / f"backup-{run.next_number()}.tar.gz"
-    acknowledged = set(volume.rows)
-    with run.writing():
-        run.manor("volumes", "save", key, path, *options)
-    run.require(path.exists() and acknowledged <= archived_rows(path), f"{path} lacks rows of {key}")
-    volume.backup = path
-
-
-def back_up(run, step):
-    """With the backup command if the database runs, which then does not stop."""
-    _save(run, step.subject)
-
-
-def archive(run, step):
-    run.may_stop |= run.model.database_of(step.subject)
-    _save(run, step.subject, "--archive")
-
-
-def fetch_backup(run, step):
-    """Download the last scheduled backup. There may be none yet, or none on a running node."""
-    path = run.bed.directory / f"backup-{run.next_number()}.tar.gz"
-    done = run.once("volumes", "save", step.subject, path, "--last-backup", statuses=(0, 1))
-    if done.returncode == 0:
-        run.model.volumes[step.subject].backup = path
-    else:
-        run.require("no live node has a backup" in done.stdout, done.stdout)
-
-
-def restore(run, step):
-    volume = run.model.volumes[step.subject]
-    run.manor("volumes", "load", step.subject, volume.backup, *(["--node", step.node] if step.node else []))
-    volume.replace_content(step.node or volume.home, archived_rows(volume.backup))
-    run.may_stop |= run.model.database_of(step.subject)
-
-
-def promote(run, step):
-    rows = run.bed.stored_rows(step.node, step.subject)
-    run.once("volumes", "promote", step.subject, step.node, statuses=(1,))
-    run.manor("volumes", "promote", step.subject, step.node, "--yes")
-    run.model.volumes[step.subject].replace_content(step.node, rows)
-
-
-def move(run, step):
-    volume = run.model.volumes[step.subject]
-    with run.writing():
-        run.manor("volumes", "move", step.subject, step.node)
-    volume.home = step.node
-    run.may_stop |= run.model.database_of(step.subject)
-    copies = run.bed.copies(step.subject, run.model.up)
-    run.require(copies == {step.node}, f"{step.subject} is on {copies}")
-
-
-def delete_stale_copy(run, step):
-    with run.writing():
-        run.manor("volumes", "remove", step.subject, "--node", step.node, "--yes")
-    run.require(not run.bed.copies(step.subject, [step.node]), f"{step.node} still has {step.subject}")
-
-
-def delete_volume(run, step):
-    with run.writing():
-        run.once("volumes", "remove", step.subject, "--yes")
-    del run.model.volumes[step.subject]
-    run.require(not run.bed.copies(step.subject), f"{step.subject} still exists")
+    project = run.model.projects[step.subject]
+    output = run.once("exec", project.database, *ENGINES[project.application.engine].read_command).stdout
+    require_fresh(project.key, run.model.volumes[project.key], output, "exec")

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import pickle
 import signal
 import threading
 import time
@@ -11,13 +12,14 @@ from concurrent.futures import ThreadPoolExecutor
 from manor.config.errors import ManorError
 from manor.provision.forgetting import read_view
 from manor.volumes.operation import read_operations, running_on
-from tests.sequences import bystander, invariants
-from tests.sequences.model import CI, Invariant, Model, Step, Violation
+from tests.sequences import bystander, invariants, servers
+from tests.sequences.model import CI, Invariant, Model, Step, Violation, project_name
 
 COMMAND_WITHIN_S = 420
 SETTLE_WITHIN_S = 200  # a lock's lease is 90 s, and nodes fetch the cluster record every two minutes
 POLL_S = 0.4
-WRITE_EVERY_S = 0.4
+WRITE_EVERY_S = 0.25
+OTHERS_EVERY = 8  # of these rounds, for the projects that the step does not name
 FIRST_DURATION_S = 4.0  # assumed for a command that has not run yet
 
 
@@ -28,6 +30,7 @@ class Run:
         self.bed, self.model = bed, Model()
         self.observer_token = None  # a viewer's, which is never revoked
         self.step = Step("start")
+        self.steps = []  # for a replay
         self.may_stop = set()  # what the current step gives a reason to stop; see `needless_restarts`
         self.sessions = {}  # see `bystander.py`
         self.played, self.totals = Counter(), Counter()
@@ -36,6 +39,31 @@ class Run:
 
     def next_number(self):
         return next(self._numbers)
+
+    def next_row(self):
+        return f"row-{self.next_number():06}"
+
+    def save(self):
+        state = (self.model, self.observer_token, self.steps, self.played, self.totals, self.next_number())
+        (self.bed.directory / "run.pickle").write_bytes(pickle.dumps(state))
+
+    def resume(self):
+        """Go on from `save`. The project of the last step is in an unknown state, so it is deleted."""
+        state = pickle.loads((self.bed.directory / "run.pickle").read_bytes())
+        self.model, self.observer_token, self.steps, self.played, self.totals, number = state
+        self._numbers = itertools.count(number)
+        self.step = self.steps[-1]
+        self.totals["resumptions"] += 1
+        name = project_name(self.step.subject or "")
+        if name in self.model.projects:
+            self.discard(name)
+
+    def discard(self, name):
+        """Delete a project that has violated an invariant, and forget what was seen of it."""
+        project = self.model.projects[name]
+        self.once("down", "-p", name, "-v", "--yes", statuses=(0, 1))
+        project.keys.clear()
+        self.model.discard(project)
 
     def observe(self, node=None):
         return self.bed.agent(node or min(self.model.current or self.model.up), self.observer_token)
@@ -47,12 +75,13 @@ class Run:
         before = bed.instances(model.current)
         self.may_stop = {(node, f"{name}/web") for node in model.drained for name in model.projects}
         drained = set(model.drained)
-        action(self, step)
-        self.may_stop |= {(node, bystander.SERVICE) for node in drained | model.drained}
-        self.settle(settle_within_s)
-        self.require_none(invariants.needless_restarts(before, bed.instances(model.running), self.may_stop))
+        with servers.watching(bed.nodes.values()):
+            action(self, step)
+            self.settle(settle_within_s)
+        self.may_stop |= {(node, bystander.SERVICE) for node in drained | self.model.drained}
+        self.require_none(invariants.needless_restarts(before, bed.instances(self.model.running), self.may_stop))
         self.require_none(bystander.disturbances(self))
-        self.write_rows()
+        self.write_rows(self.model.deployed)
         self.played[step.kind] += 1
 
     def settle(self, within_s=SETTLE_WITHIN_S):
@@ -66,6 +95,14 @@ class Run:
         self.require_none(invariants.lost_rows(bed, model))
         if model.has_majority:
             model.current = model.up
+            self._note_history()
+
+    def _note_history(self):
+        roles = self.observe().get("/v1/roles")
+        for project in self.model.deployed:
+            role = roles[project.name]
+            history = project.history | {role["version"]: project.release}
+            project.history = {version: history[version] for version in history if version in role["versions"]}
 
     def require_none(self, findings):
         if findings := list(findings):
@@ -124,28 +161,53 @@ class Run:
 
     # The client.
 
-    def write_rows(self):
-        """Add a row to each database that runs."""
-        model = self.model
-        for project in model.deployed:
-            volume, row = model.volumes[project.key], str(self.next_number())
-            nodes = sorted(model.current)
-            if model.is_available(project.key):
-                node = nodes[int(row) % len(nodes)]
+    def request_at_once(self, project, new_row=""):
+        """Send one request to the database's node, with no time to settle, and return the response."""
+        nodes = {instance.node for instance in self.bed.databases(project, self.model.current)}
+        response = self.bed.request_rows(min(nodes), project.name, new_row) if nodes else None
+        if response is None:
+            raise Violation((Invariant.SERVING, f"after {self.step.kind}, {project.database} does not respond"))
+        return response
+
+    def require_serving(self, project):
+        if project.count:
+            response = self.request_at_once(project)
+            invariants.require_fresh(project.key, self.model.volumes[project.key], response, "its node")
+
+    def note_restarted(self, key):
+        """A command has stopped and started a volume's database. A repeated one may have had nothing to wait for."""
+        self.may_stop |= self.model.database_of(key)
+        if self.model.database_of(key) and self.step.kill_at is None:
+            self.require_serving(self.model.projects[project_name(key)])
+
+    def write_rows(self, projects):
+        """Add a row to each of their databases that runs."""
+        nodes = sorted(self.model.current)
+        for project in projects:
+            if not self.model.is_available(project.key):
+                continue
+            volume = self.model.volumes[project.key]
+            node = nodes[(len(volume.rows) + len(volume.unconfirmed)) % len(nodes)]
+            row = self.next_row()
+            response = self.bed.request_rows(node, project.name, row)
+            if response is None:
                 volume.unconfirmed.add(row)
-                if (served := self.bed.request_rows(node, project.name, row)) is not None:
-                    volume.rows.add(row)
-                    self.totals["acknowledged rows"] += 1
-                    invariants.require_fresh(project.key, volume, served, node)
+                continue
+            volume.rows.add(row)
+            self.totals[f"acknowledged writes to {project.application.engine.value}"] += 1
+            invariants.require_fresh(project.key, volume, response, node)
 
     @contextlib.contextmanager
     def writing(self):
         """Keep writing during a command that must lose nothing. The model must not change meanwhile."""
         done = threading.Event()
+        deployed = self.model.deployed
+        named = [project for project in deployed if project.name == project_name(self.step.subject or project.name)]
 
         def write():
+            rounds = itertools.count(1)
             while not done.wait(WRITE_EVERY_S):
-                self.write_rows()
+                self.write_rows(named if next(rounds) % OTHERS_EVERY else deployed)
 
         with ThreadPoolExecutor(1) as pool:
             client = pool.submit(write)

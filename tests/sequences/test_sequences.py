@@ -11,13 +11,13 @@ from manor.demo.wait import wait_until
 from manor.kernel.files import remove_tree
 from tests.demo.snapshot import installed_tree
 from tests.sequences import bystander, defects, plan
-from tests.sequences.model import Invariant, Step, Violation, Volume
+from tests.sequences.model import Invariant, Step, Violation
 from tests.sequences.run import Run
 from tests.sequences.testbed import open_testbed
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200)]
 
-SEED, COMMANDS = 3, 8
+SEED, COMMANDS = 3, 5
 # Not those that install, wait for a dead node, or change which volume is used.
 KINDS = ("setup", "lose_laptop", "revoke", "create_token", "rotate", "deploy", "deploy_unchanged", "back_up", "restore")
 
@@ -38,13 +38,18 @@ def run():
 
 def test_commands_hold_the_invariants_and_planted_defects_do_not(run):
     play(run, Step("create", "ann", "node2"))
-    play(run, Step("deploy", "ann", subject="shop"))
+    play(run, Step("deploy_new", "ann", subject="shop"))
+    play(run, Step("start_first", "ann", subject="shop"))
+    play(run, Step("scale_up", "ann", subject="shop"))
+    play(run, Step("archive", "ann", subject="shop/data"))
+    play(run, Step("rollback", "ann", subject="shop", number=0))
+    play(run, Step("restore", "ann", subject="shop/data"))
     play(run, Step("login", "bob", "node2"))
     play(run, Step("interrupt_exec", "ann"))
     play(run, Step("widen_sandbox", "ann"))
     rng = random.Random(SEED)
     for _ in range(COMMANDS):
-        play(run, plan.choose_step(run, rng, KINDS, killed_share=0))
+        play(run, plan.choose_step(run, rng, dict.fromkeys(KINDS, 1), killed_share=0))
     play(run, Step("login", "ann", "node1"))  # her token may have been revoked
     (target,) = run.model.up - {run.model.volumes["shop/data"].home}
     play(run, Step("move", "ann", target, "shop/data", kill_at=0.9))
@@ -54,6 +59,7 @@ def test_commands_hold_the_invariants_and_planted_defects_do_not(run):
     play(run, Step("boot_without_disk", "ann", subject="shop/data"))
     if "MANOR_CHAOS" in os.environ:  # they test the invariants, not manor
         plant_defects(run)
+        plant_data_defects(run)
 
 
 def play(run, step, **options):
@@ -87,12 +93,38 @@ def plant_defects(run):
     assert "200 for the revoked token bob@laptop" in found[Invariant.CREDENTIALS]
     play(run, revoke)
 
-    assert model.volumes["shop/data"].rows
+
+def plant_data_defects(run):
+    """Each project is deleted once a defect has damaged it."""
+    play(run, Step("stop", "ann", subject="shop"))
+    start = Step("start", "ann", subject="shop")
+    assert "does not respond" in violated_by(run, defects.start_neither_executes_nor_verifies, start)[Invariant.SERVING]
+    play(run, start)
+
     found = violated_by(run, defects.deploy_replaces_a_volume_silently, Step("rename_volume", "ann", subject="shop"))
     assert "with 0 rows" in found[Invariant.FRESHNESS]
-    model.projects["shop"].volume, model.volumes["shop/files"] = "files", Volume()
-    run.settle()
+    run.discard("shop")
 
-    (target,) = model.up - {model.volumes["shop/data"].home}
-    found = violated_by(run, defects.move_deletes_the_source_without_copying, Step("move", "ann", target, "shop/data"))
-    assert f"not on the disk of {target}" in found[Invariant.DURABILITY]
+    found = violated_by_move(run, defects.move_brings_back_a_deleted_file, "photos")
+    assert "['draft-1'] again" in found[Invariant.DELETIONS]
+
+    found = violated_by_move(run, defects.move_deletes_the_source_without_copying, "notes", is_stopped=True)
+    assert "not on the disk of" in found[Invariant.DURABILITY]
+
+    for node in run.model.up:
+        defects.make_lithos_overlook_databases(run.bed, node)
+    play(run, Step("deploy_new", "ann", subject="wiki"))
+    assert (
+        "ran on one directory" in violated_by(run, None, Step("scale_up", "ann", subject="wiki"))[Invariant.ONE_SERVER]
+    )
+
+
+def violated_by_move(run, defect, project, *, is_stopped=False):
+    play(run, Step("deploy_new", "ann", subject=project))
+    if is_stopped:  # so that no response shows the defect first
+        play(run, Step("stop", "ann", subject=project))
+    key = run.model.projects[project].key
+    (target,) = run.model.up - {run.model.volumes[key].home}
+    found = violated_by(run, defect, Step("move", "ann", target, key))
+    run.discard(project)
+    return found

@@ -1,16 +1,13 @@
-"""Five machines, the operators' computers and a Compose project, and what can be seen of them without asking manor."""
+"""Five machines, the operators' computers and their projects, and what can be seen of them without asking manor."""
 
 import contextlib
-import http.client
 import os
 import select
 import shlex
 import shutil
 import signal
-import string
 import subprocess
 import sys
-import tarfile
 from functools import partial
 from pathlib import Path
 
@@ -25,25 +22,23 @@ from tests.chaos.observer import read_instances
 from tests.chaos.timeline import Timeline
 from tests.demo.machines import label
 from tests.sequences import defects
-from tests.sequences.model import NODES, PORTS, STORE
+from tests.sequences.checkout import Checkout
+from tests.sequences.engines import ENGINES, find_rows, http_get
+from tests.sequences.model import APPLICATIONS, NODES, STORE, project_name
 
-PROJECT = Path(__file__).with_name("project")
-SECRET = "not-a-real-secret"
 VOLUMES = "var/lib/manor/volumes"
-REQUEST_TIMEOUT_S = 10
-
-
-class ComposeTemplate(string.Template):
-    delimiter = "@"
 
 
 @contextlib.contextmanager
-def open_testbed(directory, *, keep=False, base=None):
+def open_testbed(directory, *, keep=False, resume=False, base=None):
     """With `keep` the nodes stay up, until the directory is used again. `base()` returns a new node's files."""
-    clean(directory / "cluster")
-    remove_tree(directory)
-    directory.mkdir(parents=True)
-    cluster = Cluster.create(directory / "cluster", label=label(), count=len([*NODES, STORE]))
+    if resume:
+        cluster = Cluster.open(directory / "cluster")
+    else:
+        clean(directory / "cluster")
+        remove_tree(directory)
+        directory.mkdir(parents=True)
+        cluster = Cluster.create(directory / "cluster", label=label(), count=len([*NODES, STORE]))
     try:
         yield Testbed(cluster, directory, base or partial(base_tree, CACHE, lambda line: None))
     finally:
@@ -59,12 +54,6 @@ class Testbed:
         self.timeline = Timeline(directory / "timeline.log")
         self.package = shutil.copy(build_package(), directory)  # a later build deletes the original
         self.defect = None  # a function of defects.py, to plant in the next commands
-        self.checkout = shutil.copytree(PROJECT, directory / "checkout")
-        shutil.copy("/bin/busybox", self.checkout)
-        (self.checkout / ".env").write_text(f"SECRET={SECRET}\n")
-        git = ["git", "-C", self.checkout, "-c", "user.name=Ann", "-c", "user.email=ann@example.com"]
-        for words in (["init", "--quiet"], ["add", "Dockerfile"], ["commit", "--quiet", "--message=Start"]):
-            subprocess.run([*git, *words], check=True)
 
     # Machines.
 
@@ -97,10 +86,31 @@ class Testbed:
     def copies(self, key, nodes=NODES):
         return {node for node in nodes if self.file(node, f"{VOLUMES}/{key}").exists()}
 
+    def databases(self, project, nodes):
+        return {instance for instance in self.instances(nodes) if instance.service == project.database}
+
+    def host_pid(self, instance):
+        return next(
+            process.pid for process in self.nodes[instance.node].processes() if process.node_pid == instance.pid
+        )
+
+    def mounted_volume(self, project, nodes):
+        """Return the key of the volume that the project's database has mounted, if it is one."""
+        mount_point = ENGINES[project.application.engine].mount_point
+        for instance in self.databases(project, nodes):
+            mounted = f"/proc/{self.host_pid(instance)}/root{mount_point}"
+            for path in self.file(instance.node, f"{VOLUMES}/{project.name}").glob("[!.]*"):
+                if path.samefile(mounted):
+                    return f"{project.name}/{path.name}"
+        return None
+
     def stored_rows(self, node, key):
-        with contextlib.suppress(FileNotFoundError):
-            return set(self.file(node, f"{VOLUMES}/{key}/rows").read_text().split())
-        return set()
+        rows = set()
+        for pattern in ENGINES[APPLICATIONS[project_name(key)].engine].row_files:
+            for path in self.file(node, f"{VOLUMES}/{key}").glob(pattern):
+                with contextlib.suppress(FileNotFoundError):
+                    rows |= find_rows(path.read_bytes())
+        return rows
 
     def save_journals(self, nodes):
         for node in nodes:
@@ -113,27 +123,17 @@ class Testbed:
         return self.cluster.agent(node, port, token)
 
     def request_rows(self, node, project, new_row=""):
-        """Return all rows of a project's database, through a node's published port. None if that fails."""
-        words = self._get(node, PORTS[project][0], f"/cgi-bin/rows?{new_row}")
-        return set(words[:-1]) if words[-1:] == ["end"] else None
+        """Return the text of all rows of a project, through a node's published port. None if that fails."""
+        application = APPLICATIONS[project]
+        return ENGINES[application.engine].request(self.cluster.address(node), application.db_port, new_row)
 
     def request_page(self, node, project):
-        return self._get(node, PORTS[project][1], "/")
-
-    def _get(self, node, port, path):
-        connection = http.client.HTTPConnection(self.cluster.address(node), port, timeout=REQUEST_TIMEOUT_S)
-        with contextlib.closing(connection), contextlib.suppress(OSError, http.client.HTTPException):
-            connection.request("GET", path)
-            return connection.getresponse().read().decode().split()
-        return []
+        return http_get(self.cluster.address(node), APPLICATIONS[project].web_port, "/").split()
 
     # Operators.
 
-    def write_compose(self, name, volume, version):
-        db_port, web_port = PORTS[name]
-        template = ComposeTemplate((PROJECT / "compose.template").read_text())
-        text = template.substitute(name=name, volume=volume, version=version, db_port=db_port, web_port=web_port)
-        (self.checkout / "compose.yaml").write_text(text)
+    def checkout(self, project):
+        return Checkout(self.directory / "checkouts", APPLICATIONS[project])
 
     def saved_cluster(self, who):
         return self.directory / who / "manor/clusters/default"
@@ -145,7 +145,7 @@ class Testbed:
         program = planted or [Path(sys.executable).with_name("manor")]
         self.timeline.add(who, f"$ manor {shlex.join(words)}")
         with subprocess.Popen(
-            [*program, *words], cwd=self.checkout, env=os.environ | own | variables, start_new_session=True,
+            [*program, *words], cwd=self.directory, env=os.environ | own | variables, start_new_session=True,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         ) as process:  # fmt: skip
             try:
@@ -162,8 +162,3 @@ class Testbed:
         for line in [*output.splitlines(), f"exit status {process.returncode}"]:
             self.timeline.add(who, line)
         return subprocess.CompletedProcess(words, process.returncode, output)
-
-
-def archived_rows(path):
-    with tarfile.open(path) as archive:
-        return set(archive.extractfile("./rows").read().decode().split()) if "./rows" in archive.getnames() else set()

@@ -1,4 +1,4 @@
 FROM scratch
 COPY busybox /bin/busybox
-COPY rows /www/cgi-bin/rows
 RUN ["/bin/busybox", "--install", "-s", "/bin"]
+WORKDIR /www
