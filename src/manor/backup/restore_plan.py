@@ -306,7 +306,7 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     is_own = snapshot.volume == step.volume and snapshot.cluster == facts.id
     loss = f"the writes of the last {age} are given up" if is_own else "all of its content is given up"
     if step.replaces == "new":
-        replaces = "nothing"
+        replaces = "nothing that a service has written"
     else:
         replaces = f"the {step.replaces} copy on {facts.pins[step.volume].host}; {loss}"
     fit = "unknown" if space is None else f"needs {format_size(space.needed)}, {format_size(space.available)} available"

@@ -204,5 +204,6 @@ def was_forwarded(request: Request) -> bool:
 def not_leader(node: Node) -> HttpProblem:
     """Build a follower's 503 response, which names the leader."""
     address = node.api_address(node.election.leader)
-    text = "this node is not the leader; " + (f"{address} is" if address else "no leader is known")
+    no_leader = "no leader is known, and one needs a majority: start the missing nodes, or see `manor node forget`"
+    text = "this node is not the leader; " + (f"{address} is" if address else no_leader)
     return HttpProblem(503, text, code="not-leader", details={"leader": address})
