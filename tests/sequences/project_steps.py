@@ -154,12 +154,13 @@ def rollback(run, step):
 
 def restart(run, step):
     project = run.model.projects[step.subject]
-    before = run.bed.databases(project, run.model.up)
+    old_pids = {instance.pid for instance in run.bed.databases(project, run.model.up)}
     with run.writing():
         run.manor("restart", project.database)
     run.may_stop.add(project.database)
     run.require_serving(project)
-    run.require(before.isdisjoint(run.bed.databases(project, run.model.up)), f"one of {before} still runs")
+    new_pids = {instance.pid for instance in run.bed.databases(project, run.model.up) if instance.ready} - old_pids
+    run.require(len(new_pids) == project.count, f"{len(new_pids)} new instances are ready")
 
 
 def _set_count(run, project, count, *words, statuses=(0,)):
