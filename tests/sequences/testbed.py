@@ -95,14 +95,14 @@ class Testbed:
         )
 
     def mounted_volume(self, project, nodes):
-        """Return the key of the volume that the project's database has mounted, if it is one."""
-        mount_point = ENGINES[project.application.engine].mount_point
-        for instance in self.databases(project, nodes):
-            mounted = f"/proc/{self.host_pid(instance)}/root{mount_point}"
-            for path in self.file(instance.node, f"{VOLUMES}/{project.name}").glob("[!.]*"):
-                if path.samefile(mounted):
-                    return f"{project.name}/{path.name}"
-        return None
+        """Return the key of the volume that the project's database has mounted. None while a predecessor drains."""
+        instances = self.databases(project, nodes)
+        if len(instances) != 1:
+            return None
+        (instance,) = instances
+        mounted = f"/proc/{self.host_pid(instance)}/root{ENGINES[project.application.engine].mount_point}"
+        paths = self.file(instance.node, f"{VOLUMES}/{project.name}").glob("[!.]*")
+        return next((f"{project.name}/{path.name}" for path in paths if path.samefile(mounted)), None)
 
     def stored_rows(self, node, key):
         rows = set()
