@@ -57,6 +57,8 @@ def _restore(run, project):
     words = ["backup", "restore", project.name]
     if model.has_second_cluster or len(model.lost_clusters) > 1:
         words += ["--from-cluster", model.lost_clusters[-1]]
+    if "--at now" in run.once(*words, "--dry-run", statuses=(0, 1)).stdout:  # a volume was deleted and created again
+        words += ["--at", "now"]
     run.once(*words)
 
 

@@ -53,7 +53,7 @@ KINDS = {
     "rotate": Kind(access_steps.rotate, 4),
     "deploy": Kind(project_steps.deploy, 5, 2),
     "deploy_unchanged": Kind(project_steps.deploy_unchanged, 3, 1),
-    "deploy_new": Kind(project_steps.deploy, 3, 40),
+    "deploy_new": Kind(project_steps.deploy, 20, 40),
     "update_database": Kind(project_steps.update_database, 1, 2),
     "start_first": Kind(project_steps.start_first, 2, 7),
     "deploy_clean_clone": Kind(project_steps.deploy_clean_clone, 1.5, 5),
