@@ -179,6 +179,11 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.runtime / "filters"
 
     @cached_property
+    def database_lock(self) -> Path:
+        """An empty directory that is locked while a container claims its databases."""
+        return self.runtime / "database-lock"
+
+    @cached_property
     def output(self) -> Path:
         """Container logs, in one directory per sandbox."""
         return self.logs / "output"

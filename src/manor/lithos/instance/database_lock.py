@@ -53,7 +53,7 @@ def lock_databases(claims: Sequence[Claim], record: Record, life: int, host: Hos
     if not claims:
         return []
     files = host.places.files_of(record.id)
-    mutex = host.places.runtime / "database-lock"
+    mutex = host.places.database_lock
     mutex.mkdir(mode=0o700, exist_ok=True)
     covered: list[str] = []
     with locked_directory(mutex):

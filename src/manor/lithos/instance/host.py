@@ -200,8 +200,8 @@ def take_down(host: Host) -> bool:
             path.unlink(missing_ok=True)
         while mounts.is_mount_point(places.devices):
             mounts.unmount(places.devices, lazy=True)
-        shutil.rmtree(places.filters, ignore_errors=True)
-        shutil.rmtree(places.id_ranges, ignore_errors=True)
+        for directory in (places.filters, places.id_ranges, places.database_lock):
+            shutil.rmtree(directory, ignore_errors=True)
         for directory in (places.state, places.devices, places.notify, places.records, places.layers):
             with contextlib.suppress(OSError):
                 directory.rmdir()
