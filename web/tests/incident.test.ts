@@ -92,7 +92,7 @@ test("a crash-looping instance is one click away, its error lines and a rollback
   await page.getByRole("button", { name: "Roll back to v1.1" }).click()
   await page.getByRole("dialog").getByRole("button", { name: "Roll back" }).click()
   await page.getByRole("dialog").waitFor({ state: "detached" })
-  assert.deepEqual(world.actions, [{ role: "site", action: "rollback", version: "v1.1" }])
+  assert.deepEqual(world.actions, [{ role: "site", action: "rollback", version: "v1.1", accepted_hazards: [] }])
 })
 
 test("neither a failed nor an older version is preselected", async (t) => {
