@@ -19,6 +19,7 @@ class Feature(StrEnum):
     LISTENERS = "listeners"  # `/v1/listeners`
     MAINTENANCE = "maintenance"
     ONE_OFF = "one-off"  # `lithos_cmd --one-off`, and its options for the process
+    ONE_WRITER = "one-writer"  # it locks databases, and stops a renamed daemon before its successor starts
     PROCESSES = "processes"  # `lithos_ps --processes`
     RECORD = "record"  # it stores the cluster record
     SELF_TEST = "self-test"

@@ -153,6 +153,27 @@ def test_a_renamed_project(acme, tmp_path):
     assert cluster.check(repository(tmp_path / "blog", None), name="blog") == ""
 
 
+def test_a_project_that_is_renamed_while_it_is_down(acme):
+    cluster = Cluster(acme)
+    cluster.role.update(version=None, volumes={})
+    assert cluster.check(acme, name="store") == ""  # its volumes are deleted too
+    pins = {key: {"host": "node1", "ts": 1} for key in ("shop/data", "store/data")}
+    cluster.responses["/v1/schedule"] = {"schedule": {"state": {"_cluster": {"volumes": pins}}}}
+    assert "last ran as `shop`, which has its current data in the volume `data`" in cluster.check(acme, name="store")
+
+    cluster.responses["/v1/roles"]["store"] = {"version": None, "versions": ["v2"]}
+    cluster.responses["/v1/releases/store"] = {"v2": read_origin(acme)}
+    assert cluster.check(acme, name="store") == ""
+    assert "last ran as `store`" in cluster.check(acme, name="shop")
+
+
+def test_a_renamed_project_without_git(tmp_path):
+    cluster = Cluster(tmp_path)
+    assert cluster.check(tmp_path, name="store") == ""
+    (tmp_path / ".vagga/.compose/shop").mkdir(parents=True)
+    assert "already runs as `shop`" in cluster.check(tmp_path, name="store")
+
+
 def test_a_renamed_project_whose_only_volume_is_a_written_directory(acme):
     (acme / "uploads").mkdir()
     (acme / "uploads/logo.png").write_text("logo")

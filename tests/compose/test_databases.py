@@ -4,25 +4,43 @@ import pytest
 
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.deployment.databases import review_databases
+from manor.deployment.databases import record_databases, review_databases
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, Release
+from manor.volumes.hazards import find_hazards
 
 COMPOSE = "services:\n  db: {image: x, environment: {PGDATA: /data/pg}}\n  web: {image: x}\n"
 
 
-def review(directory, declared):
-    (directory / "compose.yaml").write_text(COMPOSE)
+def build(directory, declared, text=COMPOSE):
+    (directory / "compose.yaml").write_text(text)
     project = load_project(directory, {}, Selection(name="shop"), Diagnostics())
     image = directory / "image"
-    (image / "config").mkdir(parents=True)
+    (image / "config").mkdir(parents=True, exist_ok=True)
     for name, program in (("db", "postgres"), ("web", "gunicorn")):
         (image / name).write_text(f"#!/bin/sh\nexec {program}\n")
         config = f"executable: /{name}\nvolumes: {{/data: !Volume {{name: {name}-data}}}}"
         (image / f"config/{name}.yaml").write_text(config)
     daemons = {name: {"image": "i", "config": f"/config/{name}.yaml"} for name in declared}
     release = Release("shop", ProjectRole(image="i"), image, "i", {"daemons": daemons, "role": {"daemons": declared}})
-    return list(review_databases(project, release))
+    return project, release
+
+
+def review(directory, declared):
+    return list(review_databases(*build(directory, declared)))
+
+
+@pytest.mark.parametrize(("new", "is_hazard"), [("/data/pg15", True), ("/elsewhere", True), ("/data/./pg/", False)])
+def test_another_data_directory_is_a_hazard(tmp_path, new, is_hazard):
+    def metadata(directory):
+        project, release = build(tmp_path, {"db": {}}, COMPOSE.replace("/data/pg", directory))
+        release.metadata["daemons"]["db"] |= {"named_volumes": ["a"], "volume_mounts": {"/data": {"volume": "a"}}}
+        record_databases(project, release)
+        return release.metadata
+
+    found = [hazard.consequence for hazard in find_hazards("shop", metadata("/data/pg"), metadata(new), {"a"})]
+    expected = f"`db` would start its database in {new} instead of `pg` in the volume `a`, which has its current data"
+    assert found == [expected] * is_hazard
 
 
 def test_only_the_database_loses_start_first(tmp_path):

@@ -51,11 +51,11 @@ def cluster(tmp_path, monkeypatch):
     return cluster
 
 
-def prepare(cluster, running):
+def prepare(cluster, running, **changes):
     base = {"release": running, "fingerprint_key": "00", "machine": "x86_64"}
     cluster.responses["/v1/delivery/base/shop/v1"], cluster.said = base, []
     options = {"file": [], "env_file": [], "profile": [], "project_name": "shop", "show": None, "remove_orphans": False}
-    deployment = ComposeDeployment(argparse.Namespace(**options))
+    deployment = ComposeDeployment(argparse.Namespace(**options | changes))
     deployment.prepare(cluster, cluster.role, "v1", cluster)
     Safeguard(cluster, Path.cwd(), OnHazard.WARN, cluster).check_project(deployment.native, is_named=True)
     return "\n".join(cluster.said)
@@ -81,6 +81,14 @@ def test_a_renamed_service_with_the_same_domain_needs_remove_orphans(cluster, tm
 def test_a_renamed_service_on_the_same_volume_is_refused(cluster):
     with pytest.raises(DeployFailed, match="`mounted` and the removed service `db` would share the volume `named`"):
         prepare(cluster, {"daemons": {"db": {"named_volumes": ["named"]}}})
+
+
+def test_remove_orphans_allows_that_rename_once_the_nodes_order_it(cluster, monkeypatch):
+    running = {"daemons": {"db": {"named_volumes": ["named"]}}}
+    assert "db (will be stopped" in prepare(cluster, running, remove_orphans=True)
+    monkeypatch.setattr("manor.deployment.compose_project.nodes_without", lambda *_: ["node2"])
+    with pytest.raises(DeployFailed, match="manor on node2 is too old to prevent that; run `manor setup`"):
+        prepare(cluster, running, remove_orphans=True)
 
 
 def test_the_release_names_its_project_and_that_alone_is_no_change(cluster, tmp_path):

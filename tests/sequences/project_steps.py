@@ -116,19 +116,9 @@ def rename_source(run, step):
 
 
 def rename_service(run, step):
-    """If a deployment refuses to hand a volume to another service, the operator takes the project down first."""
     project = run.model.projects[step.subject]
     release = _next_release(run, project, service=project.with_other_service().service)
-    words = [*deploy_words(run, project, release), "--remove-orphans"]
-    if release.mount != project.release.mount:
-        _change(run, project, release, words)
-        return
-    with run.writing():
-        if run.manor(*words, statuses=(0, 1)).returncode:
-            run.once("down", "-p", project.name, "--yes")
-            run.may_stop.add(project.web)
-            run.once(*words)
-    _check_change(run, project, release)
+    _change(run, project, release, [*deploy_words(run, project, release), "--remove-orphans"])
 
 
 def rename_project(run, step):

@@ -32,7 +32,7 @@ from manor.delivery.progress import Display
 from manor.delivery.project_section import MountRecord, ProjectSection
 from manor.deployment import architectures
 from manor.deployment.cached_reads import CachedReads
-from manor.deployment.databases import review_databases
+from manor.deployment.databases import record_databases, review_databases
 from manor.deployment.directory_lock import make_directories
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import describe_new_behavior, require_current_nodes
@@ -42,6 +42,7 @@ from manor.deployment.image_sources import image_source, known_images
 from manor.deployment.image_volumes import find_image_volumes
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.mount_records import fetch_pins, known_mounts, mounted_volumes
+from manor.deployment.node_features import nodes_without
 from manor.deployment.options import DeployOptions
 from manor.deployment.published_routes import is_in_roles_file, refuse_routes_of_orphans, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
@@ -49,6 +50,7 @@ from manor.deployment.shipped_notices import record_file_counts, review_shipped_
 from manor.deployment.start_times import extend_up_timeout, limit_patience, record_base_images
 from manor.deployment.stored_release import fetch_release_file
 from manor.deployment.volume_notices import preview_volumes, review_volumes
+from manor.features import Feature
 from manor.http.client import Client
 from manor.kernel.files import write_whole
 from manor.verwalter.allowances import Allowances
@@ -98,6 +100,7 @@ class ComposeDeployment:
         self._facts = _ClusterFacts(encryptor=Encryptor(role=self.name))
         self._orphans: dict[str, str] = {}
         self._node_architectures: dict[str, str] = {}
+        self._nodes_without_lock: list[str] = []
         self.native: NativeProject | None = None  # set by `prepare`
         self._mounted: dict[str, dict[str, Path]] = {}  # by daemon or command
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
@@ -195,6 +198,7 @@ class ComposeDeployment:
         if changes := describe_new_behavior(self._facts.current):
             display.say(f"{self.name}: {changes}")
         if self._orphans:
+            self._nodes_without_lock = nodes_without(agent, Feature.ONE_WRITER)
             fate = "will be stopped; volumes are kept" if self._remove_orphans else "stop them with --remove-orphans"
             display.say(f"{self.name}: no longer in {self.project.file}: {', '.join(self._orphans)} ({fate})")
         make_directories(self._generated.parent.parent, self._generated.parent, self._generated)
@@ -244,6 +248,7 @@ class ComposeDeployment:
             if notice not in self._announced:
                 display.say(notice)
         architectures.record_if_rebuilt(release.metadata, facts.current, self._node_architectures)
+        record_databases(self.project, release)
         for warning in review_databases(self.project, release):
             display.say(warning)
         extend_up_timeout(release)
@@ -295,9 +300,16 @@ class ComposeDeployment:
             display.say(notice)
 
     def _refuse_shared_volumes(self, release: dict[str, Any]) -> None:
+        """Raise DeployFailed if a renamed service could run beside its former self on a volume."""
         conflicts = volume_conflicts(release, self._facts.current, self._orphans, self._facts.volumes or ())
-        if conflict := next(conflicts, None):
-            raise DeployFailed(f"{conflict}; deploy once without either, with --remove-orphans, or keep the old name")
+        conflict = next(conflicts, None)
+        if conflict is None:
+            return
+        if not self._remove_orphans:
+            raise DeployFailed(f"{conflict}; deploy with --remove-orphans, which stops the old one first")
+        if self._nodes_without_lock:
+            old = ", ".join(self._nodes_without_lock[:5])
+            raise DeployFailed(f"{conflict}, and manor on {old} is too old to prevent that; run `manor setup`")
 
     def _hostname_notices(self, release: Mapping[str, Any]) -> list[str]:
         return [f"{self.name}: {notice}" for notice in describe_kept_hostnames(release, self._facts.current)]

@@ -1,4 +1,4 @@
-"""Catch settings that ask for two servers on one database, before the nodes have to refuse them."""
+"""Find the database servers in a release, and catch settings that ask for two on one directory."""
 
 from __future__ import annotations
 
@@ -9,11 +9,27 @@ from pathlib import Path
 from typing import Any
 
 from manor.compose.parser.model import Project
+from manor.delivery.releases import MOUNTS_KEY
 from manor.delivery.source import shared_layers
 from manor.deployment.release import DeployFailed, Release
+from manor.deployment.volume_notices import built_daemons
 from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, Command
-from manor.lithos.databases.servers import databases_started_by
+from manor.lithos.databases.servers import data_directories, databases_started_by
 from manor.lithos.formats.container import DataVolume
+from manor.lithos.process_config import ContainerConfig
+
+
+def record_databases(project: Project, release: Release) -> None:
+    """Add each server's data directory to its mounts, so that a change of it is a hazard."""
+    for name, daemon, root, config in built_daemons(release):
+        if name not in project.spec.services or MOUNTS_KEY not in daemon:
+            continue
+        found = data_directories(_command(project, name, config), partial(_read_script, root))
+        directories = {str(directory) for _server, directory in found}
+        if not directories:
+            continue
+        for mount in daemon[MOUNTS_KEY].values():
+            mount["databases"] = sorted(directories)
 
 
 def review_databases(project: Project, release: Release) -> Iterator[str]:
@@ -53,13 +69,17 @@ def _database_volume(project: Project, release: Release, name: str) -> str | Non
     if root is None:
         return None
     config = release.read_config(root, daemon["config"]).value
-    environ = {**config.environ, **project.spec.services[name].variables}
-    command = Command([config.executable, *config.arguments], environ, config.workdir)
+    command = _command(project, name, config)
     for database in databases_started_by(command, config.volumes, partial(_read_script, root)):
         volume = config.volumes[database.mount_point]
         if isinstance(volume, DataVolume):
             return volume.name
     return None
+
+
+def _command(project: Project, name: str, config: ContainerConfig) -> Command:
+    environ = {**config.environ, **project.spec.services[name].variables}
+    return Command([config.executable, *config.arguments], environ, config.workdir)
 
 
 def _read_script(root: Path, path: str) -> bytes | None:

@@ -66,6 +66,13 @@ def project_renamed(name: str, other: str, shared: Collection[str]) -> str:
     )
 
 
+def removed_project_renamed(name: str, other: str, shared: Collection[str]) -> str:
+    return (
+        f"this project last ran as `{other}`, which has its current data in {name_volumes(shared)}. "
+        f"As `{name}` it would start without that data. To keep it, write `name: {other}` in the Compose file"
+    )
+
+
 def _repository_key(url: str) -> str:
     """Equal for the HTTPS and SSH addresses of a repository."""
     address = re.sub(r"^[^/]*://([^/:]*)(:[0-9]+)?", r"\1", url.lower())

@@ -20,9 +20,11 @@ from manor.deployment.cached_reads import CachedReads
 from manor.deployment.checkout import commits_apart, read_origin
 from manor.deployment.node_features import nodes_without
 from manor.deployment.release import DeployFailed, Release
+from manor.deployment.services import schedule_of
 from manor.deployment.updates import destination
 from manor.features import Feature
 from manor.http.client import Client, Refused
+from manor.volumes.pin import read_pins
 
 if TYPE_CHECKING:
     from manor.compose.compiler import NativeProject
@@ -127,14 +129,37 @@ class Safeguard:
                 yield changed
 
     def _rename_hazards(self, name: str, volumes: Collection[str]) -> Iterator[str]:
-        if destination(self._role(name)):
+        """Yield a hazard if the project's current data is in the volumes that it had under another name."""
+        if not volumes or destination(self._role(name)):
             return
+        pins = read_pins(schedule_of(self._reads.get("/v1/schedule")))
         for other, role in self._reads.get("/v1/roles").items():
-            if shared := set(volumes).intersection(role.get("volumes") or ()):
-                theirs = (fetch_origins(self._reads, other) or {}).get(destination(role) or "")
-                if theirs and hazards.is_same_project(self._origin, theirs, None):
-                    yield hazards.project_renamed(name, other, shared)
-                    return
+            mounted = role.get("volumes") or ()
+            shared = [volume for volume in volumes if volume in mounted or f"{other}/{volume}" in pins]
+            if other == name or not shared:
+                continue
+            theirs = self._last_origin(other)
+            if theirs is None or not self._is_this_project(other, theirs):
+                continue
+            if destination(role):
+                yield hazards.project_renamed(name, other, shared)
+                return
+            ours = self._last_origin(name)
+            if ours is None or ours.deployed_at < theirs.deployed_at:
+                yield hazards.removed_project_renamed(name, other, shared)
+                return
+
+    def _last_origin(self, name: str) -> Origin | None:
+        """Return the origin of a project's running release, or of its newest one if it is removed."""
+        role = self._role(name)
+        version = destination(role) or next(iter(role.get("versions") or ()), "")
+        return (fetch_origins(self._reads, name) or {}).get(version)
+
+    def _is_this_project(self, other: str, theirs: Origin) -> bool:
+        """Return whether `other` came from this source. Without git, the files that its deployment left here tell."""
+        if theirs.commit is None:
+            return (self._directory / ".vagga/.compose" / other).is_dir()
+        return hazards.is_same_project(self._origin, theirs, None)
 
     def _confirm(self, found: list[str]) -> None:
         confirm_hazards(found, self._reaction, self._display.say, is_deployment=True)

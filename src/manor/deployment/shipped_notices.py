@@ -41,7 +41,7 @@ def review_shipped_files(release: Release, current: Mapping[str, Any], existing:
     for volume in sorted(no_longer_shipped.intersection(existing)):
         yield (
             f"{release.name}: warning: the volume `{volume}` keeps its files and gets no updates from this checkout,"
-            " where its path is missing, empty, ignored by git, or a database server's"
+            " which mounts it as data"
         )
     for database in sorted(set(_databases_with_wal(release))):
         yield (

@@ -80,6 +80,7 @@ class _Change:
             if successor is not None:
                 yield from self._compare_paths(service, successor)
                 yield from self._compare_names(service, successor)
+                yield from self._compare_databases(service, successor)
             yield from self._unmounted(service, successor)
         if self.is_rollback:
             yield from self._deleted()
@@ -136,6 +137,24 @@ class _Change:
             for volume in dropped:
                 consequence = f"`{successor}` would start on {names}, without the data in the volume `{volume}`"
                 yield self._hazard(kind, service, volume, consequence, _mount_by_name(volume))
+
+    def _compare_databases(self, service: str, successor: str) -> Iterator[VolumeHazard]:
+        """Yield the databases that the server would no longer open, as after a change of PGDATA."""
+        old = self.before[service]
+        new = self.after[successor]
+        if not new.databases:  # its command does not show where it keeps its data
+            return
+        opened = [new.source_at(path) for path in new.databases]
+        for path in old.databases:
+            source = old.source_at(path)
+            if source is None or source in opened or source.parts[0] not in self.existing:
+                continue
+            consequence = (
+                f"`{successor}` would start its database in {new.databases[0]} instead of {_describe(source)},"
+                " which has its current data"
+            )
+            remedy = f"keep its data directory at {path}, unless you are about to load a dump into the new one"
+            yield self._hazard(HazardKind.DIFFERENT, service, source.parts[0], consequence, remedy)
 
     def _unmounted(self, service: str, successor: str | None) -> Iterator[VolumeHazard]:
         old = self.before[service]

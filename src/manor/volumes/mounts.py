@@ -20,6 +20,7 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     volume: str
     subpath: str = ""
     read_only: bool = False
+    databases: tuple[str, ...] = ()  # where the process's database servers keep their data, below this mount or not
 
     @property
     def source(self) -> PurePosixPath:
@@ -33,6 +34,11 @@ class ServiceMounts:
     volumes: frozenset[str]
     shipped: frozenset[str]  # those that start with the release's files
     by_path: Mapping[str, VolumeMount]  # empty in a release that an older manor made
+
+    @property
+    def databases(self) -> list[str]:
+        """Return the data directories of its database servers, as paths in the container."""
+        return sorted({path for mount in self.by_path.values() for path in mount.databases})
 
     def source_at(self, path: str) -> PurePosixPath | None:
         """Return `VOLUME/DIRECTORY` for a path in the container, or None if no volume covers it."""

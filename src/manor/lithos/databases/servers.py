@@ -81,17 +81,21 @@ def databases_started_by(command: Command, volumes: Mapping[str, Volume], read: 
     """Yield the databases in shared volumes that a container's command starts, itself or through shell scripts."""
     if not any(map(is_shared_and_writable, volumes.values())):
         return
+    for server, directory in data_directories(command, read):
+        mount_point = max(filter(directory.is_relative_to, volumes), key=len, default=None)
+        if mount_point is not None and is_shared_and_writable(volumes[mount_point]):
+            yield Database(server, mount_point, str(directory.relative_to(mount_point)))
+
+
+def data_directories(command: Command, read: ReadScript) -> Iterator[tuple[Server, PurePosixPath]]:
+    """Yield the servers that a container's command starts, each with its data directory in the container."""
     for inner in commands_run_by(command, read):
         server = _BY_PROGRAM.get(inner.program)
         if server is None or not _opens_data(inner):
             continue
         written = _data_directory(server, inner)
-        if not written or "$" in written:
-            continue
-        directory = PurePosixPath(posixpath.normpath(posixpath.join(inner.workdir, written)))
-        mount_point = max(filter(directory.is_relative_to, volumes), key=len, default=None)
-        if mount_point is not None and is_shared_and_writable(volumes[mount_point]):
-            yield Database(server, mount_point, str(directory.relative_to(mount_point)))
+        if written and "$" not in written:
+            yield server, PurePosixPath(posixpath.normpath(posixpath.join(inner.workdir, written)))
 
 
 def _opens_data(command: Command) -> bool:
