@@ -2,11 +2,14 @@
 
 import contextlib
 import json
+import os
 import shutil
 import socket
 import subprocess
-from functools import partial
 from pathlib import Path
+from unittest.mock import patch
+
+import pip
 
 from manor.demo.wait import wait_until
 from tests.compose.stand_in_images import PATH, files_layer, write_postgres, write_python
@@ -15,7 +18,8 @@ from tests.ports import free_port
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
 
 HERE = Path(__file__).parent
-TAGS = ("1", "2")  # they differ only in the file /version
+ORDERS = HERE.parents[2] / "examples/orders"
+ORDERS_IMAGES = ("python:3.11-slim", "nginx:1.28.0", "postgres:17.5", "rabbitmq:4.1.0")
 
 MARIADB_CONFIG = """
 [client-server]
@@ -175,27 +179,49 @@ def write_nginx(place, *more_layers):
     )
 
 
-def _push(directory, address, reference, write, *more_layers):
+def write_python_with_pip(place, *more_layers):
+    """Its pip uses no index, and finds the requirements of examples/orders already installed."""
+    modules = files_layer(Path(pip.__file__).parents[1], "pip", into="opt/packages/")
+    own = layer(
+        ("usr/local/bin/pip", b'#!/bin/sh\nexec python -m pip "$@"\n', 0o755, 0),
+        _text("etc/pip.conf", "[global]\nno-index = true\nbreak-system-packages = true\n"),
+    )
+    _busybox, system = _base_layers("www-data", 33, "/var/www")
+    write_python(place, system, modules, own, *more_layers, requirements=ORDERS / "requirements.txt")
+
+
+WRITERS = {
+    "mariadb": write_mariadb,
+    "nginx": write_nginx,
+    "postgres": write_postgres,
+    "python": write_python_with_pip,
+    "rabbitmq": write_rabbitmq,
+    "wordpress": write_wordpress,
+}
+
+
+def write_image(place, reference):
+    """Write the stand-in for `NAME:TAG`. The tags of a name differ only in the file /version."""
+    name, tag = reference.split(":")
+    WRITERS[name](place, layer(_text("version", tag)))
+
+
+def publish_images(directory, address, references):
     place = directory / "layout"
-    write(place, *more_layers)
-    copy = ["skopeo", "copy", "--quiet", "--preserve-digests", "--dest-tls-verify=false"]
-    subprocess.run([*copy, f"oci:{place}", f"docker://{address}/library/{reference}"], check=True)
-    shutil.rmtree(place)
+    for reference in references:
+        write_image(place, reference)
+        copy = ["skopeo", "copy", "--quiet", "--preserve-digests", "--dest-tls-verify=false"]
+        subprocess.run([*copy, f"oci:{place}", f"docker://{address}/library/{reference}"], check=True)
+        shutil.rmtree(place)
 
 
-def publish_images(directory, address):
-    push = partial(_push, directory, address)
-    push("python:3", partial(write_python, requirements=HERE / "orders/requirements.txt"))
-    writers = {
-        "mariadb": write_mariadb,
-        "nginx": write_nginx,
-        "postgres": write_postgres,
-        "rabbitmq": write_rabbitmq,
-        "wordpress": write_wordpress,
-    }
-    for name, write in writers.items():
-        for tag in TAGS:
-            push(f"{name}:{tag}", write, layer(_text("version", tag)))
+@contextlib.contextmanager
+def stand_ins(home, references=ORDERS_IMAGES):
+    """Make the commands of this process pull stand-ins for these images. It sets HOME, so set up the nodes first."""
+    with docker_hub(home) as address:
+        publish_images(home, address, references)
+        with patch.dict(os.environ, HOME=str(home)):
+            yield
 
 
 @contextlib.contextmanager

@@ -10,20 +10,23 @@ from pathlib import Path
 import pytest
 
 from manor.demo.wait import wait_until
-from tests.compose.applications.images import docker_hub, publish_images
+from tests.compose.applications import orders
+from tests.compose.applications.images import ORDERS_IMAGES, docker_hub, publish_images
 from tests.compose.deployment import Deployer
 from tests.demo.snapshot import installed_machines
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(1500)]
 
 WAIT_S = 300
+BLOG_IMAGES = ("mariadb:1", "mariadb:2", "wordpress:1", "wordpress:2")
+NEWER_IMAGES = {"nginx:1.28.0": "nginx:1.28.1", "postgres:17.5": "postgres:17.6", "rabbitmq:4.1.0": "rabbitmq:4.1.1"}
 
 
 @pytest.fixture(scope="module")
 def user(tmp_path_factory):
     home = tmp_path_factory.mktemp("home")
     with docker_hub(home) as registry, ThreadPoolExecutor(1) as pool, pytest.MonkeyPatch.context() as patch:
-        published = pool.submit(publish_images, home, registry)
+        published = pool.submit(publish_images, home, registry, [*BLOG_IMAGES, *ORDERS_IMAGES, *NEWER_IMAGES.values()])
         with installed_machines(3) as cluster:
             deployer = Deployer(cluster, home, trust=None)
             deployer.manor(home, "setup", *cluster.names)
@@ -102,37 +105,42 @@ def test_wordpress_keeps_its_posts_and_uploads(user, tmp_path):
     assert {url: request(url) for url in uploads} == uploads
 
 
-def test_django_with_celery_keeps_its_rows_and_queued_messages(user, tmp_path):
-    project, site = checkout("orders", tmp_path), "http://localhost:8000"
+def test_django_with_celery_keeps_its_rows_uploads_and_queued_messages(user, tmp_path):
+    project = orders.checkout(tmp_path / "orders")
     manor = partial(user.manor, project)
-    request, *_ = on_each_node = browsers(user, tmp_path)
+    site, *_ = sites = [orders.Site(user.cluster.address(node)) for node in user.cluster.names]
 
-    def wait_for(version, **orders):
-        expected = {"version": version, "orders": orders}
-        for browser in on_each_node:
-            wait_until(str(expected), lambda get=browser: json.loads(get(site)) == expected, within_s=WAIT_S)
-        assert request(f"{site}/static/site.css") == f"/* version {version} */\n"
+    def wait_until_shipped(**versions):
+        def is_shipped():
+            return versions.items() <= {order["item"]: order["shipped_by"] for order in site.orders()}.items()
+
+        wait_until(f"the worker to ship {versions}", is_shipped, within_s=WAIT_S)
 
     manor("deploy")
-    wait_for(version=1)
+    assert {site.version() for site in sites} == {1}
     instances = [instance for service in json.loads(manor("ps", "--json")) for instance in service["instances"]]
     assert len({instance["node"] for instance in instances}) > 1
     imports = manor("exec", "web", "sh", "-c", "python -v -c 'import celery.app, django.db' 2>&1")
     assert "/django/db/__pycache__/" in imports and "bytecode is stale" not in imports  # the files have their times
-    request(site, *form(item="lamp"))
-    request(site, *form(item="desk", queue="bulky"))  # no worker reads this queue yet
-    wait_for(version=1, lamp=1, desk=None)
+    site.order("lamp", with_attachment=True)
+    wait_until_shipped(lamp=1)
 
-    edit(project / ".env", "TAG=1", "TAG=2")
-    edit(project / "orders/settings.py", "VERSION = 1", "VERSION = 2")
+    unsubscribe = ("celery", "-A", "orders.tasks", "control", "--timeout", "3", "cancel_consumer", "celery")
+    wait_until(
+        "the worker's reply", lambda: "OK" in manor("exec", "worker", *unsubscribe, status=None), within_s=WAIT_S
+    )
+    site.order("desk")  # it stays in the queue until the next worker starts
+    for old, new in NEWER_IMAGES.items():
+        edit(project / "compose.yaml", old, new)
+    orders.set_version(project, 2)
     edit(project / "orders/static/site.css", "version 1", "version 2")
     manor("deploy")
-    assert [manor("exec", service, "cat", "/version") for service in ("nginx", "db", "rabbitmq")] == ["2"] * 3
-    wait_for(version=2, lamp=1, desk=None)
-
-    subscribe = ("exec", "worker", "celery", "-A", "orders.tasks", "control", "--timeout", "3", "add_consumer", "bulky")
-    wait_until("the worker's reply", lambda: "OK" in manor(*subscribe, status=None), within_s=WAIT_S)
-    request(site, *form(item="chair"))
-    wait_for(version=2, lamp=1, desk=2, chair=2)
-    assert manor("logs", "init").count("Applying orders.0001_initial") == 1
+    tags = [manor("exec", service, "cat", "/version") for service in ("nginx", "db", "rabbitmq")]
+    assert tags == ["1.28.1", "17.6", "4.1.1"]
+    assert {site.version() for site in sites} == {2}
+    assert site.request("/static/site.css") == b"/* version 2 */\n"
+    assert site.request("/media/lamp") == orders.attachment_of("lamp")
+    site.order("chair")
+    wait_until_shipped(lamp=1, desk=2, chair=2)
+    assert manor("logs", "migrate").count("Applying orders.0001_initial") == 1
     assert "nothing has changed" in manor("deploy")

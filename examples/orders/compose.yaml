@@ -1,80 +1,75 @@
+name: orders
+
 x-app: &app
   build: .
   restart: unless-stopped
-  environment: &environment
-    DJANGO_SETTINGS_MODULE: orders.settings
-    POSTGRES_HOST: db
-    POSTGRES_PASSWORD: ${DB_PASSWORD}
+  environment:
+    SECRET_KEY: ${SECRET_KEY:?set it in .env}
+    DB_PASSWORD: ${DB_PASSWORD:?set it in .env}
     CELERY_BROKER_URL: amqp://rabbitmq
-  depends_on: &dependencies
-    db:
-      condition: service_healthy
+  volumes:
+    - media:/app/media
+  depends_on:
+    migrate:
+      condition: service_completed_successfully
     rabbitmq:
       condition: service_healthy
 
-x-after-init: &after-init
-  depends_on:
-    <<: *dependencies
-    init:
-      condition: service_completed_successfully
-
 x-healthcheck: &healthcheck
-  interval: 10s
+  interval: 1m
   timeout: 1m
-  retries: 10
   start_period: 5m
   start_interval: 3s
 
 services:
   nginx:
-    image: nginx:${TAG}
+    image: nginx:1.28.0
     restart: unless-stopped
     ports:
       - "8000:80"
     volumes:
       - ./nginx/default.conf:/etc/nginx/conf.d/default.conf:ro
+      - media:/srv/media:ro
       - static:/srv/static:ro
     depends_on:
       - web
     networks: [front]
 
   web:
-    <<: [*after-init, *app]
-    deploy:
-      replicas: 2
+    <<: *app
+    command: gunicorn orders.wsgi --bind 0.0.0.0:8000 --workers 2 --timeout 120
+    expose:
+      - 8000
     networks: [front, default]
 
   worker:
-    <<: [*after-init, *app]
-    command: celery -A orders.tasks worker --concurrency 1 --loglevel info
-    environment:
-      <<: *environment
-      PYTHONUNBUFFERED: "1"
-    healthcheck:
-      <<: *healthcheck
-      test: celery -A orders.tasks inspect ping --timeout 10 -d celery@$$HOSTNAME
+    <<: *app
+    command: celery -A orders.tasks worker --concurrency 1
 
-  init:
+  migrate:
     <<: *app
     restart: "no"
-    command: sh -c "django-admin migrate && django-admin collectstatic --no-input --clear"
+    command: sh -c "python manage.py migrate && python manage.py collectstatic --no-input"
     volumes:
       - static:/app/static
+    depends_on:
+      db:
+        condition: service_healthy
 
   db:
-    image: postgres:${TAG}
+    image: postgres:17.5
     restart: unless-stopped
     environment:
       POSTGRES_USER: orders
       POSTGRES_PASSWORD: ${DB_PASSWORD}
     healthcheck:
       <<: *healthcheck
-      test: pg_isready -U orders
+      test: pg_isready -h 127.0.0.1 -U orders
     volumes:
       - db:/var/lib/postgresql/data
 
   rabbitmq:
-    image: rabbitmq:${TAG}
+    image: rabbitmq:4.1.0
     restart: unless-stopped
     healthcheck:
       <<: *healthcheck
@@ -87,5 +82,6 @@ networks:
 
 volumes:
   db:
+  media:
   rabbitmq:
   static:

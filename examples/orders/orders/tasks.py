@@ -1,0 +1,11 @@
+from celery import Celery
+from django.apps import apps
+from django.conf import settings
+
+app = Celery("orders")
+app.conf.broker_transport_options = {"confirm_publish": True}
+
+
+@app.task
+def ship(order_id):
+    apps.get_model("orders.Order").objects.filter(id=order_id).update(shipped_by=settings.VERSION)
