@@ -64,11 +64,21 @@ def read_mounts(release: Mapping[str, Any]) -> dict[str, ServiceMounts]:
     return {name: _service_mounts(process) for name, process in processes.items() if isinstance(process, Mapping)}
 
 
-def _service_mounts(process: Mapping[str, Any]) -> ServiceMounts:
+def read_only_volumes(volume_mounts: object) -> set[str]:
+    """Return the volumes that a process mounts, but nowhere for writing, given its `volume_mounts`."""
+    mounts = _parse_mounts(volume_mounts).values()
+    return {mount.volume for mount in mounts} - {mount.volume for mount in mounts if not mount.read_only}
+
+
+def _parse_mounts(volume_mounts: object) -> dict[str, VolumeMount]:
     try:
-        by_path = msgspec.convert(process.get(MOUNTS_KEY) or {}, dict[str, VolumeMount])
+        return msgspec.convert(volume_mounts or {}, dict[str, VolumeMount])
     except msgspec.ValidationError:  # release files are free-form, so the key may be a user's own
-        by_path = {}
+        return {}
+
+
+def _service_mounts(process: Mapping[str, Any]) -> ServiceMounts:
+    by_path = _parse_mounts(process.get(MOUNTS_KEY))
     shipped = frozenset(process.get("shipped_volumes") or ())
     names = shipped.union(process.get("named_volumes") or ())
     written = {mount.volume for mount in by_path.values() if not mount.read_only}

@@ -97,3 +97,20 @@ def test_a_database_cannot_be_scaled_even_while_it_is_stopped():
     act(play, "start_update", version="v2")
     play.round()
     assert act(play, "scale", daemon="db", count=2)["ok"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "at_once"),
+    [(["ro"], ["ro"], 2), (["ro", "rw"], ["ro", "rw"], 1), (["rw"], ["ro"], 1), (["ro"], ["rw"], 1), ([], [], 1)],
+)
+def test_a_daemon_that_only_reads_its_volumes_overlaps(old, new, at_once):
+    def mounting(image, modes):
+        made = release("proxy", image)
+        mounts = {f"/{mode}": {"volume": "data", "read_only": mode == "ro"} for mode in modes}
+        made["daemons"]["proxy"]["volume_mounts"] = mounts
+        return made
+
+    play, alive = start(mounting("nginx", old))
+    play.runtime["site"]["v2"] = mounting("nginx.2", new)
+    act(play, "start_update", version="v2")
+    assert (images(play), max(alive)) == ({"nginx.2"}, at_once)

@@ -10,6 +10,7 @@ from manor.verwalter.scheduler.roles.handover import awaits_successor
 from manor.verwalter.scheduler.roles.one_writer import awaits_predecessor, must_stop_first, successors
 from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
+from manor.volumes.mounts import read_only_volumes
 
 
 class Order(Enum):
@@ -19,20 +20,47 @@ class Order(Enum):
     SIDE_BY_SIDE = "blue-green: run both sets in full"
 
 
+class PauseCause(Enum):
+    ONE_WRITER = "it runs a database server, or its volume passes to or from another service"
+    DECLARED = "its update order is `stop-first`"
+    WRITES_VOLUME = "it can write to a volume"
+    RESTART_STRATEGY = "the update strategy is `restart`"
+
+
+def writable_volumes(role: RoleRound, daemon: str) -> list[str]:
+    """Return the volumes that a version of the daemon can write to. Older releases mark none as read-only."""
+    writable: set[str] = set()
+    for slot in role.state.slots.values():
+        volumes = binding_volumes(role, slot.daemons[daemon]) if daemon in slot.daemons else []
+        if volumes:
+            release = role.versions.usable.get(slot.version)
+            process = None if release is None else release.daemons.get(daemon)
+            writable |= set(volumes) - read_only_volumes(process and process.volume_mounts)
+    return sorted(writable)
+
+
+def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:
+    """Return why the daemon stops before its successor starts, or None if the two overlap."""
+    if must_stop_first(role, daemon):
+        return PauseCause.ONE_WRITER
+    declared = role.role.daemons[daemon].update_order
+    if declared is not None:
+        return PauseCause.DECLARED if declared == "stop-first" else None
+    if writable_volumes(role, daemon):
+        return PauseCause.WRITES_VOLUME
+    return PauseCause.RESTART_STRATEGY if role.role.update.strategy == "restart" else None
+
+
 def update_order(this: RoleRound, daemon: str) -> Order:
-    declared, strategy = this.role.daemons[daemon].update_order, this.role.update.strategy
-    setups = [slot.daemons[daemon] for slot in this.state.slots.values() if daemon in slot.daemons]
-    has_volume = any(binding_volumes(this, setup) for setup in setups)
-    if must_stop_first(this, daemon):
-        declared = "stop-first"
-    if declared == "start-first" or (declared is None and not has_volume and strategy != "restart"):
+    strategy = this.role.update.strategy
+    if pause_cause(this, daemon) is None:
         return Order.SIDE_BY_SIDE if strategy == "blue-green" else Order.START_FIRST
-    shares_volume = has_volume and daemon not in this.hosts
+    shares_volume = bool(writable_volumes(this, daemon)) and daemon not in this.hosts
     return Order.STOP_ALL_FIRST if shares_volume or strategy == "restart" else Order.STOP_FIRST
 
 
 def stops_first(this: RoleRound, daemon: str) -> bool:
-    return update_order(this, daemon) in (Order.STOP_FIRST, Order.STOP_ALL_FIRST)
+    return pause_cause(this, daemon) is not None
 
 
 def batch_size(this: RoleRound, daemon: str, wanted: int) -> int:
