@@ -20,6 +20,9 @@ class PlannedCluster:
         self.changes = []  # the actions and releases that it has received
         self.has_overlapped = False  # old and new instances have run at the same time
         self.is_crashing = False
+        self.broken_image = None
+        self.idle_nodes = []
+        self.other_roles = {}
         self._is_written = is_written
         self._is_database = is_database
         self._releases = Releases(directory)
@@ -35,6 +38,8 @@ class PlannedCluster:
         for instance in report["instances"].values():
             daemon = by_image[instance["image"]]
             self._volumes.update(daemon.get("named_volumes", ()))
+            if instance["image"] == self.broken_image:
+                instance.update(state="failed", error="exit status 1")
             if self._is_written:
                 self._volumes.update(daemon.get("shipped_volumes", ()))
             if self._is_database:
@@ -54,14 +59,14 @@ class PlannedCluster:
             for instance in report["instances"].values():
                 instance.update(state="failed", error="exit status 3")
         nodes = msgspec.convert({"node1": {"state": "alive", "report": report}}, dict[str, NodeInfo])
-        return ClusterView(self._play.schedule, nodes)
+        return ClusterView(self._play.schedule, nodes | dict.fromkeys(self.idle_nodes, NodeInfo()))
 
     def get(self, path, into=object):
         view = self.view()
         responses = {
             "/v1/schedule": {"data": view.schedule},
             "/v1/nodes": view.nodes,
-            "/v1/roles": view.projects,
+            "/v1/roles": view.projects | self.other_roles,
             "/v1/instances": view.instances,
             "/v1/problems": {"at": 0, "problems": []},
             "/v1/logs/shipped/shop": [],

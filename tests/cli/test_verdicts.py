@@ -42,6 +42,7 @@ def report(monkeypatch):
 def test_without_the_flag_it_looks_once(report):
     expected = "shop: the cluster keeps comparing v2 with v1; `manor releases` shows the verdict"
     assert report(role("watching"), wait=False) == [expected]
+    assert "v1, but will not roll back by itself;" in report(role("watching", only_reports=True), wait=False)[0]
     assert report({"version": "v2"}, wait=False) == report(None, wait=False) == []
 
 

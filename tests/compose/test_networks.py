@@ -63,7 +63,7 @@ def test_the_host_network_needs_a_grant(directory):
     compiled = Compiled(directory, text, allowances=Allowances(host_network=True))
     assert (compiled.config("proxy").host_network, compiled.config("proxy").networks) == (True, ())
     assert compiled.role["daemons"]["proxy"] == {"placement": {"max-per-node": 1}, "update-order": "stop-first"}
-    assert "`ports` is ignored" in compiled.warnings and "only on the node that runs it" in compiled.warnings
+    assert "`ports` is ignored" in compiled.warnings
 
 
 @pytest.mark.parametrize(

@@ -46,8 +46,35 @@ export function describeProject(world: World): Project {
     images: { web: { build: "web" }, db: { image: text("postgres:17") }, seed: { build: "web" } },
     volumes: [{ name: `${PROJECT}/data`, node: "node3", users: [`${PROJECT}/db`], backups }],
     releases: role.versions.map(release).toSpliced(1, 0, FAILED_RELEASE),
+    guarantees: GUARANTEES,
   }
 }
+
+const GUARANTEES: Project["guarantees"] = [
+  {
+    topic: "update",
+    services: ["seed", "web"],
+    effect: "overlap",
+    detail: "the new instance starts before the old one stops",
+  },
+  { topic: "update", services: ["db"], effect: "pause", detail: "a database's open connections break" },
+  { topic: "bad release", services: ["seed", "web"], effect: "rolled back" },
+  {
+    topic: "bad release",
+    services: ["db"],
+    effect: "only reported",
+    detail: "a rollback would not undo changes to a volume",
+    remedy: "if old code can always use new data, at the top level: `x-manor: { update: { watch: rollback } }`",
+  },
+  { topic: "node failure", services: ["seed", "web"], effect: "moved to another node" },
+  {
+    topic: "node failure",
+    services: ["db"],
+    effect: "down until the node returns",
+    detail: "volumes keep db on node3",
+    remedy: "to fail over: `manor storage enable` and named volumes with `x-manor: { replicated: true }`",
+  },
+]
 
 function describeService(world: World, service: string, endpoints: Endpoint[]): ServiceStatus {
   const instances = world.instances().filter((one) => one.role === PROJECT && one.daemon === service)

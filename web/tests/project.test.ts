@@ -43,6 +43,10 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
     await row(page, "Releases", "v3").innerText(),
     /Show prices with tax\s+updated web\s+ann@example.com\s+current/,
   )
+  assert.match(
+    await page.getByRole("region", { name: "Guarantees" }).innerText(),
+    /node dies\s+seed, web: moved to another node\s+db: down until the node returns \(volumes keep db on node3\)\s+to fail over/,
+  )
   assert.doesNotMatch(await page.getByRole("main").innerText(), /role|daemon|verwalter/i)
   await accessible(page)
 

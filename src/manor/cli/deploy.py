@@ -29,6 +29,7 @@ from manor.deployment.cached_reads import CachedReads
 from manor.deployment.change import apply_changes, deployment_of
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.directory_lock import lock_generated_files
+from manor.deployment.host_access import record_host_access
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan import Plan
@@ -58,7 +59,7 @@ def _arguments(parser: Parser) -> None:
     add("--pull", action="store_true", help="fetch base images and downloads again")
     add_builder_option(parser)
     add("--backup", action="store_true", help="back up the volumes first, and stop if that fails; needs root on nodes")
-    add("--dry-run", action="store_true", help="build, print the plan, and change nothing")
+    add("--dry-run", action="store_true", help="build, print the plan and the guarantees, and change nothing")
     add("-v", "--verbose", action="store_true", help="show the build's output, the uploads and the scheduler's steps")
     add_hazard_options(parser, "on another repository, an older commit, or data that a service would no longer find")
     add = parser.add_argument_group("Compose projects").add_argument
@@ -206,7 +207,7 @@ def deploy_compose(
             release.deliver_images = on_node.deliver
             adjust(release)
             safeguard.check_releases([release])
-            return _roll_out(options, session, [release], compose.kept_orphans, lock.close)
+            return _roll_out(options, session, [release], compose, lock.close)
 
     def build_here() -> ProjectRole:
         build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file)
@@ -215,20 +216,22 @@ def deploy_compose(
     releases = [compose.build_release(build_here, display)]
     adjust(releases[0])
     safeguard.check_releases(releases)
-    return _roll_out(options, session, releases, compose.kept_orphans, lock.close)
+    return _roll_out(options, session, releases, compose, lock.close)
 
 
 def _roll_out(
     options: DeployOptions,
     session: Session,
     releases: list[Release],
-    orphans: Sequence[str] = (),
+    compose: ComposeDeployment | None = None,
     unlock: Callable[[], None] = lambda: None,
 ) -> int:
     """Check the built releases against the cluster, and deploy them. `unlock` frees their directory."""
     reads = session.reads
     present = reads.get("/v1/roles")
     for release in releases:
+        if compose is not None and compose.native is not None:
+            record_host_access(release, compose.native.configs)
         declare_role(reads, release, present.get(release.name) or {}, session.display)
     check_routes(reads, releases, present)
     for release in releases:
@@ -246,7 +249,11 @@ def _roll_out(
             assert session.cluster is not None
             back_up_roles(VolumeAccess(session.cluster, session.agent, session.display.say), changing)
 
-    changes = [deployment_of(reads, release, present.get(release.name) or {}, orphans) for release in releases]
+    orphans = () if compose is None else compose.kept_orphans
+    changes = [
+        deployment_of(reads, release, present.get(release.name) or {}, orphans, dry_run=options.dry_run)
+        for release in releases
+    ]
     apply_changes(session, changes, options, on_accepted=back_up, on_delivered=unlock)
     return 0
 

@@ -217,8 +217,6 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
         ("commands", scheduling.declare_command) if service.is_command else ("daemons", scheduling.declare_daemon)
     )
     declaration = declare(service, services)
-    if mounts.has_named_volume and declaration.get("instances", 1) not in (0, 1):
-        service.warn(("volumes",), f"all instances of `{service.name}` run on the one node that has its volume")
     overrides |= mounts.image_options
     add_process(kind, service.name, declaration, overrides, "/config/image.yaml", "/config/service.yaml")
     native.release[kind][service.name] |= given({EMPTY_MOUNTS_KEY: mounts.empty})

@@ -73,9 +73,6 @@ def check_on_cluster(service: Service) -> None:
     if service.spec.network_mode == "host":
         alternative = "remove it, publish `ports` and reach services by name"
         service.require_allowance(_PATH, "the node's own network", Allowances(host_network=True), alternative)
-        if service.spec.deploy.mode != "global" and not service.spec.deploy.placement.constraints:
-            remedy = "with several nodes, choose one in `deploy.placement.constraints`"
-            service.warn(_PATH, f"`{service.name}` listens only on the node that runs it; {remedy}")
     if not shares_network(service) or service.is_command:
         return
     owner = network_owner(service)

@@ -20,6 +20,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         dirty: tracked files had uncommitted changes.
         root_commit: the first commit, which identifies a repository without a remote.
         env_files: the paths given with `--env-file`, relative to the project. None if not recorded.
+        guarantees: a digest of the project's guarantees at that time, which are shown again when it changes.
     """
 
     deployer: str
@@ -33,6 +34,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     dirty: bool = False
     root_commit: str | None = None
     env_files: list[str] | None = None
+    guarantees: str | None = None
 
 
 def origin_of(release: Mapping[str, Any]) -> Origin | None:

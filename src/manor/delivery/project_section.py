@@ -35,6 +35,8 @@ class ProjectSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     name: str
     kind: Literal["compose"]
     mounts: list[MountRecord] = []
+    host_network: list[str] = []  # the services with `network_mode: host`
+    host_gateway: list[str] = []  # those with `host-gateway` in `extra_hosts`
 
 
 def read_project_section(value: object) -> ProjectSection | None:

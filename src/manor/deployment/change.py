@@ -10,14 +10,17 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+import msgspec
+
 from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_row, show_step
+from manor.delivery.project_section import PROJECT_KEY
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan import Action, Plan, Wanted
 from manor.deployment.project_state import ProjectState, fetch_metadata, fetch_state, read_state
 from manor.deployment.published_routes import is_in_roles_file, routes_of
-from manor.deployment.release import Release
+from manor.deployment.release import DeployFailed, Release
 from manor.deployment.release_diff import describe_uploads, differs
 from manor.deployment.rollback import dismiss_rollback, is_current, rollback_target, start_rollback
 from manor.deployment.safeguard import OnHazard, choose_reaction, confirm_hazards
@@ -27,7 +30,8 @@ from manor.deployment.session import Session
 from manor.deployment.shipped_notices import has_shipped_volumes
 from manor.deployment.updates import begin, restart_service, unsettled_version, update_target
 from manor.deployment.verifier import Goal, report_unverified, verify
-from manor.http.client import Client
+from manor.http.client import Client, ClientError
+from manor.verwalter.models import RoleInfo
 
 
 @dataclass(frozen=True)
@@ -42,12 +46,18 @@ class Change:
     kill: Callable[[ClusterView, str], None] | None = None  # see `Goal`
 
 
-def deployment_of(reads: CachedReads, release: Release, role: Mapping[str, Any], orphans: Collection[str]) -> Change:
+def deployment_of(
+    reads: CachedReads, release: Release, role: Mapping[str, Any], orphans: Collection[str], *, dry_run: bool = False
+) -> Change:
     """Return the change that deploys a built release."""
-    if not differs(reads.agent, release, role):
+    if differs(reads.agent, release, role):
+        wanted = Wanted(release=release.metadata, orphans=tuple(orphans))
+    elif dry_run and PROJECT_KEY in release.metadata:
+        wanted = Wanted(same_release=release.metadata)
+    else:
         return Change(ProjectState(name=release.name), Wanted(), role, release)
     state = fetch_state(reads, release.name, role, release.metadata)
-    return Change(state, Wanted(release=release.metadata, orphans=tuple(orphans)), role, release)
+    return Change(state, wanted, role, release)
 
 
 def rollback_of(reads: CachedReads, project: str, version: str | None) -> Change:
@@ -88,8 +98,14 @@ def apply_changes(
     goals = [_goal(change, options, is_repeated=is_repeated) for change in changes]
     if options.no_follow:
         report_unverified(session, goals)
-    else:
+        return
+    try:
         verify(session, goals, wait_for_verdict=options.wait_for_verdict)
+    except DeployFailed as error:
+        advice = [line for change in changes for line in _advise_after_failure(session.agent, change)]
+        if advice:
+            raise DeployFailed("\n".join([str(error), *advice])) from error
+        raise
 
 
 def describe_restore(agent: Client, keys: Collection[str]) -> list[str]:
@@ -125,7 +141,34 @@ def _show(session: Session, changes: Sequence[Change], plans: Sequence[Plan], op
     if options.dry_run or (hazards and reaction is OnHazard.ASK):
         for line in _describe(session.agent, changes, plans):
             session.display.say(line)
+    for change, plan in zip(changes, plans, strict=True):
+        if plan.guarantees:
+            _show_guarantees(session, change, plan, always=options.dry_run)
     confirm_hazards(hazards, reaction, session.note, is_deployment=any(change.built for change in changes))
+
+
+def _show_guarantees(session: Session, change: Change, plan: Plan, *, always: bool) -> None:
+    from manor.deployment.guarantees import are_news, describe_guarantees, record_shown
+
+    if always or are_news(change.state, plan.guarantees):
+        for line in describe_guarantees(plan.project, plan.guarantees):
+            session.display.say(visible(line))
+    if change.built is not None:
+        record_shown(change.state, change.built.metadata, plan.guarantees)
+
+
+def _advise_after_failure(agent: Client, change: Change) -> list[str]:
+    from manor.deployment.guarantees import advise_on_overlap
+
+    release = change.built
+    if release is None or change.wanted.release is None or not change.state.declares_itself:
+        return []
+    try:
+        role = msgspec.convert(agent.get("/v1/roles").get(release.name) or {}, RoleInfo)
+    except ClientError:  # the failure itself matters more
+        return []
+    failure = role.failed_versions.get(release.version)
+    return [] if failure is None else list(advise_on_overlap(change.state, release.metadata, failure))
 
 
 def _describe(agent: Client, changes: Sequence[Change], plans: Sequence[Plan]) -> Iterator[str]:
@@ -145,7 +188,10 @@ def _deliver(session: Session, changes: Sequence[Change], version: str | None) -
 
     assert session.cluster is not None
     roles = session.reads.get("/v1/roles")
-    name = version or next_version(roles, datetime.now(UTC))
+    numbered = {release.name: roles.get(release.name) or {} for release in releases}
+    if any(role and role.get("declared_by") != "release" for role in numbered.values()):
+        numbered = roles  # roles.yaml may link roles, and versions of one name then roll back together
+    name = version or next_version(numbered, datetime.now(UTC))
     for release in releases:
         release.version = name
         show_step(session.display, release.name, "uploading")

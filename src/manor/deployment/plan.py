@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
+
+if TYPE_CHECKING:
+    from manor.verwalter.projects.guarantees import Guarantee
 
 
 class Wanted(Struct, frozen=True, kw_only=True):
     """How a project should differ from its present state."""
 
     release: Mapping[str, Any] | None = None  # the metadata of another release; empty if the node cannot show it
+    same_release: Mapping[str, Any] | None = None  # or that of the running one, to learn only its guarantees
     rollback_to: str | None = None  # its version, if it has run before
     orphans: tuple[str, ...] = ()  # services that it keeps, although the Compose file no longer has them
     counts: Mapping[str, int | None] = {}  # None: the file's count
@@ -98,6 +102,7 @@ class Plan(Struct, frozen=True):
     services: tuple[ServiceStep, ...] = ()
     volumes: tuple[VolumeStep, ...] = ()
     hazards: tuple[Hazard, ...] = ()
+    guarantees: tuple[Guarantee, ...] = ()  # afterwards, if the command concerns a Compose project's release
 
     @property
     def is_empty(self) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from manor.config.errors import ConfigError
+from manor.deployment.guarantees import facts_of
 from manor.deployment.lacking_files import find_lacking_files
 from manor.deployment.plan import (
     Action,
@@ -27,6 +28,7 @@ from manor.deployment.plan import (
 from manor.deployment.project_state import ProjectState
 from manor.deployment.release import DeployFailed
 from manor.vagga.steps.image_config import is_image_volume
+from manor.verwalter.projects.guarantees import find_guarantees
 from manor.verwalter.scheduler.roles.declaration import Role
 from manor.verwalter.scheduler.roles.one_writer import scaling_refusal
 from manor.verwalter.scheduler.roles.releases import declared_role
@@ -68,7 +70,10 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
     services += [_restart_step(state, service) for service in wanted.restarted]
     services += _pause_steps(state, wanted.restored)
     hazards = (*_release_hazards(state, wanted), *_sharing_hazards(state, wanted.counts))
-    return Plan(state.name, release, tuple(services), tuple(volumes), hazards)
+    guarantees = []
+    if state.declares_itself:
+        guarantees = find_guarantees(wanted.release or wanted.same_release or {}, facts_of(state))
+    return Plan(state.name, release, tuple(services), tuple(volumes), hazards, tuple(guarantees))
 
 
 def _can_compare(state: ProjectState, wanted: Wanted) -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from manor.delivery.project_section import PROJECT_KEY, read_project_section
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.services import ClusterView, role_state, schedule_of
 from manor.deployment.stored_release import fetch_release_file
@@ -15,7 +16,7 @@ from manor.http.client import Refused
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.scheduler.roles.state import Slot
 from manor.volumes.mounts import read_mounts
-from manor.volumes.pin import read_pins
+from manor.volumes.pin import VolumePin, read_pins
 
 
 class ProjectState(Struct, frozen=True, kw_only=True):
@@ -32,6 +33,8 @@ class ProjectState(Struct, frozen=True, kw_only=True):
     manual_counts: Mapping[str, int | None] = {}
     databases: Mapping[str, str] = {}  # service -> the volume on which a node has seen it run a database
     volumes: frozenset[str] = frozenset()  # those that exist
+    pins: Mapping[str, VolumePin] = {}  # of the whole cluster
+    nodes: Mapping[str, NodeInfo] = {}  # empty if the plan does not need them
 
 
 def read_state(
@@ -54,6 +57,8 @@ def read_state(
         manual_counts={name: service.manual_count for name, service in services.items()},
         databases=scheduled.databases if scheduled else {},
         volumes=_existing_volumes(view, sandbox),
+        pins=read_pins(view.schedule),
+        nodes=view.nodes,
     )
 
 
@@ -70,6 +75,8 @@ def fetch_state(reads: CachedReads, project: str, role: Mapping[str, Any], wante
     nodes = {}
     if any(mounts.volumes for metadata in (release, wanted) for mounts in read_mounts(metadata).values()):
         nodes = reads.get("/v1/nodes", dict[str, NodeInfo])  # a large response
+    elif read_project_section(wanted.get(PROJECT_KEY)) is not None:
+        nodes = reads.get("/v1/nodes?brief=1", dict[str, NodeInfo])
     return read_state(ClusterView(schedule, nodes), project, version, release)
 
 

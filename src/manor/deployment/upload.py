@@ -38,7 +38,7 @@ def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -
 
 
 def next_version(present: Mapping[str, Any], now: datetime) -> str:
-    """The next `vDATE.N` that no role has used."""
+    """The next `vDATE.N` that none of these roles has used."""
     prefix = f"v{now:%Y%m%d}."
     known = [role.get("version") or "" for role in present.values()]
     for key in ("versions", "failed_versions", "bad_versions"):

@@ -82,7 +82,8 @@ def report_verdicts(
         if verdict is not None and is_watched and name not in announced:
             announced.add(name)
             advice = "waiting for the verdict" if wait else "`manor releases` shows the verdict"
-            display.say(f"{name}: the cluster keeps comparing {version} with {verdict.compared_with}; {advice}")
+            limit = ", but will not roll back by itself" if verdict.only_reports else ""
+            display.say(f"{name}: the cluster keeps comparing {version} with {verdict.compared_with}{limit}; {advice}")
         if wait and is_watched:
             time.sleep(_POLL_S)
             continue

@@ -223,6 +223,8 @@ export type Diff = {
   changes: Array<Change>
 }
 
+export type Effect = "down until the node returns" | "moved to another node" | "not watched" | "only reported" | "overlap" | "pause" | "replaced in turn" | "rolled back" | "served by the other nodes"
+
 export type Election = {
   state: string
   epoch: number
@@ -306,6 +308,15 @@ export type FailedVersion = {
   reason: string
   entries: Array<string>
   manual?: boolean
+}
+
+export type Guarantee = {
+  topic: Topic
+  services: Array<string>
+  effect: Effect
+  detail?: string
+  remedy?: string
+  uses_host?: boolean
 }
 
 export type HeldVolume = {
@@ -504,6 +515,7 @@ export type Origin = {
   dirty?: boolean
   root_commit?: string | null
   env_files?: Array<string> | null
+  guarantees?: string | null
 }
 
 export type OutputLine = {
@@ -588,6 +600,7 @@ export type Project = {
   images: Record<string, ImageSource>
   volumes: Array<VolumeInfo>
   releases: Array<ReleaseInfo>
+  guarantees?: Array<Guarantee>
 }
 
 export type ProjectSummary = {
@@ -803,6 +816,8 @@ export type StoredSchedule = {
   timestamp: number
 }
 
+export type Topic = "bad release" | "node failure" | "update"
+
 export type Unplaced = {
   daemon: string
   count: number
@@ -835,6 +850,7 @@ export type Verdict = {
   evidence?: Array<Evidence>
   hangs?: boolean
   unmeasured?: boolean
+  only_reports?: boolean
 }
 
 export type VolumeInfo = {

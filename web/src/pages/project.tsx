@@ -1,10 +1,11 @@
-/** The page of a Compose project: problems, URLs, traffic, services, releases, resource usage, volumes and live output. */
+/** The page of a Compose project: problems, URLs, traffic, services, releases, guarantees, resources, volumes and logs. */
 import { useEffect } from "preact/hooks"
 import { useData, useLive } from "../api/polling.ts"
 import type { Endpoint, Project } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
 import { Async, Loading } from "../components/async.tsx"
 import { TimeRangePicker } from "../components/controls.tsx"
+import { Guarantees } from "../components/guarantees.tsx"
 import { Incidents } from "../components/incidents.tsx"
 import { Blocks, colourOf } from "../components/instance-blocks.tsx"
 import { LogView } from "../components/log-view.tsx"
@@ -115,6 +116,7 @@ function Deployed({ name, params }: PageProps & { name: string }) {
           {minute && <Minute name={name} releases={project.releases} from={minute} />}
           <ServiceTable project={project} instances={instances} open={params.get("service")} />
           <ReleaseTable name={name} project={project} />
+          <Guarantees guarantees={project.guarantees ?? []} />
           <section aria-labelledby="resources">
             <h2 id="resources">Resources</h2>
             <ProjectGraphs {...graphs} project={project} of="usage" />

@@ -12,10 +12,13 @@ from manor.verwalter.ingress.routes import scheduled_routes
 from manor.verwalter.models import CertificateInfo, RoleInfo
 from manor.verwalter.projects.compose import ImageSource, image_sources, is_compose_project
 from manor.verwalter.projects.events import ReleaseEvent
+from manor.verwalter.projects.guarantees import ClusterFacts, Guarantee, find_guarantees
 from manor.verwalter.projects.releases import ReleaseInfo, list_releases
 from manor.verwalter.projects.services import ClusterServices, ServiceStatus, role_state
 from manor.verwalter.projects.volumes import VolumeInfo, take_inventory
+from manor.verwalter.schedule import found_at
 from manor.verwalter.views import ScheduleData
+from manor.volumes.pin import read_pins
 
 
 class Endpoint(msgspec.Struct, kw_only=True):
@@ -44,6 +47,7 @@ class Project(ProjectSummary, kw_only=True):
     images: dict[str, ImageSource]  # by service
     volumes: list[VolumeInfo]
     releases: list[ReleaseInfo]
+    guarantees: list[Guarantee] = []
 
 
 def project_names(schedule: ScheduleData) -> list[str]:
@@ -104,4 +108,19 @@ def describe_project(
         images=image_sources(release),
         volumes=[volumes[key] for key in sorted(volumes) if key.startswith(f"{role.sandbox}/")],
         releases=list_releases(role, role_state(cluster.schedule, name), origins, events, metadata),
+        guarantees=_guarantees(name, cluster, release),
     )
+
+
+def _guarantees(name: str, cluster: ClusterServices, release: Mapping[str, Any]) -> list[Guarantee]:
+    """Return none if roles.yaml or a custom scheduler decides instead of the release."""
+    state = role_state(cluster.schedule, name)
+    if state is None or found_at(cluster.schedule, "roles", name, "declared_by") != "release":
+        return []
+    facts = ClusterFacts(
+        nodes=cluster.nodes,
+        pins=read_pins(cluster.schedule),
+        databases=state.databases,
+        manual_counts={service: override.count for service, override in state.overrides.items()},
+    )
+    return find_guarantees(release, facts)

@@ -72,6 +72,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     evidence: list[Evidence] = []
     hangs: bool = False  # it is inconclusive because clearly more clients gave up waiting
     unmeasured: bool = False  # it is inconclusive because metrics were missing
+    only_reports: bool = False  # if it turns out worse, the rollback is left to an operator
 
 
 def has_higher_share(old: Counts, new: Counts, exposure: float = 1.0) -> bool:

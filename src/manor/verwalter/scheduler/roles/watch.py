@@ -11,18 +11,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.delivery.project_section import read_project_section
 from manor.verwalter.scheduler.roles import slots
 from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 from manor.verwalter.scheduler.roles.starts import reported_instances
 from manor.verwalter.scheduler.roles.state import Baseline, Fallback, Update, Watch
 from manor.verwalter.scheduler.roles.volume_hazards import record_served
 from manor.verwalter.scheduler.roles.watch_judge import conclude, gather_evidence
 from manor.verwalter.scheduler.roles.watch_pauses import down_daemons, interrupt, reachable_roles
+from manor.verwalter.scheduler.roles.watch_policy import data_risk, watch_settings
 from manor.verwalter.scheduler.roles.watch_queries import SAMPLE_MS
 from manor.verwalter.scheduler.verdict import OLD_REQUESTS_MIN, Verdict, is_doubtful
-from manor.verwalter.scheduler.versions import UpdateWatch
 
 _BASELINE_MS: Final = 1_800_000
 _DRAINED_WITHIN_MS: Final = 3_000
@@ -44,14 +42,6 @@ def follow_updates(this: RoleRound, roles: Iterable[RoleRound]) -> None:
         _follow_previous(this, state.previous_watch)
 
 
-def _settings(this: RoleRound, version: str) -> UpdateWatch | None:
-    release = this.versions.usable.get(version)
-    if release is None or this.sandbox is None:
-        return None
-    settings = release.update_watch or (UpdateWatch() if read_project_section(release.project) else None)
-    return None if settings is None or settings.action == "off" else settings
-
-
 def _begin(this: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:
     state = this.state
     previous = state.watch
@@ -61,11 +51,12 @@ def _begin(this: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:
         state.previous_watch = previous
         state.watch = None
     version = state.slots[update.target].version
-    settings = _settings(this, version)
+    settings = watch_settings(this, version)
     if settings is None or state.unproven:
         return
     settled_ts = max(state.version_ts, state.retired_ts or 0) + _DRAINED_WITHIN_MS
     since_ts = min(max(settled_ts, update.started_ts - _BASELINE_MS), update.started_ts - SAMPLE_MS)
+    changed = this.changed_daemons(update.target)
     watch = Watch(
         verdict=Verdict(version=version, compared_with=state.version, since=update.started_ts),
         settings=settings,
@@ -75,7 +66,7 @@ def _begin(this: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:
             down=down_daemons(reachable_roles(this, roles)),
             restarted=_restarted_daemons(this),
         ),
-        fallback=Fallback(version=state.version, changed=this.changed_daemons(update.target), risk=_risk(this, update)),
+        fallback=Fallback(version=state.version, changed=changed, risk=data_risk(this, update.target, changed)),
     )
     if previous is not None and previous.verdict.version == state.version:
         _take_over(watch, previous)
@@ -99,16 +90,6 @@ def _restarted_daemons(this: RoleRound) -> list[str]:
         for daemon in sorted(this.state.slots[slot].daemons)
         if any(instance.get("restarts") for _, instance in reported_instances(this, daemon, slot))
     ]
-
-
-def _risk(this: RoleRound, update: Update) -> str | None:
-    slot = this.state.slots[update.target]
-    if command := next((step.run for step in this.role.steps if step.run is not None), None):
-        return f"{slot.version} ran the migration {command}"
-    for daemon in this.changed_daemons(update.target):
-        if binding_volumes(this, slot.daemons[daemon]):
-            return f"{slot.version} changed {daemon}, which has a volume"
-    return None
 
 
 def _take_over(watch: Watch, previous: Watch) -> None:

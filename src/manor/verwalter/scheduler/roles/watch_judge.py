@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from manor.verwalter.scheduler import verdict as rule
-from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_queries
+from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_policy, watch_queries
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.starts import reported_instances
 from manor.verwalter.scheduler.roles.state import Failure, Fallback, Watch
@@ -37,6 +37,7 @@ def judge_release(this: RoleRound, roles: Iterable[RoleRound], died: Mapping[str
     if watch is None or watch.verdict.outcome != "watching":
         return
     watch.changed_behind = _changed_behind(this, watch)
+    watch.verdict = replace(watch.verdict, only_reports=_why_only_reported(this, watch, watch.fallback) is not None)
     if watch.baseline.counts is None:
         watch_queries.measure_baseline(this, watch.baseline)
     reachable = watch_pauses.reachable_roles(this, roles)
@@ -187,19 +188,19 @@ def _react(this: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[
 
 def _obstacle(this: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
     """Why the release is not rolled back."""
-    if watch.settings.action == "alert":
-        return "its watch is set to `alert`"
     if this.state.update is None and not rollback.can_return_to(this, fallback.version):
         return f"the nodes no longer keep {fallback.version}"
     if obstacle := rollback.volume_obstacle(this, fallback.version):
         return obstacle
-    if watch.settings.action == "rollback":
-        return None
-    if this.role.update.on_failure == "pause":
-        return "its updates are set to pause on failure"
-    if linked := next((role for role in this.partners if role.state.version == watch.verdict.version), None):
-        return fallback.risk or f"{linked.name} would be rolled back with it"
-    return fallback.risk
+    return _why_only_reported(this, watch, fallback)
+
+
+def _why_only_reported(role: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
+    risk = fallback.risk
+    linked = [partner.name for partner in role.partners if partner.state.version == watch.verdict.version]
+    if linked and risk is None:
+        risk = f"{linked[0]} would be rolled back with it"
+    return watch_policy.why_only_reported(role, watch.settings, risk)
 
 
 def _new_restart_loops(this: RoleRound, watch: Watch) -> Iterator[str]:

@@ -1,0 +1,79 @@
+"""Gather what a deployment knows about a project's guarantees, and print them."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from manor.delivery.origin import ORIGIN, origin_of
+from manor.deployment.project_state import ProjectState
+from manor.verwalter.models import FailedVersion
+from manor.verwalter.projects.guarantees import (
+    NODES_TO_FAIL_OVER,
+    STOP_FIRST,
+    ClusterFacts,
+    Guarantee,
+    Topic,
+    find_doubled_workers,
+)
+
+
+def facts_of(state: ProjectState) -> ClusterFacts:
+    return ClusterFacts(
+        nodes=state.nodes, pins=state.pins, databases=state.databases, manual_counts=state.manual_counts
+    )
+
+
+def are_news(state: ProjectState, guarantees: Sequence[Guarantee]) -> bool:
+    """Return whether they differ from those that the running release was deployed with."""
+    if state.version is None:
+        return True
+    origin = origin_of(state.release)
+    return origin is not None and origin.guarantees != _digest(state, guarantees)
+
+
+def record_shown(state: ProjectState, metadata: dict[str, Any], guarantees: Sequence[Guarantee]) -> None:
+    """Note in a release what `are_news` compares with."""
+    origin = origin_of(metadata)
+    if origin is not None:
+        metadata[ORIGIN] = msgspec.to_builtins(msgspec.structs.replace(origin, guarantees=_digest(state, guarantees)))
+
+
+def _digest(state: ProjectState, guarantees: Sequence[Guarantee]) -> str:
+    """Hash all but the texts, which also change when a volume gets its node."""
+    facts = [
+        (service, guarantee.topic, guarantee.effect, guarantee.uses_host)
+        for guarantee in guarantees
+        for service in guarantee.services
+    ]
+    size = min(len(state.nodes), NODES_TO_FAIL_OVER)  # whoever adds nodes must learn what still does not fail over
+    return hashlib.sha256(msgspec.json.encode([size, sorted(facts)])).hexdigest()[:16]
+
+
+def describe_guarantees(project: str, guarantees: Sequence[Guarantee]) -> Iterator[str]:
+    """Yield a heading, then a line for each guarantee and for each remedy."""
+    yield f"{project}: guarantees"
+    everyone = {service for guarantee in guarantees for service in guarantee.services}
+    width = max(map(len, Topic))
+    previous_topic = None
+    for guarantee in guarantees:
+        label = "" if guarantee.topic is previous_topic else guarantee.topic
+        previous_topic = guarantee.topic
+        services = ", ".join(guarantee.services)
+        if len(guarantee.services) == len(everyone) > 2:
+            services = f"all {len(everyone)} services"
+        detail = f" ({guarantee.detail})" if guarantee.detail else ""
+        yield f"  {label:{width}}  {services}: {guarantee.effect}{detail}"
+        if guarantee.remedy:
+            yield f"  {'':{width}}    {guarantee.remedy}"
+
+
+def advise_on_overlap(state: ProjectState, release: Mapping[str, Any], failure: FailedVersion) -> Iterator[str]:
+    """Yield a line for each worker that failed beside its predecessor, which Docker Compose would have stopped."""
+    failed = {entry.rpartition("-")[0] for entry in failure.entries}
+    for worker in find_doubled_workers(release, facts_of(state)):
+        if worker in failed and state.instances.get(worker):
+            yield f"The new `{worker}` started beside the old one. If only one may run at a time, add {STOP_FIRST}."

@@ -1,0 +1,42 @@
+"""Set up a role outside a scheduling round, so that plans can query the scheduler's own rules."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from manor.verwalter.scheduler.roles.declaration import PerNode, Role, Scaled
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import RoleState
+from manor.verwalter.scheduler.versions import Version, Versions
+from manor.volumes.pin import VolumePin
+
+
+def forecast_role(
+    name: str, release: Version, pins: Mapping[str, VolumePin], databases: Mapping[str, str]
+) -> RoleRound:
+    """Return the role as it will be once it runs a release that declares it. It has no nodes. Raises ConfigError."""
+    version = "v0"
+    role = RoleRound(
+        name=name,
+        role=Role(),
+        versions=Versions(usable={version: release}),
+        state=RoleState(version=version, version_ts=0, slots={}, databases=dict(databases)),
+        nodes={},
+        now=0,
+        wake=lambda _: None,
+        values={},
+        troubles={},
+        from_release=True,
+        pins=dict(pins),
+    )
+    role.state.slots[role.state.slot] = role.new_slot(version)
+    role.refresh_role()
+    for daemon, declared in role.role.daemons.items():
+        match declared.instances:
+            case PerNode():
+                role.hosts[daemon] = {}
+            case Scaled(autoscale=rules):
+                role.wanted[daemon] = rules.min
+            case count:
+                role.wanted[daemon] = count
+    return role

@@ -1,0 +1,182 @@
+"""The scheduler does what a project's guarantees say, and each line that they suggest changes them."""
+
+import copy
+import re
+
+import msgspec
+import pytest
+import yaml
+
+from manor.deployment.guarantees import describe_guarantees
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.projects.guarantees import ClusterFacts, Effect, Topic, find_guarantees
+from manor.volumes.pin import VolumePin
+from tests.compose.unbuilt_release import unbuilt_release
+from tests.docs.pages import DOCS
+from tests.verwalter.scheduler.simulated_cluster import after, running, simulate
+from tests.verwalter.scheduler.test_replication import Agents
+from tests.verwalter.scheduler.watched_project import WatchedProject
+
+DJANGO = """
+services:
+  nginx: {image: nginx, ports: ["80:80"], volumes: ["uploads:/uploads:ro"], depends_on: [web]}
+  web: {image: app, volumes: ["uploads:/uploads"], depends_on: {migrate: {condition: service_completed_successfully}}}
+  migrate: {image: app, depends_on: [db]}
+  worker: {image: app, depends_on: [redis]}
+  redis: {image: redis}
+  db: {image: postgres, volumes: ["data:/data"]}
+volumes: {uploads: {}, data: {}}
+"""
+STOP_FIRST = "update_config: {order: stop-first}"
+# The options of `web`, and the rest of the file.
+PROJECTS = {
+    "stateless": ("", ""),
+    "stop-first": (f"deploy: {{{STOP_FIRST}}}", ""),
+    "stop-first replicas": (f"deploy: {{replicas: 3, {STOP_FIRST}}}", ""),
+    "all at once": ("deploy: {replicas: 3, update_config: {order: stop-first, parallelism: 0}}", ""),
+    "volume": ("volumes: ['data:/data'], scale: 2", "volumes: {data: {}}"),
+    "read-only": ("volumes: ['data:/data:ro']", "volumes: {data: {}}"),
+    "start-first": ("volumes: ['data:/data'], deploy: {update_config: {order: start-first}}", "volumes: {data: {}}"),
+    "global": ("volumes: ['data:/data'], deploy: {mode: global}", "volumes: {data: {}}"),
+    "sidecar": ("", "  vpn: {image: vpn, network_mode: 'service:web'}"),
+    "constrained": ("deploy: {placement: {constraints: [node.hostname == n2]}}", ""),
+    "migration": ("x-manor: {before-deploy: migrate}", ""),
+    "compatible migration": ("x-manor: {before-deploy: migrate}", "x-manor: {update: {watch: rollback}}"),
+    "pause on failure": ("deploy: {update_config: {failure_action: pause}}", ""),
+    "alert": ("", "x-manor: {update: {watch: alert}}"),
+    "unwatched": ("", "x-manor: {update: {watch: 'off'}}"),
+}
+GATEWAY = ("extra_hosts: ['host.docker.internal:host-gateway']", "")
+
+
+def compose(options, rest):
+    return f"services:\n  web: {{image: app, {options}}}\n{rest}"
+
+
+def cluster(nodes=3, **facts):
+    return ClusterFacts(nodes={f"n{number + 1}": NodeInfo() for number in range(nodes)}, **facts)
+
+
+def promised(release, topic, service="web", **facts):
+    found = find_guarantees(release, cluster(**facts))
+    (guarantee,) = (guarantee for guarantee in found if guarantee.topic is topic and service in guarantee.services)
+    return guarantee
+
+
+def web_instances(play):
+    return {key: instance for key, instance in running(play).items() if key[1].startswith("shop/web-")}
+
+
+def deployed(release):
+    shop = WatchedProject(copy.deepcopy(release), failing={"web.v2": 0.5})
+    shop.run(30)
+    assert web_instances(shop.play)
+    return shop
+
+
+def observe_update(shop):
+    before = len(web_instances(shop.play))
+    shop.failing = {}
+    shop.deploy("v2", "web")
+    fewest_ready = before
+    for _ in shop.play.rounds(1):
+        ready = sum(instance.ready_at <= shop.play.now for instance in web_instances(shop.play).values())
+        fewest_ready = min(fewest_ready, ready)
+    assert {instance.image for instance in web_instances(shop.play).values()} == {"web.v2"}
+    return {0: Effect.PAUSE, before: Effect.OVERLAP}.get(fewest_ready, Effect.IN_TURN)
+
+
+def observe_bad_release(shop):
+    shop.deploy("v2", "web")
+    shop.run(70)
+    if shop.state.watch is None:
+        return Effect.UNWATCHED
+    assert shop.verdict.only_reports == (shop.verdict.outcome == "worse")
+    return {"rolled back": Effect.ROLLED_BACK, "worse": Effect.REPORTED}[shop.verdict.outcome]
+
+
+def observe_node_failure(shop):
+    before = web_instances(shop.play)
+    machine = shop.play.machines[min(before)[0]]
+    machine.off_since = shop.play.now
+    machine.instances.clear()
+    shop.run(90)
+    return {0: Effect.DOWN, len(before): Effect.MOVED}.get(len(web_instances(shop.play)), Effect.CONTINUES)
+
+
+OBSERVERS = {
+    Topic.UPDATE: observe_update,
+    Topic.BAD_RELEASE: observe_bad_release,
+    Topic.NODE_FAILURE: observe_node_failure,
+}
+
+
+@pytest.mark.parametrize("topic", Topic)
+@pytest.mark.parametrize("project", PROJECTS)
+def test_the_scheduler_keeps_the_guarantee(tmp_path, project, topic):
+    release = unbuilt_release(tmp_path, compose(*PROJECTS[project])).metadata
+    assert OBSERVERS[topic](deployed(release)) == promised(release, topic).effect
+
+
+@pytest.mark.parametrize(("logs_too", "effect"), [(True, Effect.MOVED), (False, Effect.DOWN)])
+def test_a_service_fails_over_only_if_all_of_its_volumes_do(logs_too, effect):
+    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")
+    agents = Agents(play)
+    agents.deploy(mounts=("data", "logs"), data={"replicated": True}, logs={"replicated": logs_too})
+    release = copy.deepcopy(play.runtime["site"]["v1"]) | {"project": {"name": "site", "kind": "compose"}}
+    release["daemons"]["db"]["named_volumes"] = ["data", "logs"]
+    assert promised(release, Topic.NODE_FAILURE, "db").effect == effect
+    del release["role"]["volumes"]  # they stay as they are
+    assert promised(release, Topic.NODE_FAILURE, "db", pins=agents.pins).effect == effect
+    agents.kill(agents.pin.host)
+    after(play, 1)
+    assert bool(agents.hosts()) == (effect is Effect.MOVED)
+
+
+@pytest.mark.parametrize(
+    ("project", "topic", "place", "effect"),
+    [
+        (PROJECTS["stateless"], Topic.UPDATE, "services web", Effect.PAUSE),
+        (PROJECTS["volume"], Topic.UPDATE, "services web", Effect.OVERLAP),
+        (PROJECTS["volume"], Topic.BAD_RELEASE, "", Effect.ROLLED_BACK),
+        (PROJECTS["migration"], Topic.BAD_RELEASE, "", Effect.ROLLED_BACK),
+        (PROJECTS["pause on failure"], Topic.BAD_RELEASE, "", Effect.ROLLED_BACK),
+        (PROJECTS["alert"], Topic.BAD_RELEASE, "", Effect.ROLLED_BACK),
+        (PROJECTS["unwatched"], Topic.BAD_RELEASE, "", Effect.ROLLED_BACK),
+        (PROJECTS["volume"], Topic.NODE_FAILURE, "volumes data", Effect.MOVED),
+        (GATEWAY, Topic.NODE_FAILURE, "services web", Effect.DOWN),
+    ],
+)
+def test_the_suggested_line_changes_the_guarantee(tmp_path, project, topic, place, effect):
+    before = promised(unbuilt_release(tmp_path, compose(*project)).metadata, topic)
+    line = re.findall("`(.+?)`", before.remedy)[-1].replace("NAME", "n2")
+    section = document = yaml.safe_load(compose(*project))
+    for key in place.split():
+        section = section[key]
+    section.update(yaml.safe_load(line))
+    changed = unbuilt_release(tmp_path, msgspec.json.encode(document).decode()).metadata
+    assert before.effect != promised(changed, topic).effect == effect
+
+
+@pytest.mark.parametrize(
+    ("project", "nodes", "effect", "detail"),
+    [
+        (GATEWAY, 1, Effect.DOWN, "the cluster has one node"),
+        (GATEWAY, 2, Effect.DOWN, "two nodes do not fail over; `host-gateway` is whichever node runs it"),
+        (("scale: 2", ""), 2, Effect.CONTINUES, ""),
+        (("network_mode: host", ""), 3, Effect.MOVED, "listens only on whichever node runs it"),
+    ],
+)
+def test_what_depends_on_the_number_of_nodes(tmp_path, project, nodes, effect, detail):
+    guarantee = promised(unbuilt_release(tmp_path, compose(*project)).metadata, Topic.NODE_FAILURE, nodes=nodes)
+    assert (guarantee.effect, guarantee.detail) == (effect, detail)
+
+
+def test_an_ordinary_project_gets_the_lines_that_the_manual_shows(tmp_path):
+    release = unbuilt_release(tmp_path, DJANGO).metadata
+    release["daemons"]["db"]["volume_mounts"]["/data"]["databases"] = ["/data"]
+    first = promised(release, Topic.NODE_FAILURE)
+    assert first.detail == "volumes keep nginx and web on the same node; db on one node"
+    pins = dict.fromkeys(("shop/data", "shop/uploads"), VolumePin(host="node1", ts=1, exists=True))
+    text = "\n".join(describe_guarantees("shop", find_guarantees(release, cluster(pins=pins))))
+    assert text in (DOCS / "reference/guarantees.md").read_text(), text
