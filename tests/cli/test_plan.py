@@ -31,6 +31,7 @@ MOUNTS = {
     "none": Mount("", "overlap", has_data=False),
     "anonymous": Mount("{}", "overlap", has_data=False),
     "named": Mount("{name: NAME}", "stop-first"),
+    "read-only": Mount("{name: NAME, read-only: true}", "overlap"),
     "start-first": Mount("{name: NAME}", "overlap", declared="update-order: start-first"),
     "database": Mount("{name: NAME}", "stop-first", declared="update-order: start-first"),
     "image": Mount("{name: NAME, adopts: true}", "stop-first", volume=image_volume_name("app", "/data")),

@@ -6,7 +6,7 @@ The planner and the delivery are imported on demand, because imports are most of
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -83,6 +83,8 @@ def apply_changes(
     `on_accepted` runs the steps that need a login on the nodes. `on_delivered` is called once the built images are no
     longer needed, before any wait for the cluster.
     """
+    if options.dry_run:
+        changes = [_with_restarted_release(session.reads, change) for change in changes]
     plans = [_plan(change) for change in changes]
     _show(session, changes, plans, options)
     if options.dry_run:
@@ -119,6 +121,15 @@ def describe_restore(agent: Client, keys: Collection[str]) -> list[str]:
             plan = _plan(Change(read_state(view, project), Wanted(restored=volumes)))
             lines += [f"{project}: would {step.describe()}" for step in plan.services]
     return lines
+
+
+def _with_restarted_release(reads: CachedReads, change: Change) -> Change:
+    """Add the running release to a restart, whose order depends on which mounts are read-only."""
+    state = change.state
+    if not change.wanted.restarted or state.slot is None:
+        return change
+    release = fetch_metadata(reads, state.name, state.slot.version)
+    return replace(change, state=msgspec.structs.replace(state, release=release))
 
 
 def _plan(change: Change) -> Plan:

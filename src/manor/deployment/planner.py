@@ -30,10 +30,12 @@ from manor.deployment.release import DeployFailed
 from manor.vagga.steps.image_config import is_image_volume
 from manor.verwalter.projects.guarantees import find_guarantees
 from manor.verwalter.scheduler.roles.declaration import Role
+from manor.verwalter.scheduler.roles.forecast import role_without_nodes
 from manor.verwalter.scheduler.roles.one_writer import scaling_refusal
+from manor.verwalter.scheduler.roles.pacing import stops_first
 from manor.verwalter.scheduler.roles.releases import declared_role
 from manor.verwalter.scheduler.roles.role import daemon_setup
-from manor.verwalter.scheduler.roles.state import Setup, Slot
+from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot
 from manor.verwalter.scheduler.versions import Process, Version, read_versions, version_key
 from manor.volumes.hazards import find_hazards
 from manor.volumes.mounts import read_mounts
@@ -45,7 +47,11 @@ class _Contents:
 
     role: Role
     daemons: Mapping[str, Setup]
-    commands: Mapping[str, Process]
+    release: Version
+
+    @property
+    def commands(self) -> Mapping[str, Process]:
+        return self.release.commands
 
 
 def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
@@ -91,7 +97,7 @@ def _read_contents(metadata: Mapping[str, Any]) -> _Contents:
     version = read_versions({"v0": metadata}).usable.get("v0") or Version()
     role = _read_role(version.role, version)
     daemons = {name: daemon_setup(process, role.daemons[name]) for name, process in version.daemons.items()}
-    return _Contents(role, daemons, version.commands)
+    return _Contents(role, daemons, version)
 
 
 def _read_role(declaration: object, processes: Version | Slot) -> Role:
@@ -110,7 +116,7 @@ def _daemon_steps(state: ProjectState, old: _Contents, new: _Contents) -> Iterat
         elif name not in new.daemons:
             yield ServiceStep(Action.REMOVE, name, forced_order)
         else:
-            order = forced_order or _update_order(state, new.role, name, old.daemons[name], new.daemons[name])
+            order = forced_order or _update_order(state, name, old, new)
             yield from _update_steps(state, old, new, name, order)
 
 
@@ -175,18 +181,15 @@ def _services_handing_over(state: ProjectState, old: _Contents, new: _Contents) 
     return {name for pair in pairs for name in pair}
 
 
-def _update_order(state: ProjectState, role: Role, service: str, *setups: Setup) -> Order | None:
+def _update_order(state: ProjectState, service: str, old: _Contents, new: _Contents) -> Order | None:
     if service in state.databases:
         return Order.STOP_FIRST
     if not state.declares_itself:
         return None
-    declared = role.daemons[service].update_order
-    if declared == "start-first":
-        return Order.OVERLAP
-    has_volume = any(_data_volumes(state, setup) for setup in setups)
-    if declared == "stop-first" or has_volume or role.update.strategy == "restart":
-        return Order.STOP_FIRST
-    return Order.OVERLAP
+    slots = {"a": Slot(version="old", daemons=dict(old.daemons)), "b": Slot(version="new", daemons=dict(new.daemons))}
+    scheduled = RoleState(version="old", version_ts=0, slots=slots)
+    role = role_without_nodes(state.name, new.role, scheduled, {"old": old.release, "new": new.release}, state.pins)
+    return Order.STOP_FIRST if stops_first(role, service) else Order.OVERLAP
 
 
 def _count_steps(state: ProjectState, counts: Mapping[str, int | None]) -> Iterator[ServiceStep]:
@@ -218,7 +221,8 @@ def _restart_step(state: ProjectState, service: str) -> ServiceStep:
     if state.slot is None or service not in state.slot.daemons:
         return ServiceStep(Action.RESTART, service)
     role = _read_role(state.slot.declaration, state.slot)
-    return ServiceStep(Action.RESTART, service, _update_order(state, role, service, state.slot.daemons[service]))
+    running = _Contents(role, state.slot.daemons, _read_contents(state.release).release)
+    return ServiceStep(Action.RESTART, service, _update_order(state, service, running, running))
 
 
 def _pause_steps(state: ProjectState, restored: tuple[str, ...]) -> Iterator[ServiceStep]:

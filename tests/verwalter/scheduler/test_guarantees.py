@@ -118,6 +118,11 @@ def test_the_scheduler_keeps_the_guarantee(tmp_path, project, topic):
     assert OBSERVERS[topic](deployed(release)) == promised(release, topic).effect
 
 
+def test_a_volume_that_is_only_read_does_not_prevent_a_rollback(tmp_path):
+    release = unbuilt_release(tmp_path, compose(*PROJECTS["read-only"])).metadata
+    assert promised(release, Topic.BAD_RELEASE).effect == Effect.ROLLED_BACK
+
+
 @pytest.mark.parametrize(("logs_too", "effect"), [(True, Effect.MOVED), (False, Effect.DOWN)])
 def test_a_service_fails_over_only_if_all_of_its_volumes_do(logs_too, effect):
     play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")

@@ -166,13 +166,14 @@ class _Project:
 
     def _why_stopped_first(self, service: str) -> tuple[str, str]:
         """Return the reason and the remedy."""
-        if service in self.role.state.databases:
+        cause = pacing.pause_cause(self.role, service)
+        if cause is pacing.PauseCause.ONE_WRITER:
             return "a database's open connections break", ""
         if service in self.section.host_network or self._network_anchors(service):
             return "`network_mode` leaves no ports for a second instance", ""
-        if self.role.role.daemons[service].update_order == "stop-first":
-            return "`order` is `stop-first`", ""
-        return "writable volume", f"if two versions can share the files: {_START_FIRST}"
+        if cause is pacing.PauseCause.WRITES_VOLUME:
+            return "writable volume", f"if two versions can share the files: {_START_FIRST}"
+        return "set to stop first", ""
 
     def on_bad_release(self, service: str) -> _Outcome:
         role = self.role

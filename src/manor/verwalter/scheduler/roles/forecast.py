@@ -11,16 +11,15 @@ from manor.verwalter.scheduler.versions import Version, Versions
 from manor.volumes.pin import VolumePin
 
 
-def forecast_role(
-    name: str, release: Version, pins: Mapping[str, VolumePin], databases: Mapping[str, str]
+def role_without_nodes(
+    name: str, declaration: Role, state: RoleState, releases: Mapping[str, Version], pins: Mapping[str, VolumePin]
 ) -> RoleRound:
-    """Return the role as it will be once it runs a release that declares it. It has no nodes. Raises ConfigError."""
-    version = "v0"
-    role = RoleRound(
+    """Return a role that its releases declare."""
+    return RoleRound(
         name=name,
-        role=Role(),
-        versions=Versions(usable={version: release}),
-        state=RoleState(version=version, version_ts=0, slots={}, databases=dict(databases)),
+        role=declaration,
+        versions=Versions(usable=dict(releases)),
+        state=state,
         nodes={},
         now=0,
         wake=lambda _: None,
@@ -29,6 +28,15 @@ def forecast_role(
         from_release=True,
         pins=dict(pins),
     )
+
+
+def forecast_role(
+    name: str, release: Version, pins: Mapping[str, VolumePin], databases: Mapping[str, str]
+) -> RoleRound:
+    """Return the role as it will be once it runs a release. Raises ConfigError."""
+    version = "v0"
+    state = RoleState(version=version, version_ts=0, slots={}, databases=dict(databases))
+    role = role_without_nodes(name, Role(), state, {version: release}, pins)
     role.state.slots[role.state.slot] = role.new_slot(version)
     role.refresh_role()
     for daemon, declared in role.role.daemons.items():

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from manor.delivery.project_section import read_project_section
+from manor.verwalter.scheduler.roles.pacing import writable_volumes
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 from manor.verwalter.scheduler.versions import UpdateWatch
@@ -32,7 +33,7 @@ def data_risk(role: RoleRound, slot: str, changed: Iterable[str]) -> str | None:
     if migration is not None:
         return f"{contents.version} ran the migration {migration}"
     for daemon in changed:
-        if binding_volumes(role, contents.daemons[daemon]):
+        if set(binding_volumes(role, contents.daemons[daemon])).intersection(writable_volumes(role, daemon)):
             return f"{contents.version} changed {daemon}, which has a volume"
     return None
 
