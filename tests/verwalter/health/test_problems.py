@@ -18,6 +18,7 @@ from manor.verwalter.views import describe_nodes, describe_roles, list_instances
 
 NOW, MINUTE = 1_800_000_000_000, 60_000
 OLD = NOW - 1500 * MINUTE
+RESTORE = "manor backup restore site --lost"
 
 
 class World:
@@ -227,10 +228,55 @@ def test_a_daemon_that_waits_for_a_volume_gets_advice_on_the_volume():
     world = World()
     wait = {"cause": "node_dead", "volume": "site/data", "node": "n2", "stale": ["n3"]}
     world.site.update(unplaced={"db": 1}, volume_waits={"db": wait})
+    world.state["_cluster"] = {"volumes": {"site/data": {"host": "n2", "ts": 1, "off_site": {"ts": 1}}}}
     world.look()
     (problem,) = world.problems
     assert problem.remedy.startswith("Start n2.") and "`manor volumes promote site/data n3`" in problem.remedy
     assert problem.command == "manor backup restore site --lost"
+
+
+@pytest.mark.parametrize(
+    ("backups", "missing", "command"),
+    [
+        ({}, "`data`, `uploads`", "manor volumes"),
+        ({"backups": [{"ts": 1, "file": "1.tar", "hosts": ["n2"]}]}, "`data`, `uploads`", "manor volumes"),
+        ({"backups": [{"ts": 1, "file": "1.tar", "hosts": ["n2", "n3"]}]}, "`uploads`", RESTORE),
+        ({"off_site": {"ts": 1}}, "`uploads`", RESTORE),
+        ({"saved": {"ts": 1, "place": "laptop:data.tar", "size": 1}}, "`uploads`", "manor volumes"),
+    ],
+)
+def test_services_on_one_dead_node_are_one_problem_that_knows_their_backups(backups, missing, command):
+    world = World()
+    pin = {"host": "n2", "ts": 1, "exists": True}
+    world.state["_cluster"] = {"volumes": {"site/data": pin | backups, "site/uploads": pin, "other/data": pin}}
+    volumes = {"db": "site/data", "nginx": "site/uploads", "worker": "site/uploads"}
+    waits = {name: {"cause": "node_dead", "volume": volume, "node": "n2"} for name, volume in volumes.items()}
+    world.site.update(unplaced=dict.fromkeys(waits, 1), volume_waits=waits)
+    world.nodes["n2"].update(state="dead")
+    assert world.look() == ["node_dead", "unplaceable"]
+    problem = world.problems[1]
+    assert problem.message == "site: db, nginx, worker cannot be placed: their volumes are on n2, which is dead"
+    assert f"No backup of {missing} is known" in problem.remedy
+    assert (problem.command, "restore" in problem.remedy) == (command, command == RESTORE)
+    assert ("laptop:data.tar" in problem.remedy) == ("saved" in backups)
+
+
+def test_the_command_for_a_dead_node_changes_nothing():
+    world = World()
+    world.nodes["n3"].update(state="dead")
+    world.look()
+    assert world.problems[0].command == "manor doctor"
+    assert "`manor node forget n3`" in world.problems[0].remedy
+
+
+def test_a_crash_loop_during_a_rollback_does_not_advise_another():
+    world = World()
+    world.web["n1"].update(crash_loop=True, restarts=9)
+    world.site["failed_versions"] = {"v3": {"reason": "it keeps failing"}}
+    world.update({}, direction="backward")
+    world.look()
+    (problem,) = (problem for problem in world.problems if problem.kind == "crash_loop")
+    assert problem.remedy == "Read its last output."
 
 
 def test_a_silent_storage_node_counts_as_down_before_ceph_says_so():

@@ -329,7 +329,7 @@ def test_a_dead_node_that_returns_does_not_take_a_restored_volume_back(play, dis
     settle(play)
     play.machines["n2"].off_since = play.now
     play.machines["n2"].instances.clear()
-    assert "restore a backup elsewhere" in role(after(play, 1))["unplaced_reasons"]["db"]
+    assert role(after(play, 1))["unplaced_reasons"]["db"].endswith("is on n2, which is dead")
     disks["n1"].add("data")
     volume_action(play, "unlock_volume", node="n1")
     play.machines["n2"].off_since = None

@@ -57,14 +57,17 @@ def check_cluster(snapshot: Snapshot) -> Iterator[Problem]:
         )
     if dead := _in_state(snapshot, "dead"):
         died = filter(None, (snapshot.state_time("_cluster", "died", host) for host in dead))
+        remedy = "Start the machine or repair its network, and it rejoins by itself."
+        if snapshot.from_leader:
+            remedy += f" Only if it is gone for good, run `manor node forget {dead[0]}`."
         yield snapshot.problem(
             Kind.NODE_DEAD,
             "critical",
             f"{name_nodes(dead, 'is', 'are')} dead",
             nodes=dead,
             since=min(died, default=None),
-            remedy="Start the machine or repair its network. Forget a node only if it is gone for good.",
-            command=("manor", "node", "forget", dead[0]) if snapshot.from_leader else (),
+            remedy=remedy,
+            command=("manor", "doctor"),
         )
     if forgotten := status.forgotten_nodes:
         yield snapshot.problem(

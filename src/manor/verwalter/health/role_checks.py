@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from manor.verwalter.health.snapshot import Snapshot, name_nodes
@@ -12,6 +12,7 @@ from manor.verwalter.projects.compose import is_compose_project
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.volume_wait import VolumeCause, VolumeWait
+from manor.volumes.pin import VolumePin, read_pins
 
 START_GRACE_MS: Final = 30_000
 STUCK_AFTER_MS: Final = 600_000
@@ -19,8 +20,8 @@ ONE_OFF_JOB_MS: Final = 900_000  # a failed job without a schedule has no next r
 VOLUME_REMEDIES: Final[dict[VolumeCause, str]] = {
     "unpinned": "It starts once its volume has a node.",
     "locked": "It starts again when that has finished.",
-    "node_dead": "Start {node}. If it is gone for good, restore a backup on another node.",
-    "gone": "If {node} still has the data, mount its disk or add the node again. Otherwise restore a backup.",
+    "node_dead": "Start {node}.",
+    "gone": "If {node} still has the data, mount its disk or add the node again.",
     "split": "Bring its volumes together with `manor volumes move`.",
 }
 
@@ -33,6 +34,8 @@ def check_roles(snapshot: Snapshot) -> Iterator[Problem]:
         by_daemon.update({(name, daemon): [] for daemon in role.unplaced})
     for one in snapshot.instances:
         by_daemon[one.role, one.daemon].append(one)
+    for name, role in snapshot.roles.items():
+        yield from _unplaceable(snapshot, name, role, by_daemon)
     for (name, daemon), instances in by_daemon.items():
         yield from _crash_loop(snapshot, name, daemon, instances)
         yield from _availability(snapshot, name, daemon, instances)
@@ -121,6 +124,9 @@ def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[
             restarted_at += track.restarted_at if track else ()
     if looping:
         hosts, restarts = name_nodes(one.node for one in looping), sum(one.restarts for one in looping)
+        remedy = "Read its last output."
+        if not any(_rolled_back(snapshot, name, snapshot.roles[name])):
+            remedy += " If a release caused this, roll back."
         yield snapshot.problem(
             Kind.CRASH_LOOP,
             "critical",
@@ -129,7 +135,7 @@ def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[
             subject=daemon,
             instances=looping,
             since=min(restarted_at, default=None),
-            remedy="Read its last output. If a release caused this, roll back.",
+            remedy=remedy,
             command=logs_command(snapshot, name, daemon),
         )
 
@@ -141,18 +147,6 @@ def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequenc
     unready = [one for one in instances if not one.is_up and one.state != "unknown"]
     is_down = len(unready) == len(instances)
     severity: Severity = "critical" if is_down else "warning"
-    if unplaced:
-        reason = role.unplaced_reasons.get(daemon)
-        remedy, command = _placement_remedy(snapshot, name, role.volume_waits.get(daemon))
-        yield snapshot.problem(
-            Kind.UNPLACEABLE,
-            severity,
-            f"{unplaced} of {daemon} cannot be placed{f': {reason}' if reason else ''}",
-            role=name,
-            subject=daemon,
-            remedy=remedy,
-            command=command,
-        )
 
     def unready_since(one: InstanceInfo) -> int:
         track = snapshot.history.get((one.node, one.name))
@@ -179,19 +173,82 @@ def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequenc
         )
 
 
-def _placement_remedy(snapshot: Snapshot, role: str, wait: VolumeWait | None) -> tuple[str, Sequence[str]]:
-    if wait is None:
+def _unplaceable(
+    snapshot: Snapshot, name: str, role: RoleInfo, instances: Mapping[tuple[str, str], Sequence[InstanceInfo]]
+) -> Iterator[Problem]:
+    """Yield a problem for each daemon, but only one for those whose volumes are lost with the same node."""
+    groups = defaultdict[object, list[str]](list)
+    for daemon in sorted(filter(role.unplaced.get, role.unplaced)):
+        wait = role.volume_waits.get(daemon)
+        if wait is not None and wait.cause == "node_dead":
+            groups[wait.cause, wait.node].append(daemon)
+        else:
+            groups[daemon].append(daemon)
+    for daemons in groups.values():
+        first = daemons[0]
+        waits = [role.volume_waits[daemon] for daemon in daemons if daemon in role.volume_waits]
+        message = f"{role.unplaced[first]} of {first} cannot be placed"
+        if len(daemons) > 1:
+            message = f"{', '.join(daemons)} cannot be placed: their volumes are on {waits[0].node}, which is dead"
+        elif role.unplaced_reasons.get(first):
+            message += f": {role.unplaced_reasons[first]}"
+        may_serve = any(instance.is_up or instance.state == "unknown" for instance in instances[name, first])
+        severity: Severity = "warning" if may_serve else "critical"
+        remedy, command = _placement_remedy(snapshot, name, waits)
+        yield snapshot.problem(
+            Kind.UNPLACEABLE, severity, message, role=name, subject=first, remedy=remedy, command=command
+        )
+
+
+def _placement_remedy(snapshot: Snapshot, role: str, waits: Sequence[VolumeWait]) -> tuple[str, Sequence[str]]:
+    if not waits:
         remedy = "Add or activate a node, or relax the daemon's `placement` or `resources`."
         if is_compose_project(snapshot.schedule, role):
             remedy = "Add or activate a node, or relax the service's `deploy.placement` or `deploy.resources`."
         return remedy, _explain_command(snapshot, role)
-    remedy = VOLUME_REMEDIES[wait.cause].format(node=wait.node)
-    if wait.stale and wait.cause != "locked":
-        promote = f"manor volumes promote {wait.volume} {wait.stale[0]}"
-        remedy += f" The copy on {name_nodes(wait.stale)} may be stale; `{promote}` uses it all the same."
-    if wait.cause in ("node_dead", "gone"):
-        return remedy, ("manor", "backup", "restore", wait.volume.partition("/")[0], "--lost")
-    return remedy, ("manor", "volumes")
+    first = waits[0]
+    sentences = [VOLUME_REMEDIES[first.cause].format(node=first.node)]
+    command: Sequence[str] = ("manor", "volumes")
+    if first.cause in ("node_dead", "gone"):
+        lost = _lost_volumes(snapshot, first)
+        if any(_can_restore(snapshot, pin) for pin in lost.values()):
+            sentences.append("If the data is gone for good, restore a backup.")
+            command = ("manor", "backup", "restore", first.volume.partition("/")[0], "--lost")
+        sentences += _describe_missing_backups(snapshot, lost)
+    for wait in waits:
+        if wait.stale and wait.cause != "locked":
+            promote = f"manor volumes promote {wait.volume} {wait.stale[0]}"
+            sentences.append(f"The copy on {name_nodes(wait.stale)} may be stale; `{promote}` uses it all the same.")
+    return " ".join(dict.fromkeys(sentences)), command
+
+
+def _lost_volumes(snapshot: Snapshot, wait: VolumeWait) -> dict[str, VolumePin]:
+    """Return the awaited volume by name, and the sandbox's others that are only on the same dead node."""
+    prefix = wait.volume.partition("/")[0] + "/"
+    lost = {}
+    for key, pin in sorted(read_pins(snapshot.schedule).items()):
+        is_on_dead_node = wait.cause == "node_dead" and pin.host == wait.node and not pin.is_movable
+        if key == wait.volume or (key.startswith(prefix) and is_on_dead_node):
+            lost[key.removeprefix(prefix)] = pin
+    return lost
+
+
+def _can_restore(snapshot: Snapshot, pin: VolumePin) -> bool:
+    holders = (snapshot.nodes.get(host) for backup in pin.backups for host in backup.hosts)
+    return pin.off_site is not None or any(node is not None and node.state != "dead" for node in holders)
+
+
+def _describe_missing_backups(snapshot: Snapshot, lost: Mapping[str, VolumePin]) -> Iterator[str]:
+    missing = []
+    for volume, pin in lost.items():
+        if _can_restore(snapshot, pin):
+            continue
+        if pin.saved is None:
+            missing.append(f"`{volume}`")
+        else:
+            yield f"`{volume}` was saved to {pin.saved.place}; see `manor volumes load --help`."
+    if missing:
+        yield f"No backup of {', '.join(missing)} is known."
 
 
 def _first_error(instances: Sequence[InstanceInfo]) -> str:

@@ -110,7 +110,7 @@ def why_unavailable(
     if pin.is_movable and pin.state is State.SWAPPING:
         return Wait("gone", "was being restored or loaded when its node failed; if this lasts, repeat that")
     if pin.host in nodes and nodes[pin.host].state == "dead":  # its last report may predate a move
-        return Wait("node_dead", f"is on {pin.host}, which is dead; wait for it, or restore a backup elsewhere")
+        return Wait("node_dead", f"is on {pin.host}, which is dead")
     if pin.host not in nodes:
         return Wait("gone", f"was on {pin.host} and is gone; restore a backup")
     if is_gone(key, pin, nodes):
