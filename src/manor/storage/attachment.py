@@ -27,7 +27,7 @@ STALL_MAX_S: Final = 28.0  # longer than the pause after another node's death; t
 _PROBE_EVERY_S: Final = 1.0
 _MOUNTS: Final = RUNTIME_DIRECTORY / "mounts"
 _DANGLING: Final = Path("/proc/not-attached")
-_MOUNT_OPTIONS: Final = "noatime,nodev,errors=remount-ro"
+_MOUNT_OPTIONS: Final = "noatime,nodev,nosuid,errors=remount-ro"
 _FORMAT: Final = ("mkfs.ext4", "-q", "-T", "default", "-b", "4096", "-m", "0")
 _NO_SIGNATURE: Final = 2  # blkid(8)
 

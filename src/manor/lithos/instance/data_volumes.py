@@ -21,9 +21,9 @@ from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
+from manor.volumes.disk.volumes_dir import VOLUMES_DIR_MODE as VOLUMES_DIR_MODE
+from manor.volumes.disk.volumes_dir import make_volumes_dir as make_volumes_dir
 
-# Others may list volume names but not enter: on disk, the container's uid 999 or setuid root is the host's too.
-VOLUMES_DIR_MODE: Final = 0o744
 NOBODY: Final = 65_534
 
 
@@ -86,12 +86,6 @@ def add_mount_point(volume: Path, path: str) -> None:
 def seeding_directory(place: HostPath) -> Path:
     """Return the directory in which a volume's seed is prepared. It is locked meanwhile."""
     return Path(place.base, ".seeding", hashlib.blake2b(os.fsencode(place.beneath), digest_size=12).hexdigest())
-
-
-def make_volumes_dir(base: Path) -> None:
-    base.mkdir(mode=VOLUMES_DIR_MODE, parents=True, exist_ok=True)
-    if stat.S_IMODE(base.stat().st_mode) != VOLUMES_DIR_MODE:
-        base.chmod(VOLUMES_DIR_MODE)
 
 
 def ensure_volume(place: HostPath, seed: int | None, first_id: int) -> None:

@@ -29,6 +29,7 @@ from manor.config.errors import ManorError
 from manor.kernel.file_systems import exchange, sync_file_system
 from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
 from manor.kernel.mounts import read_mounts
+from manor.volumes.disk.volumes_dir import VOLUMES_DIR_MODE, make_volumes_dir
 from manor.volumes.presence import remove_label
 from manor.volumes.space import available_bytes
 
@@ -57,7 +58,7 @@ class Volume:
 
     def hidden(self, kind: str) -> Path:
         self.path.parent.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        self.path.parent.mkdir(mode=0o744, exist_ok=True)  # as lithos makes it: others may list it, but not enter
+        self.path.parent.mkdir(mode=VOLUMES_DIR_MODE, exist_ok=True)
         (self.path.parent / kind).mkdir(mode=0o700, exist_ok=True)
         return self.path.parent / kind / self.path.name
 
@@ -240,6 +241,7 @@ class Volume:
         Every move, restore, load and conversion to this disk ends here.
         """
         self.require_unused()
+        make_volumes_dir(self.path.parent)
         remove_label(self.path)
         if self.path.exists():
             exchange(staged, self.path)

@@ -1,0 +1,83 @@
+"""Wherever a volume's files go, the node's users cannot reach a set-id file among them.
+
+`tests/lithos/instance/test_set_id.py` has a container write one, and `tests/storage/test_failover.py` covers Ceph.
+"""
+
+import os
+import shutil
+
+import pytest
+
+from manor.backup import restore, take
+from manor.lithos.instance.data_volumes import ensure_volume
+from manor.lithos.validation.results import HostPath
+from manor.volume_operations.sources import stage
+from manor.volumes.disk.volume import Volume
+from tests.backup.test_node import KEY, configure, make_node
+from tests.cli.test_volumes import Nodes
+from tests.volumes import set_id
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture(params=[None, (0o755, 0), (0o700, set_id.USER)], ids=["no disk", "new disk", "disk of a user"])
+def replace_disk(request):
+    """Return a function that leaves a project's directory missing, or as an empty disk that is mounted there."""
+
+    def replace(directory):
+        shutil.rmtree(directory, ignore_errors=True)
+        if request.param is not None:
+            mode, owner = request.param
+            directory.mkdir(mode)
+            os.chown(directory, owner, owner)
+
+    return replace
+
+
+def test_an_open_directory_is_noticed(tmp_path):
+    (tmp_path / "data").mkdir()
+    set_id.plant(tmp_path / "data")
+    assert set_id.reachable_copies(tmp_path) == ["data/set-id"]
+
+
+def test_a_new_volume(tmp_path, replace_disk):
+    replace_disk(tmp_path / "shop")
+    ensure_volume(HostPath(base=str(tmp_path / "shop"), beneath="data"), None, 0)
+    set_id.plant(tmp_path / "shop/data")
+    assert set_id.reachable_copies(tmp_path) == []
+
+
+def test_a_move_before_its_service_starts(tmp_path, replace_disk):
+    nodes = Nodes(tmp_path)
+    set_id.plant(nodes.data("n1"))
+    replace_disk(nodes.data("n2").parent)
+    nodes.move("site/data", "n2")
+    assert set_id.reachable_copies(tmp_path) == []
+
+
+def test_a_load_and_what_it_replaces(tmp_path, replace_disk):
+    nodes = Nodes(tmp_path)
+    (tmp_path / "source").mkdir()
+    set_id.plant(tmp_path / "source")
+    replace_disk(nodes.data("n2").parent)
+    for count in (1, 2):
+        stage(nodes, "site/data", "n2", tmp_path / "source")
+        assert set_id.reachable_copies(tmp_path / "n2") == []
+        Volume(nodes.data("n2")).activate(nodes.id)
+        assert len(set_id.copies(tmp_path / "n2")) == count
+        assert set_id.reachable_copies(tmp_path / "n2") == []
+
+
+@pytest.mark.parametrize("replace_disk", [(0o755, 0)], indirect=True)
+def test_a_restore_before_the_first_deployment(tmp_path, replace_disk):
+    node = make_node(tmp_path)
+    configure(node, "old")
+    node.restic().run(["init"])
+    volume = node.target(KEY).path
+    set_id.plant(volume)
+    snapshot = take.back_up(node, KEY)
+    replace_disk(volume.parent)
+    restore.stage(node, snapshot, KEY, "transfer")
+    assert set_id.reachable_copies(tmp_path) == []
+    Volume(volume).activate("transfer")
+    assert set_id.reachable_copies(tmp_path) == []
