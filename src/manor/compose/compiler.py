@@ -30,6 +30,7 @@ from manor.compose.yaml_output import Tagged, dump, given
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError, Position, Problem
 from manor.config.loader import load
+from manor.lithos.formats.container import SUPPLEMENTARY_GROUPS_MAX
 from manor.lithos.process_config import ContainerConfig
 from manor.lithos.validation.results import Finding
 from manor.verwalter.scheduler.roles.declaration import Role
@@ -169,6 +170,8 @@ def _check_name(service: Service, services: dict[str, Service]) -> None:
 
 def _add_service(native: NativeProject, service: Service, services: dict[str, Service], base: str) -> None:
     _check_name(service, services)
+    if len(service.spec.group_add) > SUPPLEMENTARY_GROUPS_MAX:
+        service.error(("group_add",), f"a service can have {SUPPLEMENTARY_GROUPS_MAX} more groups; list fewer")
     mounts = native.mounts[service.name] = Mounts(service, native.root, native.sources)
     overrides, config = image_overrides(service), container_config(service, mounts.volumes)
     config |= mounts.container_options
@@ -181,11 +184,7 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     hooks = hook_options(service, secrets)
     mounted = (volume.value for volume in mounts.volumes.values() if volume.tag == "Volume")
     native.volumes.update({options["name"]: options for options in mounted if "name" in options})
-    try:
-        native.configs[service.name] = _load_generated(config | hooks | {"executable": "/"}, ContainerConfig)
-    except ConfigError as invalid:
-        for problem in invalid.problems:
-            service.error(_source_key(problem.path), problem.text)
+    _add_config(native, service, config | hooks | {"executable": "/"})
     container, steps = f"{native.name}-{service.name}", [Tagged("Container", base), *mounts.steps]
     native.containers[container] = {"setup": steps, "auto-clean": True}
     if base in native.containers:  # and not in the project's own vagga.yaml
@@ -220,6 +219,19 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     overrides |= mounts.image_options
     add_process(kind, service.name, declaration, overrides, "/config/image.yaml", "/config/service.yaml")
     native.release[kind][service.name] |= given({EMPTY_MOUNTS_KEY: mounts.empty})
+
+
+def _add_config(native: NativeProject, service: Service, config: Data) -> None:
+    """Read a service's container config as a node will, and report its problems at their Compose keys."""
+    try:
+        native.configs[service.name] = _load_generated(config, ContainerConfig)
+    except ConfigError as invalid:
+        if len(dump(config).encode()) > LITHOS.bytes_max:
+            cause = "its environment, secrets and configs exceed 1 MiB once encrypted"
+            service.error((), f"{cause}; put large files in the image or in a mounted directory")
+            return
+        for problem in invalid.problems:
+            service.error(_source_key(problem.path), problem.text)
 
 
 def _source_key(path: tuple[str | int, ...]) -> tuple[str, ...]:

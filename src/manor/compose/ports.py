@@ -15,7 +15,14 @@ from manor.compose.routes import long_routes
 from manor.compose.service import KeyPath, Service, Target
 from manor.verwalter.allowances import Allowances
 from manor.verwalter.ingress.route_options import DeclaredRoute
-from manor.verwalter.ingress.routes import Route, grant, long_route, parse_domain, parse_published
+from manor.verwalter.ingress.routes import (
+    ROUTES_PER_DAEMON_MAX,
+    Route,
+    grant,
+    long_route,
+    parse_domain,
+    parse_published,
+)
 
 DATABASE_PORTS: Final = (1433, 3306, 5432, 5672, 6379, 9200, 11211, 27017)
 HTTP_PORTS: Final = (80, 3000, 5000, 8000, 8080)
@@ -130,6 +137,10 @@ def check_routes(services: Iterable[Service], target: Target) -> None:
             if (service.name, str(route)) in sources:
                 service.error(path, f"`{route.address}` is also in `domains` or an earlier route; remove one of them")
             sources[service.name, str(route)] = route, service, path
+        paths = [path for _, owner, path in sources.values() if owner is service]
+        if len(paths) > ROUTES_PER_DAEMON_MAX:
+            problem = f"a service can have {ROUTES_PER_DAEMON_MAX} domains, routes and published ports"
+            service.error(paths[ROUTES_PER_DAEMON_MAX], f"{problem}; list fewer, or use a wildcard")
     wanted = [route for route, _, _ in sources.values()]
     problems = target.check_routes(wanted) if target.check_routes else grant(wanted, ())[1]
     for route, service, path in sources.values():
