@@ -17,7 +17,7 @@ from manor.backup.restore_plan import (
     plan_restore,
 )
 from manor.cli import backup
-from manor.cli.backup_list import selected_name
+from manor.cli.backup_list import backed_up_name, selected_name
 from manor.cli.backup_restore import parse_time
 from manor.cli.project import ProjectSelection
 from manor.config.errors import ManorError
@@ -167,7 +167,7 @@ def test_the_volumes_of_a_node_must_fit_together_and_leave_a_reserve():
 @pytest.mark.parametrize("way", ["variable", ".env", "name", "none"])
 def test_a_shell_that_is_switched_to_staging_does_not_overwrite_production(tmp_path, monkeypatch, capsys, way):
     restores = []
-    monkeypatch.setattr(backup, "_nodes", lambda _: None)
+    monkeypatch.setattr(backup, "_nodes", lambda _: SimpleNamespace(transfer=SimpleNamespace(pins=lambda: [DATA])))
     monkeypatch.setattr(backup, "restore", lambda _nodes, _name, options: restores.append(options.project_name))
     monkeypatch.chdir(tmp_path)
     (tmp_path / "compose.yaml").write_text("name: ${STAGE:-blog}\nservices: {db: {image: db}}\n")
@@ -282,3 +282,28 @@ def test_backup_commands_take_short_names_and_follow_a_switched_project(tmp_path
     assert [select(name) for name in (None, "data", "staging")] == [None, DATA, "staging"]
     monkeypatch.setenv("COMPOSE_PROJECT_NAME", "staging")
     assert [select(name) for name in (None, "data")] == ["staging", "staging/data"]
+
+
+@pytest.mark.parametrize(
+    ("name", "live", "backed_up", "expected"),
+    [
+        ("data", ["shop/data", "blog/data"], [], "shop/data"),
+        ("data", [], ["shop/data", "blog/data"], "shop/data"),  # on a new cluster
+        ("blog", ["shop/blog"], ["blog/data"], "blog"),  # a deleted project, and not the live volume
+        ("files", ["blog/files"], ["blog/files"], "files"),  # never another project's
+        ("blog/data", ["shop/data"], [], "blog/data"),
+    ],
+)
+def test_restore_remove_and_list_take_short_names(tmp_path, monkeypatch, name, live, backed_up, expected):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "compose.yaml").write_text("name: shop\nservices: {db: {image: db}}\n")
+    listing = SimpleNamespace(snapshots=[SimpleNamespace(volume=key) for key in backed_up])
+    nodes = SimpleNamespace(transfer=SimpleNamespace(pins=lambda: live), list_all=lambda *_, **__: listing)
+    context = SimpleNamespace(options=SimpleNamespace(name=name), project=ProjectSelection())
+    assert backed_up_name(context, nodes) == expected
+
+
+def test_a_broken_compose_file_does_not_prevent_a_backup_of_everything(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "compose.yaml").write_text("services: {")
+    assert ProjectSelection().narrowing_name is None

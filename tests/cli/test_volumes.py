@@ -284,3 +284,13 @@ def test_an_empty_source_or_one_of_the_wrong_level_is_noticed(tmp_path, staged, 
     (volume.path / "rows").mkdir(parents=True)
     (volume.hidden(".incoming") / "data" / staged).mkdir(parents=True)
     assert volume.staged_surprise() == (shown and f"its top directory has {shown}, and the volume's has 'rows'")
+
+
+def test_a_move_confirms_each_volume(tmp_path, monkeypatch, capsys):
+    nodes = Nodes(tmp_path, ("data", "files"))
+    verified = []
+    monkeypatch.setattr("manor.cli.volumes.verify_services", lambda _agent, users, _say: verified.extend(users))
+    monkeypatch.setattr("manor.cli.volumes.working_users", lambda *_: ["site/web"])
+    Volumes(nodes).move(SimpleNamespace(name="data", node="n2"))
+    assert capsys.readouterr().out.endswith("site/data is on n2\nsite/files is on n2\n")
+    assert verified == ["site/web"]

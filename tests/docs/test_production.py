@@ -44,6 +44,7 @@ def site(tmp_path, monkeypatch):
 
     selected = [check for check in checks.CLUSTER_CHECKS if check.__name__ in WITHOUT_SSH]
     monkeypatch.setattr(checks, "CLUSTER_CHECKS", selected)
+    monkeypatch.setattr("manor.cli.project.kept", lambda: ["default"])
     monkeypatch.setattr(Cluster, "open", open_cluster)
     monkeypatch.setattr(Cluster, "remote", lambda _, host: host)
     monkeypatch.setattr(Cluster, "any_agent", lambda *_: None)
@@ -103,3 +104,12 @@ def test_an_item_that_cannot_be_checked_does_not_pass(site, capsys, monkeypatch,
 
     monkeypatch.setattr(owner, function, fail)
     assert is_shown(f"warning {what} unknown: no response", run_doctor(capsys))
+
+
+@pytest.mark.parametrize(("severity", "status"), [("warning", 0), ("critical", 1)])
+@pytest.mark.parametrize("cluster", ["default", "root@node1"])
+def test_a_critical_problem_of_manor_status_fails_the_check(site, capsys, monkeypatch, cluster, severity, status):
+    problem = SimpleNamespace(kind="node_dead", severity=severity, message="node2 is dead", remedy="", command=None)
+    monkeypatch.setattr(problems, "fetch_problems", lambda _: SimpleNamespace(problems=[problem]))
+    assert doctor.main(["--cluster", cluster]) == status
+    assert "node2 is dead" in capsys.readouterr().out

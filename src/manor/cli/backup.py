@@ -11,7 +11,7 @@ from manor.backup.history import UnclearChoice
 from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request
 from manor.cli.backup_enable import disable, enable, enable_arguments
-from manor.cli.backup_list import list_backups, remove_backups, selected_name
+from manor.cli.backup_list import backed_up_name, list_backups, remove_backups, selected_name
 from manor.cli.backup_restore import parse_time, restore
 from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.config.errors import ManorError
@@ -31,6 +31,9 @@ def _now(context: Context) -> int:
     keys = [key for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name) and not pin.awaits_dump]
     if not keys:
         raise ManorError("there is no such volume to back up; see `manor volumes`")
+    local = context.project.local_services() if name is None else None
+    if local is not None and 0 < sum(is_selected(key, local[0]) for key in keys) < len(keys):
+        context.warn(f"this backs up all projects; `manor backup now {local[0]}` backs up only this one")
     taken = {}
     for key in keys:
         try:
@@ -88,13 +91,15 @@ def _drill(context: Context) -> int:
 
 
 def _restore(context: Context) -> None:
-    source = context.options.name.partition("/")[0]
+    nodes = _nodes(context)
+    name = backed_up_name(context, nodes, stored_only=context.options.stored)
+    source = name.partition("/")[0]
     if context.options.project_name is None and (selected := context.project.switched_name) not in (None, source):
         raise UnclearChoice(
             f"the project `{selected}` is selected here, but these backups are of `{source}`; "
             f"add `-p {selected}` to copy them into it, or `-p {source}` to replace the data of {source}"
         )
-    restore(_nodes(context), context.options.name, context.options)
+    restore(nodes, name, context.options)
 
 
 def _name_argument(parser: Parser) -> None:
@@ -115,13 +120,13 @@ def _list_arguments(parser: Parser) -> None:
 
 
 def _remove_arguments(parser: Parser) -> None:
-    parser.add_argument("name", metavar="NAME", help="PROJECT or PROJECT/VOLUME")
+    parser.add_argument("name", metavar="NAME", help="PROJECT or [PROJECT/]VOLUME")
     parser.add_argument("ids", metavar="SNAPSHOT", nargs="+", help="as `manor backup list` shows it")
     parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
 
 def _restore_arguments(parser: Parser) -> None:
-    parser.add_argument("name", metavar="NAME", help="PROJECT or PROJECT/VOLUME, as `manor backup list` shows it")
+    parser.add_argument("name", metavar="NAME", help="PROJECT or [PROJECT/]VOLUME, as `manor backup list` shows it")
     which = parser.add_mutually_exclusive_group()
     text = "use the newest backup up to this time: `yesterday`, `3h ago`, `2026-12-24 18:00`"
     which.add_argument("--at", metavar="TIME", type=parse_time, help=text)

@@ -26,13 +26,10 @@ _HEADER = ("VOLUME", "TIME", "METHOD", "SNAPSHOT", "CLUSTER", "SIZE", "PLACE", "
 
 
 def selected_name(context: Context, volumes: Collection[str]) -> str | None:
-    """Return the PROJECT or PROJECT/VOLUME that a command acts on, or None for all volumes.
-
-    The working directory alone does not narrow the command, because scripts rely on `backup now` to cover everything.
-    """
+    """Return the PROJECT or PROJECT/VOLUME that a command acts on, or None for all volumes."""
     name: str | None = context.options.name
     if name is None:
-        return context.project.chosen_name or context.project.switched_name
+        return context.project.narrowing_name
     if any(is_selected(key, name) for key in volumes):
         return name
     matches = [key for key in volumes if key.partition("/")[2] == name]
@@ -42,10 +39,21 @@ def selected_name(context: Context, volumes: Collection[str]) -> str | None:
     return matches[0] if matches else name
 
 
+def backed_up_name(context: Context, nodes: BackupNodes, *, stored_only: bool = False) -> str:
+    """Return the PROJECT or PROJECT/VOLUME that the command names. It may exist only in backups."""
+    name: str = context.options.name
+    if "/" in name:
+        return name
+    volumes = set(nodes.transfer.pins())
+    if not any(is_selected(key, name) for key in volumes):
+        volumes.update(snapshot.volume for snapshot in nodes.list_all(None, stored_only=stored_only).snapshots)
+    return selected_name(context, volumes) or name
+
+
 def list_backups(context: Context, nodes: BackupNodes) -> None:
     options = context.options
     pins = nodes.transfer.pins()
-    name = selected_name(context, pins)
+    name = backed_up_name(context, nodes, stored_only=options.stored) if options.name else selected_name(context, pins)
     listing = nodes.list_all(name, stored_only=options.stored)
     saved = {key: pin.saved for key, pin in pins.items() if pin.saved and is_selected(key, name) and not options.stored}
     if not (listing.id or listing.snapshots or saved or options.stored):
@@ -132,7 +140,7 @@ def _failures(key: str, status: VolumeBackupStatus) -> Iterator[str]:
 
 def remove_backups(context: Context, nodes: BackupNodes) -> None:
     options = context.options
-    snapshots = nodes.list_all(options.name, on_all_nodes=True).snapshots
+    snapshots = nodes.list_all(backed_up_name(context, nodes), on_all_nodes=True).snapshots
     doomed = []
     for id in dict.fromkeys(options.ids):
         found = [snapshot for snapshot in snapshots if id in (snapshot.id, short_id(snapshot))]

@@ -146,6 +146,19 @@ class ProjectSelection:
         return None if plain.name == name else name
 
     @property
+    def narrowing_name(self) -> str | None:
+        """Return the project to which an option or a variable narrows a command that otherwise covers all.
+
+        The working directory alone does not, because scripts rely on `backup now` to cover everything.
+        """
+        try:
+            return self.chosen_name or self.switched_name
+        except ManorError:
+            if self.files or self.env_files:
+                raise
+            return None  # a broken file that nobody has named must not prevent a backup
+
+    @property
     def name(self) -> str:
         """The one selected project. Raises NoProject."""
         if not self.roles:

@@ -69,7 +69,7 @@ def _run(context: Context) -> int:
             context.usage_error(f"with --build, write {options.service}/{options.words[0]}")
         command, *arguments = options.words
         return _run_declared_command(context, view, options.service, [command, *_without_separator(arguments)])
-    project, service = context.project.service(options.service)
+    project, service = _select_service(context, view)
     local = context.project.compose if context.project.compose_name == project else None
     if options.build and local is None:
         context.usage_error(f"--build needs the Compose file of `{project}`; name it with -f")
@@ -101,6 +101,17 @@ def _run(context: Context) -> int:
     if deployed is not None and status == 0:
         pin_written_volumes(context, view, project, setup, plan.node)
     return status
+
+
+def _select_service(context: Context, view: ClusterView) -> tuple[str, str]:
+    """Return the project and service. As for `manor exec`, a name that is unique needs no project."""
+    text = context.options.service
+    if "/" not in text and len(context.project.roles) != 1:
+        candidates = [name for name in context.project.roles or view.projects if name in view.projects]
+        owners = [name for name in candidates if text in view.services(name)]
+        if len(owners) == 1:
+            return owners[0], text
+    return context.project.service(text)
 
 
 def _warn_of_local_changes(context: Context, view: ClusterView, local: Project, service: str, image: str) -> None:

@@ -6,7 +6,7 @@ import argparse
 import json
 import sys
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import msgspec
@@ -54,8 +54,8 @@ class Volumes:
     def names(self) -> list[str]:
         return sorted(self._inventory.volumes)
 
-    def show(self, options: argparse.Namespace) -> None:
-        volumes = measure_volumes(self._access, self._inventory)
+    def show(self, options: argparse.Namespace, project: str | None = None) -> None:
+        volumes = measure_volumes(self._access, self._inventory, project)
         if options.json:
             print(json.dumps(msgspec.to_builtins(volumes)))
         else:
@@ -114,10 +114,15 @@ class Volumes:
     def move(self, options: argparse.Namespace) -> None:
         volume = find_volume(self._inventory, options.name)
         live_node(self._inventory, volume)
-        working = working_users(self._access, volume)
-        move_volume(self._access, MoveRequest(volume=volume.name, target=options.node))
-        verify_services(self._access.agent, working, self._access.say)
-        print(f"{volume.name} is on {options.node}")
+        volumes = self._inventory.volumes
+        working = set(working_users(self._access, *volumes.values()))
+        moved = move_volume(self._access, MoveRequest(volume=volume.name, target=options.node))
+        users = {user for key in moved if key in volumes for user in volumes[key].users}
+        verify_services(self._access.agent, sorted(users & working), self._access.say)
+        for user in sorted(users - working):
+            self._access.say(f"warning: {user} was not ready before the move, and is unchecked; see `manor ps`")
+        for key in moved:
+            print(f"{key} is on {options.node}")
 
     def promote(self, options: argparse.Namespace) -> None:
         volume = find_volume(self._inventory, options.name)
@@ -170,6 +175,10 @@ def _with_volumes(method: Callable[[Volumes, argparse.Namespace], None]) -> Call
     return run
 
 
+def _list(context: Context) -> None:
+    _with_volumes(partial(Volumes.show, project=context.project.narrowing_name))(context)
+
+
 def _name_argument(parser: Parser) -> None:
     parser.add_argument("name", metavar="NAME", help="PROJECT/VOLUME, or VOLUME of this project")
 
@@ -188,7 +197,7 @@ def _load_arguments(parser: Parser) -> None:
     text = "a directory, NODE:/DIRECTORY, or a tar or tar.gz of the volume's top directory"
     parser.add_argument("file", metavar="SOURCE", type=Path, help=text)
     parser.add_argument("--node", help="restore it on this node, because its own is dead")
-    parser.add_argument("--yes", action="store_true", help="do not ask if the source looks unlike the volume")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask if the source looks unlike the volume")
 
 
 def _move_arguments(parser: Parser) -> None:
@@ -199,19 +208,19 @@ def _move_arguments(parser: Parser) -> None:
 def _promote_arguments(parser: Parser) -> None:
     _name_argument(parser)
     parser.add_argument("node", metavar="NODE", help="the node that has the stale copy")
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
 
 def _remove_arguments(parser: Parser) -> None:
     _name_argument(parser)
     parser.add_argument("--node", help="delete only the copy on this node")
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
 
 main = Command(
     "volumes",
     "List named volumes, or manage one.",
-    _with_volumes(Volumes.show),
+    _list,
     project=True,
     json="print the list as JSON",
     interrupted="a move or load that has begun goes on; see `manor volumes wait` and `manor volumes cancel`",

@@ -35,9 +35,9 @@ def live_node(inventory: Inventory, volume: VolumeInfo) -> str:
     if volume.node not in inventory.live_nodes and volume.replicated:
         raise ManorError(f"{volume.name} has yet to leave {volume.node}, which is dead; see `manor storage status`")
     if volume.node not in inventory.live_nodes:
-        raise ManorError(
-            f"{volume.name} is on {volume.node}, which is dead; use `manor backup restore --lost`, or `load --node`"
-        )
+        restore = f"manor backup restore {volume.name} --lost"
+        load = f"manor volumes load {volume.name} SOURCE --node NODE"
+        raise ManorError(f"{volume.name} is on {volume.node}, which is dead; use `{restore}`, or `{load}`")
     return volume.node
 
 
@@ -49,8 +49,8 @@ def last_operations(access: VolumeAccess) -> dict[str, Operation]:
     return {id: operations[id] for id in reversed(ids) if id in latest.values()}
 
 
-def measure_volumes(access: VolumeAccess, inventory: Inventory) -> list[VolumeInfo]:
-    """Return all volumes, with the sizes that their nodes can tell."""
+def measure_volumes(access: VolumeAccess, inventory: Inventory, project: str | None = None) -> list[VolumeInfo]:
+    """Return a project's volumes or all, with the sizes that their nodes can tell."""
 
     def measure(key: str) -> VolumeInfo:
         volume = inventory.volumes[key]
@@ -58,5 +58,6 @@ def measure_volumes(access: VolumeAccess, inventory: Inventory) -> list[VolumeIn
             volume.size = int(access.on_node(live_node(inventory, volume), "size", key).split()[0])
         return volume
 
+    keys = [key for key in sorted(inventory.volumes) if project in (None, key.partition("/")[0])]
     with ThreadPoolExecutor(4) as pool:
-        return list(pool.map(measure, sorted(inventory.volumes)))
+        return list(pool.map(measure, keys))

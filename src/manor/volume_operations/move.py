@@ -33,14 +33,16 @@ class MovePlan:
     hidden: dict[str, str]  # volume -> the node on which an interrupted command has hidden it
 
 
-def move_volume(access: VolumeAccess, request: MoveRequest) -> None:
-    """Move a volume, or complete a move that was interrupted. Raises ManorError."""
-    if access.operations.resume(request.digest) is not None:
-        return
+def move_volume(access: VolumeAccess, request: MoveRequest) -> list[str]:
+    """Move a volume, or complete an interrupted move. Return it and those that went with it. Raises ManorError."""
+    resumed = access.operations.resume(request.digest)
+    if resumed is not None:
+        return sorted({request.volume, *resumed.volumes})
     plan = _plan(access, request)
     for step in plan.copies:
         access.say(f"{step.volume} moves from {step.source} to {step.target}")
     _run(access, plan)
+    return sorted({request.volume, *plan.replicated, *(step.volume for step in plan.copies)})
 
 
 def _plan(access: VolumeAccess, request: MoveRequest) -> MovePlan:
@@ -67,7 +69,8 @@ def _plan_copy(access: VolumeAccess, plan: MovePlan, key: str, pin: VolumePin) -
         if status.is_live:
             raise ManorError(f"{target} has a stale copy; `manor volumes remove {key} --node {target}` deletes it")
         if target not in pin.empty_on:
-            raise ManorError(f"{key} is gone from {source}; `manor volumes promote` uses the copy on {target}")
+            remedy = f"`manor volumes promote {key} {target}` uses the copy on {target}"
+            raise ManorError(f"{key} is gone from {source}; {remedy}")
         return  # an interrupted move has put it there, and the scheduler follows
     if on_source == "moved":
         plan.hidden[key] = source

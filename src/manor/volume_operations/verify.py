@@ -40,9 +40,10 @@ def warn_unless_ready(access: VolumeAccess, users: list[str]) -> None:
         access.say(f"warning: {error}")
 
 
-def working_users(access: VolumeAccess, volume: VolumeInfo) -> list[str]:
+def working_users(access: VolumeAccess, *volumes: VolumeInfo) -> list[str]:
+    """Return the volumes' services, without those that have an instance down."""
     view = ClusterView.fetch(access.agent)
-    return [user for user in volume.users if not _is_failing(view, user)]
+    return [user for volume in volumes for user in volume.users if not _is_failing(view, user)]
 
 
 def _is_failing(view: ClusterView, user: str) -> bool:

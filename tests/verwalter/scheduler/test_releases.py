@@ -408,6 +408,7 @@ def test_a_move_is_refused_while_a_third_node_has_a_stale_copy(play, disks):
     assert response["volumes"] == response["message"].split() == ["site/data"]
     disks["n3"].add("data")
     assert "n3 has a stale copy" in volume_action(play, "check_volume_move", node="n1")["error"]
+    assert volume_action(play, "check_volume_move", node="n2")["ok"], "repeating a completed move changes nothing"
 
 
 @pytest.mark.parametrize("instances", [1, {"per-node": 1}])

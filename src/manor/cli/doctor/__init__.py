@@ -30,10 +30,20 @@ def _run(context: Context) -> int:
         width = max(len(finding.what) for finding in findings)
         for finding in findings:
             print(f"{finding.verdict.value:<8} {finding.what:<{width}} {finding.text}")
+        if not arguments.hosts and arguments.cluster is None:
+            _mention_clusters(context)
     if any(finding.verdict is Verdict.LACKING for finding in findings):
         context.warn("a required check failed")
         return 1
     return 0
+
+
+def _mention_clusters(context: Context) -> None:
+    from manor.cli.clusters import kept
+
+    commands = [f"`manor doctor --cluster {name}`" for name in kept()]
+    if commands:
+        context.warn(f"only this machine was checked; for a cluster, run {' or '.join(commands)}")
 
 
 def _findings(arguments: argparse.Namespace) -> Iterator[Finding]:
@@ -43,8 +53,12 @@ def _findings(arguments: argparse.Namespace) -> Iterator[Finding]:
         return
     from manor.cli.clusters import DEFAULT, Cluster
     from manor.cli.doctor.cluster import check_cluster
+    from manor.cli.project import choose_cluster
 
-    cluster = Cluster.open(arguments.cluster or DEFAULT, create=bool(arguments.hosts))
+    if arguments.hosts:
+        cluster = Cluster.open(arguments.cluster or DEFAULT, create=True)
+    else:
+        cluster = choose_cluster(arguments.cluster)
     yield from check_cluster(cluster, [cluster.remote(host) for host in arguments.hosts or cluster.file.hosts])
 
 

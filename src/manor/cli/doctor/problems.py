@@ -1,4 +1,4 @@
-"""Report the cluster's problems (`/v1/problems`). They are warnings here; `manor status` fails on them."""
+"""Report the cluster's problems (`/v1/problems`). A critical one fails the check, as it fails `manor status`."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Find
         yield Finding("cluster", Verdict.LACKING, f"health is unknown: {error}; {remedy}")
         return
     except ManorError as error:
-        yield Finding("cluster", Verdict.WARNING, f"health is unknown: {error}")
+        yield Finding("cluster", Verdict.LACKING, f"health is unknown: {error}")
         return
     for one in problems:
         text = visible(f"{one.message}. {format_remedy(one, cluster.name)}")
-        yield Finding(f"cluster: {one.kind}", Verdict.WARNING, text)
+        verdict = Verdict.LACKING if one.severity == "critical" else Verdict.WARNING
+        yield Finding(f"cluster: {one.kind}", verdict, text)
     if not problems:
         yield Finding("cluster", Verdict.GOOD, "no problems")

@@ -200,8 +200,10 @@ class PinActions:
     def _refuse_stale_copy(self, key: str, target: str) -> None:
         """A move hides the source for a moment, and an older leader would follow a copy on a third node."""
         pin = self.pins.get(key)
+        if pin is None or pin.host == target:  # nothing moves
+            return
         holders = set(holders_of(key, self.nodes))
-        if pin is not None and pin.host in holders and (stale := min(holders - {pin.host, target}, default=None)):
+        if pin.host in holders and (stale := min(holders - {pin.host, target}, default=None)):
             raise VolumeActionRefused(
                 f"{stale} has a stale copy; `manor volumes remove {key} --node {stale}` deletes it"
             )
