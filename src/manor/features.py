@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, Protocol
 class Feature(StrEnum):
     """Something that a client uses and some release lacks. The values are sent to other releases: never change one."""
 
+    ALLOWED_DOMAINS = "allowed-domains"  # below another project's wildcard
     BACKUP_TOOLS = "backup-tools"  # measuring or removing a snapshot
     BACKUPS = "backups"  # off-site, and the options of roles that came with them
     CALLS = "calls"  # `cli/node_calls.py`
@@ -20,6 +21,7 @@ class Feature(StrEnum):
     MAINTENANCE = "maintenance"
     ONE_OFF = "one-off"  # `lithos_cmd --one-off`, and its options for the process
     ONE_WRITER = "one-writer"  # it locks databases, and stops a renamed daemon before its successor starts
+    PAUSED_JOBS = "paused-jobs"
     PROCESSES = "processes"  # `lithos_ps --processes`
     RECORD = "record"  # it stores the cluster record
     SELF_TEST = "self-test"

@@ -10,7 +10,7 @@ from manor.config.errors import ManorError
 from manor.deployment import dependencies, scaling
 from manor.deployment.dependencies import Dependency, plan_dependencies, start_dependencies
 from manor.deployment.exits import Exit, ExitWatch
-from manor.deployment.services import ClusterView, ServiceStatus, long_running
+from manor.deployment.services import ClusterView, ServiceStatus
 from manor.verwalter.models import InstanceInfo, JobInfo, JobRun, NodeInfo
 from tests.cli.test_commands import nodes, schedule
 
@@ -116,12 +116,3 @@ def test_wait_gives_the_status_of_a_job_and_of_what_no_longer_runs():
     assert ExitWatch().observe(service("job", job=JobInfo(last=last)), {}).status == 3
     assert ExitWatch().observe(service("stopped"), {}) == Exit(0, "stopped")
     assert ExitWatch().observe(None, {}) == Exit(0, "removed")
-
-
-def test_the_refusal_to_stop_a_scheduled_job_says_how_to_disable_it():
-    services = {"clean": service("job", "clean", job=JobInfo(schedule="@daily")), "migrate": service("job", "migrate")}
-    view = SimpleNamespace(services=lambda _: services)
-    with pytest.raises(ManorError, match=r"to disable it, .*`0 0 31 2 \*`"):
-        long_running(view, "shop", ["clean"])
-    with pytest.raises(ManorError, match=r"starts it once$"):
-        long_running(view, "shop", ["migrate"])

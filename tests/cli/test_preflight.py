@@ -8,7 +8,7 @@ from manor.cli import deploy
 from manor.deployment.release import DeployFailed
 from manor.http.client import Refused
 from manor.verwalter.default_sandbox import DefaultSandbox
-from manor.verwalter.models import NodeOffer
+from manor.verwalter.models import NodeInfo, NodeOffer, Partition, Status
 from tests.cli.test_safeguard import Cluster
 
 BUILDS = "the build has started"
@@ -25,6 +25,7 @@ def cluster(tmp_path, monkeypatch, capsys):
     cluster.responses |= {
         "/v1/default-sandbox": DefaultSandbox(roles_from_releases=True, public_key="age1"),
         "/v1/delivery/base/shop": {"release": {}, "fingerprint_key": "00", "machine": "x86_64"},
+        "/v1/status": Status(),
         "/v1/placement": {
             "node1": NodeOffer(reported=True, labels={}, capacity={"memory": 2**30, "cpu": 1}),
             "node2": NodeOffer(reported=True, labels={"disk": "ssd"}, capacity={"memory": 2**31, "cpu": 1}),
@@ -109,3 +110,14 @@ def test_a_native_role(cluster, tmp_path):
 
     cluster.get = as_viewer
     assert "this needs a deployer" in cluster.error_of("")
+
+
+@pytest.mark.parametrize("manifest", ["{}", "roles: {shop: {image: app}}"])
+def test_a_cluster_without_a_majority_names_its_missing_nodes(cluster, monkeypatch, tmp_path, manifest):
+    monkeypatch.setattr("manor.deployment.preflight._PEERS_FOUND_WITHIN_S", 0)
+    (tmp_path / "manor.yaml").write_text(manifest)
+    cluster.responses["/v1/nodes?brief=1"] = {"node1": NodeInfo(is_self=True), "node2": NodeInfo(state="dead")}
+    cluster.responses["/v1/status"] = Status(partition=Partition(total=2, majority=False))
+    assert "reconnect node2, or if gone for good, run `manor node forget node2`" in cluster.error_of("")
+    cluster.responses["/v1/status"] = Status(partition=Partition(total=2, majority=False, minority_allowed=True))
+    assert BUILDS in cluster.error_of("")

@@ -33,7 +33,7 @@ def run(monkeypatch, names, deployed):
     ("names", "deployed", "cause"),
     [
         (["web"], SERVICES, "waits for migrate"),
-        (["db", "worker"], SERVICES, "manor start worker"),
+        (["db", "worker"], SERVICES, "manor start shop/worker"),
         (["migrate"], SERVICES, "is a job"),
         ([], ["web", "migrate"], "nothing was restarted"),
     ],

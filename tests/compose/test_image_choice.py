@@ -73,7 +73,7 @@ def test_a_cycle_of_builds_is_refused_and_an_image_may_extend_its_own_published_
         ("logging: {driver: gelf}", "forward them"),
         ("logging: {driver: json-file, options: {max-size: 1m}}", None),
         ("mem_swappiness: 0", "only `mem_limit`"),
-        ("depends_on: {db: {condition: service_started, restart: true}}", "`manor restart app`"),
+        ("depends_on: {db: {condition: service_started, restart: true}}", "`manor restart shop/app`"),
         ("links: [db]", None),
         ("pull_policy: never", "docker-archive:FILE"),
         ("volumes: ['/etc/localtime:/etc/localtime:ro']", "set `TZ`"),

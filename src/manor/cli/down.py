@@ -45,7 +45,9 @@ def _down(context: Context) -> None:
     """Ask first: `manor up` is local, so someone may expect `manor down` to be local too."""
     options = context.options
     if options.names:
-        raise BadUsage(f"it removes the whole project; use `manor stop {' '.join(options.names)}`")
+        project = context.project.narrowing_name
+        option = "" if project is None else f" -p {project}"
+        raise BadUsage(f"it removes the whole project; use `manor stop {' '.join(options.names)}{option}`")
     if (run := local_run(context, is_destructive=True)) is not None:
         _down_locally(context, run)
         return

@@ -112,7 +112,7 @@ def _state(instance: InstanceInfo) -> str:
 
 def _cells(service: ServiceStatus) -> tuple[str, ...]:
     if service.state == "job":
-        return "job", "-", "-", "-", "-", _describe_job(service.job or JobInfo())
+        return "job", "-", "-", "-", "-", _describe_job(service)
     notes = [service.error] if service.error else []
     notes += ["in maintenance"] * service.maintenance
     if service.manual_count is not None:
@@ -131,10 +131,13 @@ def _cells(service: ServiceStatus) -> tuple[str, ...]:
     )
 
 
-def _describe_job(job: JobInfo) -> str:
+def _describe_job(service: ServiceStatus) -> str:
+    job = service.job or JobInfo()
     notes = ["running"] if job.running else []
     if job.last is not None:
         notes.append(f"{job.last.status} {ago(job.last.ended)} ago")
+    if service.manual_count == 0:
+        notes.append(f"paused by {service.scaled_by or 'hand'}")
     if job.next_at is not None:
         notes.append(f"next run in {span_ms(max(0.0, job.next_at - time.time() * 1000))}")
     return "; ".join(notes)

@@ -35,7 +35,7 @@ def _run(context: Context) -> None:
 
 def _describe_skipped(service: ServiceStatus) -> str:
     if service.manual_count == 0:
-        return f"`{service.service}` is stopped (use `manor start {service.service}`)"
+        return f"`{service.service}` is stopped (use `manor start {service.project}/{service.service}`)"
     return f"`{service.service}` has no instances ({service.error or 'see `manor ps`'})"
 
 

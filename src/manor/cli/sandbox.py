@@ -14,12 +14,19 @@ from manor.config.errors import ManorError
 from manor.config.units import parse_size
 from manor.container.plan import CAPABILITIES
 from manor.deployment.formats import require_current_nodes
+from manor.deployment.node_features import require_feature
 from manor.deployment.release import ENABLE, fetch_default_sandbox
+from manor.deployment.services import schedule_of
+from manor.deployment.updates import send_action
+from manor.features import Feature
+from manor.http.client import Refused
 from manor.lithos.process_config import is_plain_name
 from manor.provision.members import refresh_members
 from manor.provision.revocation import Revocation
 from manor.provision.sandboxes import allow, revoke
+from manor.trust.tokens import CLUSTER
 from manor.verwalter.allowances import Allowances
+from manor.verwalter.allowed_domains import ALLOW_DOMAIN, is_exact_domain, read_allowed_domains
 from manor.verwalter.models import NodeInfo
 
 # The container formats that came with these sandbox options.
@@ -44,6 +51,12 @@ def _port(text: str) -> int:
     if not re.fullmatch("[0-9]{1,5}", text) or not 1 <= int(text) <= 65_535:
         raise argparse.ArgumentTypeError("write one port, such as 5432")
     return int(text)
+
+
+def _domain(text: str) -> str:
+    if not is_exact_domain(text.lower()):
+        raise argparse.ArgumentTypeError("write one domain without a wildcard, such as status.example.com")
+    return text.lower()
 
 
 def _capability(text: str) -> str:
@@ -74,6 +87,7 @@ def _grant_arguments(parser: Parser) -> None:
     for flag, metavar, convert, text in (
         ("--port", "PORT[-PORT]", _ports, "publish these ports"),
         ("--host-port", "PORT", _port, "connect to this port of the nodes, as with host-gateway"),
+        ("--domain", "DOMAIN", _domain, "serve this domain below another project's wildcard"),
         ("--capability", "NAME", _capability, "keep this Linux capability"),
         ("--network", "NAME", _name, "join this external network"),
         ("--read-path", "PATH", _path, "mount this path of the nodes read-only"),
@@ -125,20 +139,50 @@ def _require_readers(context: Context, named: Allowances) -> None:
 def _allow(context: Context) -> None:
     options = context.options
     needed = msgspec.structs.replace(_named_grants(options), memory=options.memory, pids=options.pids)
-    if needed == Allowances():
+    if needed == Allowances() and not options.domain:
         context.usage_error("name what to allow, for example `--port 25`")
     _require_readers(context, needed)
-    refresh_members(context.cluster)
-    allow(context.cluster, options.name, needed, print)
+    if options.domain:
+        require_feature(context.agent, Feature.ALLOWED_DOMAINS, "for --domain")
+        for domain, project in _fetch_domains(context).items():
+            if domain in options.domain and project != options.name:
+                remedy = f"first run `manor sandbox revoke {project} --domain {domain}`"
+                raise ManorError(f"{domain} is allowed for {project}; {remedy}")
+    if needed != Allowances():
+        refresh_members(context.cluster)
+        allow(context.cluster, options.name, needed, print)
+    for domain in options.domain:
+        send_action(context.agent, CLUSTER, action=ALLOW_DOMAIN, domain=domain, project=options.name)
+        print(f"{options.name} may serve {domain} below another project's wildcard")
 
 
 def _revoke(context: Context) -> None:
     options = context.options
     revoked = Revocation(named=_named_grants(options), memory=options.memory, pids=options.pids, all_extras=options.all)
-    if revoked == Revocation():
+    if revoked == Revocation() and not options.domain:
         context.usage_error("name what to revoke, for example `--port 25` or `--all`")
-    refresh_members(context.cluster)
-    revoke(context.cluster, options.name, revoked, print)
+    allowed = _domains_of(context, options.name) if options.domain or options.all else []
+    if revoked != Revocation():
+        refresh_members(context.cluster)
+        revoke(context.cluster, options.name, revoked, print)
+    for domain in allowed if options.all else options.domain:
+        if domain in allowed:
+            send_action(context.agent, CLUSTER, action=ALLOW_DOMAIN, domain=domain, project=None)
+        print(f"{options.name} may not serve {domain} below another project's wildcard")
+
+
+def _fetch_domains(context: Context) -> dict[str, str]:
+    """Return the project of each allowed domain."""
+    try:
+        return read_allowed_domains(schedule_of(context.agent.get("/v1/schedule")))
+    except Refused as error:
+        if error.status != 404:  # a new cluster has no schedule yet
+            raise
+        return {}
+
+
+def _domains_of(context: Context, project: str) -> list[str]:
+    return sorted(domain for domain, owner in _fetch_domains(context).items() if owner == project)
 
 
 def _list(context: Context) -> None:
@@ -152,7 +196,11 @@ def _list(context: Context) -> None:
             rows.append((name, "unknown; see `manor status`", "-"))
         else:
             rows.append((name, _as_flags(allowed.beyond(default)), _as_flags(default.beyond(allowed))))
-    document = {"default": None if config is None else default, "projects": projects}
+    document: dict[str, object] = {"default": None if config is None else default, "projects": projects}
+    domains = _fetch_domains(context)
+    if domains:
+        document["domains"] = domains
+        rows += [(project, f"--domain {domain}", "-") for domain, project in sorted(domains.items())]
     context.print_listing(msgspec.to_builtins(document), ("PROJECT", "ALLOWED", "REVOKED"), rows)
 
 
@@ -165,7 +213,12 @@ def _show(context: Context) -> None:
     if allowed is None:
         raise ManorError(f"the node cannot describe this sandbox; see `manor status`, or add one with `{ENABLE}`")
     rows = [(flag.removeprefix("--"), value or "yes") for flag, value in allowed.options()]
-    context.print_listing(msgspec.to_builtins(allowed), ("ALLOWED", "VALUE"), rows)
+    document = msgspec.to_builtins(allowed)
+    domains = _domains_of(context, context.options.name)
+    if domains:
+        document["domains"] = domains
+        rows += [("domain", domain) for domain in domains]
+    context.print_listing(document, ("ALLOWED", "VALUE"), rows)
 
 
 main = Command(

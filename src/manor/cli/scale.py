@@ -10,9 +10,11 @@ from manor.cli.run_containers import select_runs, stop_runs
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.change import Change
+from manor.deployment.node_features import require_feature
 from manor.deployment.plan import Wanted
 from manor.deployment.project_state import read_state
 from manor.deployment.services import ClusterView, long_running, role_state
+from manor.features import Feature
 from manor.verwalter.schedule import COUNT_MAX
 from manor.verwalter.scheduler.roles.releases import declared_role
 
@@ -51,25 +53,44 @@ def _stop(context: Context) -> None:
     project, names = context.project.services(context.options.names)
     view = ClusterView.fetch(context.agent)
     runs, others = select_runs(view, project, names)
-    services = long_running(view, project, others) if others or not names else []
+    jobs = _select_jobs(view, project, names)
+    daemons = [name for name in others if name not in jobs]
+    services = long_running(view, project, daemons) if daemons or not names else []
     if view.is_setup_only(project):  # the others have not started, and the deployment must not leave them stopped
         services = [service for service in services if service.wanted]
-    wanted = Wanted(counts={service.service: 0 for service in services}, stopped_runs=tuple(run.name for run in runs))
+        jobs = []
+    if jobs:
+        try:
+            require_feature(context.agent, Feature.PAUSED_JOBS, "to pause a schedule")
+        except ManorError as error:
+            if daemons != others:  # a job was named that has no run to stop either
+                raise
+            context.warn(f"scheduled jobs still run: {', '.join(jobs)}; {error}")
+            jobs = []
+    counts = dict.fromkeys([*jobs, *(service.service for service in services)], 0)
+    wanted = Wanted(counts=counts, stopped_runs=tuple(run.name for run in runs))
     change_services(context, Change(read_state(view, project), wanted), lambda: stop_runs(context, project, runs))
     if left := [run.name for run in view.runs(project) if run not in runs and (not names or run.service in names)]:
-        context.warn(f"jobs or one-off containers still run; stop them with `manor stop {' '.join(left)}`")
-    jobs = view.project(project).jobs
-    if not names and (scheduled := [name for name, job in jobs.items() if job.schedule]):
-        context.warn(f"scheduled jobs still run: {', '.join(scheduled)}; `manor down` stops them too")
+        remedy = f"stop them with `manor stop {' '.join(left)} -p {project}`"
+        context.warn(f"jobs or one-off containers still run; {remedy}")
+
+
+def _select_jobs(view: ClusterView, project: str, names: list[str]) -> list[str]:
+    """Return the scheduled jobs among the names, or all without names."""
+    return [job for job in view.scheduled_jobs(project) if not names or job in names]
 
 
 def _start(context: Context) -> None:
     project, names = context.project.services(context.options.names)
     view = ClusterView.fetch(context.agent)
-    names = [service.service for service in long_running(view, project, names)]
+    jobs = _select_jobs(view, project, names)
+    daemons = [name for name in names if name not in jobs]
+    services = long_running(view, project, daemons) if daemons or not names else []
+    names = [service.service for service in services]
     if (state := role_state(view.schedule, project)) and (slot := state.slots[state.slot]).declaration:
         role = declared_role(slot.declaration, slot.daemons, slot.commands)
         names += role.with_dependencies(name for name in names if name in role.daemons)
+    names += jobs
     stopped = [name for name, service in view.services(project).items() if name in names and service.manual_count == 0]
     if not stopped and view.is_setup_only(project):
         raise ManorError(f"`{project}` is not deployed yet; `manor deploy` starts it")
@@ -88,7 +109,7 @@ scale = Command(
 )
 stop = Command(
     "stop",
-    "Stop services until `manor start`. Later deployments leave them stopped. "
+    "Stop services and pause scheduled jobs until `manor start`. Later deployments leave them stopped. "
     "Also takes the name of a running job or one-off container.",
     _stop,
     _service_arguments,
@@ -97,7 +118,7 @@ stop = Command(
 )
 start = Command(
     "start",
-    "Start stopped services and those they depend on, with the instance counts of the file.",
+    "Start stopped services and those they depend on, with the instance counts of the file. Resume paused jobs.",
     _start,
     _service_arguments,
     project=True,

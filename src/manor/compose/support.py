@@ -91,7 +91,7 @@ def check_usage(service: Service) -> None:
         is_written = any(key == "restart" and isinstance(key, Located) for key in dependency)  # `links` implies it
         if is_written and dependency["restart"]:
             problem = f"`{service.name}` keeps running when `{name}` is updated"
-            remedy = f"if it does not reconnect, run `manor restart {service.name}`"
+            remedy = f"if it does not reconnect, run `manor restart {service.project.name}/{service.name}`"
             service.warn(("depends_on", name, "restart"), f"{problem}; {remedy}")
     if re.search("certbot|acme-companion", service.spec.image):
         service.warn(("image",), "manor can obtain certificates itself; write `x-manor: { domains: [example.com] }`")

@@ -6,6 +6,7 @@ rest. Functions raise ManorError.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -14,11 +15,12 @@ from typing import Any, Final
 from manor.compose.compiler import NativeProject, explain_finding
 from manor.compose.parser.model import Project
 from manor.delivery.releases import read_release
-from manor.deployment.cached_reads import CachedReads
+from manor.deployment.cached_reads import MAX_AGE_S, CachedReads
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.placement_check import Obstacle, find_obstacle
 from manor.deployment.published_routes import check_routes, is_in_roles_file
 from manor.deployment.release import (
+    DeployFailed,
     Release,
     fetch_default_sandbox,
     read_declaration,
@@ -30,15 +32,18 @@ from manor.deployment.safeguard import require_known_options
 from manor.deployment.services import manual_counts, schedule_of
 from manor.http.client import Refused
 from manor.lithos.validation.resolve import sandbox_findings
-from manor.verwalter.models import NodeOffer
+from manor.verwalter.majority import describe_lost_majority
+from manor.verwalter.models import NodeInfo, NodeOffer, Status
 from manor.verwalter.scheduler.roles.declaration import Daemon, Scaled
 from manor.verwalter.scheduler.roles.releases import declared_role
 
+_PEERS_FOUND_WITHIN_S: Final = 15.0  # a verwalter that has just started has heard from nobody
 _COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("deploy", "resources", "reservations")}
 
 
 def check_project(reads: CachedReads, project: Project, native: NativeProject) -> list[str]:
     """Returns a line for each service that cannot be placed."""
+    require_majority(reads)
     require_known_options(reads, native.release["role"])
     check_replication(
         reads, native.name, native.release["role"], lambda name: str(project.at("volumes", name, "x-manor"))
@@ -60,6 +65,7 @@ def check_project(reads: CachedReads, project: Project, native: NativeProject) -
 
 def check_native_roles(reads: CachedReads, directory: Path, roles: Mapping[str, ProjectRole]) -> list[str]:
     """Returns a line for each daemon that cannot be placed."""
+    require_majority(reads)
     present = reads.get("/v1/roles")
     drafts = [_draft(directory, name, role) for name, role in roles.items()]
     lines = []
@@ -71,6 +77,21 @@ def check_native_roles(reads: CachedReads, directory: Path, roles: Mapping[str, 
             lines += [f"{draft.role.release}: {daemon}: {obstacle.text}" for daemon, obstacle in obstacles]
     check_routes(reads, drafts, present)
     return lines
+
+
+def require_majority(reads: CachedReads) -> None:
+    """Name the missing nodes if there are too many of them to elect a leader."""
+    deadline = time.monotonic() + _PEERS_FOUND_WITHIN_S
+    while True:
+        status: Status = reads.get("/v1/status", Status)
+        if status.leader is not None or status.partition.majority or status.partition.minority_allowed:
+            return
+        if time.monotonic() >= deadline:
+            break
+        time.sleep(MAX_AGE_S)
+    nodes = reads.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+    missing = [name for name, node in nodes.items() if node.state != "alive" and not node.is_self]
+    raise DeployFailed(f"nothing was deployed: {describe_lost_majority(missing)}")
 
 
 def require_right_to_deploy(reads: CachedReads, role: str) -> None:

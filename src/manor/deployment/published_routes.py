@@ -10,7 +10,10 @@ import msgspec
 
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.release import DeployFailed, Release, fetch_default_sandbox
-from manor.http.client import Client, ClientError
+from manor.deployment.services import schedule_of
+from manor.http.client import Client, ClientError, Refused
+from manor.lithos.formats.services import NODE_PORTS
+from manor.verwalter.allowed_domains import read_allowed_domains
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
 from manor.verwalter.models import CertificateInfo, NodeInfo
 from manor.verwalter.schedule import found_at
@@ -19,21 +22,39 @@ from manor.verwalter.scheduler.services import PORTS_PER_ROLE_MAX
 
 LONG_ROUTES_FORMAT: Final = 2
 COMPRESS_FORMAT: Final = 3
+PORTS_PER_CLUSTER_MAX: Final = len(NODE_PORTS) - 1  # the overlay network's tunnel takes one
 
 
 def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
     """Return the releases' domains. Raises DeployFailed with every conflict and everything the sandbox forbids."""
     declaring = [one for one in releases if not is_in_roles_file(roles.get(one.name) or {})]
     wanted = [route for release in declaring for route in routes_of(release)]
-    for release in declaring:
-        _check_port_count(release)
+    _check_cluster_ports(agent, {release.name: _count_ports(release) for release in declaring})
     if problems := route_problems(agent, {one.name for one in declaring}, wanted):
         raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
     return list(dict.fromkeys(route.domain for route in wanted if route.domain and "*" not in route.domain))
 
 
-def _check_port_count(release: Release) -> None:
-    """Raise DeployFailed if the service map would leave the role out. The ports that images expose count too."""
+def _check_cluster_ports(agent: Client | CachedReads, counts: Mapping[str, int]) -> None:
+    """Raise DeployFailed unless the other roles leave enough node ports for these roles' port counts."""
+    needed = sum(counts.values())
+    if not needed:
+        return
+    try:
+        services: Any = found_at(schedule_of(agent.get("/v1/schedule")), "network", "services")
+    except Refused as error:
+        if error.status != 404:  # a new cluster has no schedule yet
+            raise
+        return
+    others = [service for name, service in (services or {}).items() if name.partition("/")[0] not in counts]
+    free = PORTS_PER_CLUSTER_MAX - sum(len(service.get("ports", ())) for service in others)
+    if needed > free:
+        problem = f"the services have {needed} ports, and {free} of the cluster's {PORTS_PER_CLUSTER_MAX} are free"
+        raise DeployFailed(f"{', '.join(counts)}: {problem}; list fewer, here or in another project")
+
+
+def _count_ports(release: Release) -> int:
+    """Return the number of a role's ports, with those that images expose. Raises DeployFailed if it has too many."""
     ports = {(route.service, route.target_port.removesuffix("/tcp")) for route in routes_of(release)}
     daemons: Any = found_at(release.metadata, "role", "daemons") or {}
     for name, daemon in daemons.items():
@@ -44,15 +65,16 @@ def _check_port_count(release: Release) -> None:
     if len(ports) > PORTS_PER_ROLE_MAX:
         problem = f"its services and their images have {len(ports)} ports, and a project can have {PORTS_PER_ROLE_MAX}"
         raise DeployFailed(f"{release.name}: {problem}; list fewer, or build the images with a smaller EXPOSE")
+    return len(ports)
 
 
 def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: Sequence[Route]) -> dict[Route, str]:
     """Return why the cluster would refuse routes, if they replaced those of the roles in `names`."""
     if not wanted:
         return {}
-    envelope = agent.get("/v1/schedule")
-    held = [one for one in scheduled_routes(envelope.get("schedule") or envelope.get("data")) if one.role not in names]
-    problems = grant([*held, *wanted], held)[1]
+    schedule = schedule_of(agent.get("/v1/schedule"))
+    held = [one for one in scheduled_routes(schedule) if one.role not in names]
+    problems = grant([*held, *wanted], held, read_allowed_domains(schedule))[1]
     default = fetch_default_sandbox(agent)
     allowances = {role: default.allowances_of(role) for role in {route.role for route in wanted}}
     for route in wanted:

@@ -85,7 +85,8 @@ def rollback_target(name: str, role: Mapping[str, Any], version: str | None) -> 
         raise DeployFailed(f"{name}: the nodes do not keep a release {version}; they keep {', '.join(known)}")
     if role.get("update") and version not in (role["update"].get("from"), role.get("rollback_to")):
         running = f"an update to {target}" if (target := update_target(role)) else "a rollback"
-        raise DeployFailed(f"{name}: {running} is running; wait for its end, or undo it with `manor rollback`")
+        remedy = f"wait for its end, or undo it with `manor rollback -p {name}`"
+        raise DeployFailed(f"{name}: {running} is running; {remedy}")
     return version
 
 

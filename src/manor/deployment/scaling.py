@@ -9,6 +9,7 @@ from typing import Any, Final
 from manor.deployment.services import ClusterView, ServiceStatus, manual_counts, role_state
 from manor.deployment.updates import send_action
 from manor.http.client import Client
+from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.reports import NodeReport
 
 POLL_S: Final = 0.5
@@ -77,3 +78,9 @@ def describe_manual_counts(schedule: Mapping[str, Any], project: str, services: 
             what = f"was scaled to {override.count} {by}" if override.count else f"was stopped {by}"
             undo = f"manor scale -p {project} {service}=auto"
             yield f"warning: {service} {what}, which overrides the file; `{undo}` returns to the file's count"
+    state = role_state(schedule, project)
+    if state is None:
+        return
+    for job in state.cron:
+        if state.pause_of(job) and found_at(schedule, "roles", project, "jobs", job, "schedule"):
+            yield f"warning: the schedule of {job} stays paused; `manor start {project}/{job}` resumes it"

@@ -43,8 +43,8 @@ def long_running(view: ClusterView, project: str, names: list[str]) -> list[Serv
     services = pick_services(view.services(project), names, project)
     for service in services if names else ():
         if service.state == "job":
-            remedy = "`manor run` starts it once"
-            if service.job and service.job.schedule:
-                remedy += "; to disable it, give it a schedule that never occurs, such as `0 0 31 2 *`"
+            remedy = f"`manor run {project}/{service.service}` starts it once"
+            if service.job is not None and service.service in view.scheduled_jobs(project):
+                remedy += f", and `manor stop {project}/{service.service}` pauses its schedule"
             raise ManorError(f"`{service.service}` is a job and has no instances; {remedy}")
     return [service for service in services if service.state != "job"]

@@ -92,7 +92,7 @@ def _wait_for_update(agent: Client, release: Release, role: Mapping[str, Any], d
         update = role["update"]
         if update.get("paused") or update.get("overdue") or time.monotonic() > deadline:
             state = "is paused" if update.get("paused") else "does not finish"
-            remedy = "see `manor status`, or revert it with `manor rollback`"
+            remedy = f"see `manor status`, or revert it with `manor rollback -p {release.name}`"
             raise DeployFailed(f"{failure}, because the update to {other} {state}; {remedy}")
         if other != shown:
             show_row(display, release.name, f"waiting for the update to {other} to finish")

@@ -10,6 +10,7 @@ from manor.kernel.files import write_whole
 from manor.trust.keys import generate_key
 from manor.trust.tokens import DELETE_VOLUMES, Identity, make_token
 from manor.verwalter.api.volume_deletion import VolumeDeletion
+from manor.verwalter.ingress.maintenance import PAGE_BYTES_MAX
 from tests.verwalter.cluster import Cluster, until, with_sandbox
 
 TOKENS = {
@@ -17,6 +18,7 @@ TOKENS = {
     "other": ("deployer", ("blog", DELETE_VOLUMES)),
     "plain": ("deployer", ("site", "*-volumes")),
     "operator": ("operator", ("site", DELETE_VOLUMES)),
+    "unlimited": ("deployer", ()),
     "admin": ("admin", ()),
 }
 
@@ -53,6 +55,9 @@ def test_a_volume_is_deleted_through_another_node(tmp_path):
             status, refusal = act(token, "forget_volume")
             assert status == 403 and right in refusal["error"]
         assert {act("own", action)[0] for action in ("lock_volume", "promote_volume", "drain_node")} == {403}
+        assert {token for token in tokens if act(token, "allow_domain")[0] != 403} == {"admin"}
+        largest_page = "\x01" * PAGE_BYTES_MAX
+        assert post("admin", "action", role="site", action="maintenance", on=False, page=largest_page)[0] == 200
         assert act("own", "forget_volume")[1]["ok"]
         assert {delete(token) for token in tokens.keys() - {"own"}} == {403}
         assert {delete("own", volume=key) for key in ("site", "site/..", "site/.labels", "site/a/../kept", 1)} == {400}

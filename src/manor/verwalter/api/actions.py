@@ -7,14 +7,17 @@ import json
 from collections.abc import Callable
 from typing import Any, Final
 
-from manor.http.access import COOKIE, login_cookie, port_cookie_name
+from manor.http.access import COOKIE, check_permission, login_cookie, port_cookie_name
 from manor.http.errors import HttpProblem
+from manor.http.limits import BODY_BYTES_MAX
 from manor.http.message import Request, Response
 from manor.http.service import Service
-from manor.trust.tokens import PERMISSIONS, Identity
+from manor.trust.tokens import CLUSTER, PERMISSIONS, Identity
+from manor.verwalter.allowed_domains import ALLOW_DOMAIN
 from manor.verwalter.api.forwarding import not_leader
 from manor.verwalter.durability import wait_for_majority
 from manor.verwalter.election.node import Node
+from manor.verwalter.ingress.maintenance import PAGE_BYTES_MAX
 from manor.verwalter.limits import NODES_MAX, TOO_MANY_NODES
 from manor.verwalter.models import ActionQueued, Caller, Ok, Restored
 from manor.verwalter.render.deployer import Deployer
@@ -27,6 +30,7 @@ from manor.verwalter.storage import Storage
 
 UNNAMED_USERS: Final = ("anonymous", "local")
 ANSWER_WITHIN_S: Final = 120.0
+ACTION_BYTES_MAX: Final = BODY_BYTES_MAX + 6 * PAGE_BYTES_MAX  # JSON takes up to six bytes for one of a page
 
 
 class ActionHandlers:
@@ -38,6 +42,8 @@ class ActionHandlers:
         document = request.json()
         if not isinstance(document, dict):
             raise HttpProblem(400, 'an action is an object, such as {"role": "site", "action": "restart"}')
+        if (document.get("role"), document.get("action")) == (CLUSTER, ALLOW_DOMAIN):
+            check_permission(request.identity, "a")
         who = request.identity.name if request.identity is not None else "anonymous"
         if who not in UNNAMED_USERS:
             document = {**document, "by": who}

@@ -21,6 +21,7 @@ from manor.http.message import Request, Response
 from manor.http.routes import Handler
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
+from manor.verwalter.majority import describe_lost_majority
 from manor.verwalter.models import NodeInfo
 
 T = TypeVar("T")
@@ -204,6 +205,15 @@ def was_forwarded(request: Request) -> bool:
 def not_leader(node: Node) -> HttpProblem:
     """Build a follower's 503 response, which names the leader."""
     address = node.api_address(node.election.leader)
-    no_leader = "no leader is known, and one needs a majority: start the missing nodes, or see `manor node forget`"
-    text = "this node is not the leader; " + (f"{address} is" if address else no_leader)
+    cause = f"{address} is" if address else describe_lost_majority(_missing_for_majority(node))
+    text = f"this node is not the leader; {cause}"
     return HttpProblem(503, text, code="not-leader", details={"leader": address})
+
+
+def _missing_for_majority(node: Node) -> list[str]:
+    """Return the host names of the dead nodes, or none if the others can elect a leader."""
+    membership = node.membership
+    dead = membership.known - membership.responsive
+    if 2 * len(dead) <= len(membership.known):  # `known` leaves out this node
+        return []
+    return [member.hostname for member in membership.members.values() if member.id in dead]

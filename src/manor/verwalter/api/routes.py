@@ -16,7 +16,7 @@ from manor.delivery.releases import Releases
 from manor.http.message import Request
 from manor.http.routes import Route
 from manor.http.service import Service
-from manor.verwalter.api.actions import ActionHandlers, SessionHandlers
+from manor.verwalter.api.actions import ACTION_BYTES_MAX, ActionHandlers, SessionHandlers
 from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.forwarding import CantalProxy, Forwarding, blocking
 from manor.verwalter.api.history import HistoryHandlers
@@ -123,7 +123,7 @@ def routes(
         Route("GET", "/v1/plan", leader(queries.plan)),
         Route("GET", "/v1/explain/{role}", leader(queries.explain)),
         Route("GET", "/v1/shadow/{name}", leader(queries.shadow)),
-        Route("POST", "/v1/action", leader(actions.action), "o", scope=deletion.action_scope),
+        Route("POST", "/v1/action", leader(actions.action), "o", ACTION_BYTES_MAX, scope=deletion.action_scope),
         Route("GET", "/v1/actions", leader(lambda _request: rounds.actions.documents())),
         Route("POST", "/v1/render", here(actions.render), "o", scope=roles_in_body),
         Route("POST", "/v1/forget_role", here(actions.forget_role), "o", scope=role_in_body),

@@ -68,6 +68,10 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.options is not None and self.options.is_protected
 
     @property
+    def is_wildcard(self) -> bool:
+        return self.domain is not None and self.domain.startswith("*")
+
+    @property
     def role(self) -> str:
         return self.service.partition("/")[0]
 
@@ -191,20 +195,29 @@ def served_domains(data: Mapping[str, Any]) -> dict[str, str]:
     return {route.domain: route.role for route in scheduled_routes(data) if route.domain}
 
 
-def grant(wanted: Iterable[Route], held: Iterable[Route]) -> tuple[list[Route], dict[Route, str]]:
-    """Return the granted routes, and the reason for each refused one. A role keeps what it already holds."""
+def grant(
+    wanted: Iterable[Route], held: Iterable[Route], allowed: Mapping[str, str] = {}
+) -> tuple[list[Route], dict[Route, str]]:
+    """Return the granted routes, and the reason for each refused one. A role keeps what it already holds.
+
+    `allowed` has the role that may serve an exact domain although another role's wildcard covers it.
+    """
     incumbents = {(route.role, route.domain or str(route)) for route in held}
     owners: dict[str, Route] = {}  # by domain: all of its paths belong to one role
     granted: dict[str, Route] = {}
     below: dict[str, dict[str, Route]] = defaultdict(dict)  # wildcard -> role -> a domain that it would cover
     any_domain, refused = None, {}
 
-    def rank(route: Route) -> tuple[bool, bool]:
-        return (route.role, route.domain or str(route)) not in incumbents, not route.is_protected
+    def rank(route: Route) -> tuple[bool, bool, bool]:
+        is_held = (route.role, route.domain or str(route)) in incumbents
+        is_held_wildcard = is_held and route.is_wildcard  # it stays when a domain below it is no longer allowed
+        return not is_held, not is_held_wildcard, not route.is_protected
 
     for route in sorted(wanted, key=rank):
         labels = (route.domain or "").split(".")
         wildcards = [".".join(["*", *labels[start:]]) for start in range(1, len(labels))]
+        if allowed.get(route.domain or "") == route.role:
+            wildcards = []
         overlapping = [*map(owners.get, [route.domain or "", *wildcards]), *below[route.domain or ""].values()]
         rivals = [granted.get(str(route)), *(one for one in overlapping if one and one.role != route.role)]
         if route.domain:
@@ -212,7 +225,7 @@ def grant(wanted: Iterable[Route], held: Iterable[Route]) -> tuple[list[Route], 
         elif route.port in HTTP_PORTS and not route.udp and not route.is_http:
             rivals.append(any_domain)
         if rival := next(filter(None, rivals), None):
-            refused[route] = f"{route} is taken: {rival.service} has {rival}; remove one of the two"
+            refused[route] = f"{route} is taken: {rival.service} has {rival}; {_conflict_remedy(route, rival)}"
             continue
         granted[str(route)] = route
         if route.domain:
@@ -220,6 +233,13 @@ def grant(wanted: Iterable[Route], held: Iterable[Route]) -> tuple[list[Route], 
         for wildcard in wildcards:
             below[wildcard][route.role] = route
     return sorted(granted.values(), key=str), refused
+
+
+def _conflict_remedy(route: Route, rival: Route) -> str:
+    if not (route.domain and rival.domain) or route.is_wildcard == rival.is_wildcard:
+        return "remove one of the two"
+    exact = rival if route.is_wildcard else route
+    return f"to serve both, an administrator can run `manor sandbox allow {exact.role} --domain {exact.domain}`"
 
 
 def sandbox_problem(route: Route, sandbox: SandboxConfig | Allowances) -> str | None:

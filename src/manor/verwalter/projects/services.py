@@ -103,10 +103,21 @@ class ClusterServices:
         services = {name: self._service(project, name) for name in sorted(names)}
         for name in sorted({name for slot in slots for name in slot.commands} - names):
             services[name] = ServiceStatus(project=project, service=name, state="job", job=role.jobs.get(name))
+        for name in self.scheduled_jobs(project):
+            pause = state.pause_of(name) if state is not None else None
+            if pause is not None and name in services:
+                services[name].manual_count = 0
+                services[name].scaled_by = pause.by or None
         for run in list_runs(self.nodes, role.sandbox or project, services):
             if (service := services.get(run.service)) is not None:
                 service.runs = [*(service.runs or ()), run]
         return services
+
+    def scheduled_jobs(self, project: str) -> list[str]:
+        """Return the jobs that have a schedule of their own, which a volume's backups do not."""
+        timed = found_at(self.schedule, "state", project, "cron")
+        jobs = self.project(project).jobs
+        return [name for name, job in jobs.items() if job.schedule and found_at(timed, name) is not None]
 
     def runs(self, project: str) -> list[RunInfo]:
         """A project's running jobs and one-off containers, also of services that are not deployed."""

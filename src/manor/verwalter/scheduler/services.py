@@ -21,6 +21,7 @@ import msgspec
 
 from manor.config.units import Check, Pattern
 from manor.lithos import process_config as lithos
+from manor.verwalter.allowed_domains import read_allowed_domains
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
 from manor.verwalter.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.generations import number_map
@@ -144,7 +145,8 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     )
     held = (route for parent in document.get("parents") or () for route in scheduled_routes(parent))
     wanted = (route for name in services for route in declared[name].routes)
-    routes, refused = grant((one for one in wanted if str(one) not in declared[one.service].standby_routes), held)
+    active = (route for route in wanted if str(route) not in declared[route.service].standby_routes)
+    routes, refused = grant(active, held, read_allowed_domains(data))
     errors |= {route.service: reason for route, reason in refused.items()}
     plain, extended = (msgspec.json.decode(msgspec.json.encode(part)) for part in split_routes(routes))
     # An older node would drop all of them for an option that it does not know.

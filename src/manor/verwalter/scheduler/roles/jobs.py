@@ -159,19 +159,21 @@ def forget_ended(this: RoleRound) -> None:
 
 
 def start_due(this: RoleRound) -> None:
-    """Start the cron jobs that are due. Several missed times count as one."""
+    """Start the cron jobs that are due. Several missed times count as one; those of a pause are not made up for."""
     for name, command in this.role.commands.items():
         if command.schedule is None:
             continue
         due = due_time(command, this.now)
         known = this.state.cron.get(name)
+        is_paused = this.state.pause_of(name) is not None
         if (next_at := next_time(command, this.now)) is not None:
-            this.next_runs[name] = next_at
             this.wake(next_at)
+            if not is_paused:
+                this.next_runs[name] = next_at
         if known is not None and due <= known.last_ts:
             continue
         run = None
-        if known is not None:
+        if known is not None and not is_paused:
             if this.now - due > command.start_deadline * 1000:
                 this.say(f"{name} missed its time")
             elif command.overlap == "forbid" and any(_blocks(one, name, command) for one in this.state.runs.values()):

@@ -9,12 +9,13 @@ from typing import Any
 import msgspec
 
 from manor.config.units import parse_duration
+from manor.verwalter.allowed_domains import DomainAllowance, is_exact_domain
 from manor.verwalter.ingress.maintenance import EVERY_SERVICE, PAGE_BYTES_MAX, Maintenance
 from manor.verwalter.schedule import COUNT_MAX
 from manor.verwalter.scheduler.roles import backups, jobs, one_writer, rollback, slots
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import ClusterState, Failure, Mode, Override, RoleState, Update
+from manor.verwalter.scheduler.roles.state import ClusterState, Failure, Mode, Override, RoleState, Update, schedule_key
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_action
 from manor.verwalter.scheduler.versions import version_key
 
@@ -66,7 +67,8 @@ def _start_update(this: RoleRound, action: Action) -> str:
         source, target = (state.slots[slot].version for slot in (state.update.source, state.update.target))
         if state.update.backward:
             raise ActionRefused(f"a rollback to {source} is running; wait until it ends, or `force` a version")
-        raise ActionRefused(f"an update to {target} is running; revert it with `manor rollback`, or wait for its end")
+        remedy = f"revert it with `manor rollback -p {this.name}`, or wait for its end"
+        raise ActionRefused(f"an update to {target} is running; {remedy}")
     if version == state.version:
         raise ActionRefused(f"{version} is the current version already; `restart` replaces its instances")
     state.failed = {name: one for name, one in state.failed.items() if name != version}
@@ -191,6 +193,8 @@ def _auto_update(this: RoleRound, action: Action) -> str:
 
 def _scale(this: RoleRound, action: Action) -> str:
     name, count = action.get("daemon"), action.get("count")
+    if name not in this.role.daemons and name in this.role.commands:
+        return _switch_schedule(this, name, action)
     if name not in this.role.daemons:
         raise ActionRefused(f"unknown daemon `{name}`; known are {', '.join(this.role.daemons) or 'none'}")
     if count != "auto" and (isinstance(count, bool) or not isinstance(count, int) or not 0 <= count <= COUNT_MAX):
@@ -201,6 +205,18 @@ def _scale(this: RoleRound, action: Action) -> str:
     override = Override(count=None if count == "auto" else count, ts=this.now, by=str(action.get("by") or ""))
     this.state.overrides = {**this.state.overrides, name: override}
     return f"{name} as declared" if count == "auto" else f"{name} scaled to {count}"
+
+
+def _switch_schedule(role_round: RoleRound, command: str, action: Action) -> str:
+    """Pause a scheduled job with the count 0, or resume it with `auto`."""
+    if role_round.role.commands[command].schedule is None:
+        raise ActionRefused(f"`{command}` is a job without a schedule, so it has nothing to scale or pause")
+    if action.get("count") not in (0, "auto"):
+        raise ActionRefused(f"`{command}` is a scheduled job; the count 0 pauses it, and `auto` resumes it")
+    pauses = action["count"] == 0
+    override = Override(count=0 if pauses else None, ts=role_round.now, by=str(action.get("by") or ""))
+    role_round.state.overrides = {**role_round.state.overrides, schedule_key(command): override}
+    return f"{command} {'paused' if pauses else 'resumed'}"
 
 
 def _maintenance(this: RoleRound, action: Action) -> str:
@@ -313,6 +329,18 @@ def apply_to_cluster(cluster: ClusterState, nodes: Mapping[str, Node], action: A
         mode = Mode(mode="active", ts=now, by=by)
     cluster.modes = dict(sorted({**cluster.modes, host: mode}.items()))
     return f"{host} is {'active' if mode.mode == 'active' else f'in {mode.mode}'}"
+
+
+def allow_domain(cluster: ClusterState, action: Action, now: int) -> str:
+    """Let a project serve a domain below another's wildcard; without a project, none. Raises ActionRefused."""
+    domain = action.get("domain")
+    project = action.get("project")
+    if not isinstance(domain, str) or not is_exact_domain(domain):
+        raise ActionRefused("`domain` has to be a domain in lower case, without a wildcard")
+    if not isinstance(project, str | None):
+        raise ActionRefused("`project` has to be a string, or null to revoke the domain")
+    cluster.allowed_domains = {**cluster.allowed_domains, domain: DomainAllowance(role=project, ts=now)}
+    return f"{project or 'no project'} may serve {domain} below another project's wildcard"
 
 
 def _time(value: object, now: int) -> int | None:

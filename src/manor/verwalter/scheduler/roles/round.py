@@ -18,6 +18,7 @@ import croniter  # noqa: F401  # `cron.py` imports it late, when the worker has 
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.verwalter.allowed_domains import ALLOW_DOMAIN
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.endpoints import instances_of
 from manor.verwalter.scheduler.engines import Result, Run, Sources
@@ -304,6 +305,8 @@ class _Round:
             text = self._apply_to_volume(action)
             if action["action"] in ("check_volume_move", "renew_volume_lock"):
                 return text  # not worth a line in the change log
+        elif name == CLUSTER and action.get("action") == ALLOW_DOMAIN:
+            text = operator_actions.allow_domain(self.cluster, action, self.now)
         elif name == CLUSTER:
             text = NodeActions(self.cluster, self.nodes, self.document.get("outsiders", {}), self.now).apply(action)
         else:

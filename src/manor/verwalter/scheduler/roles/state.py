@@ -14,6 +14,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from manor.verwalter.allowed_domains import DomainAllowance
 from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.verdict import Counts, Verdict
@@ -159,6 +160,11 @@ class Override(_Fixed, frozen=True, kw_only=True):
     by: str = ""
 
 
+def schedule_key(command: str) -> str:
+    """Return the key of a scheduled job in `overrides`. It does not inherit the count of a daemon of the same name."""
+    return f"{command}/schedule"
+
+
 class Scaling(_Fixed, frozen=True, kw_only=True):
     count: int
     changed_ts: int = 0
@@ -224,6 +230,11 @@ class RoleState(_State, kw_only=True):
     watch: Watch | None = None  # of the latest update
     previous_watch: Watch | None = None  # it resumes if that update is undone
 
+    def pause_of(self, command: str) -> Override | None:
+        """Return the override that pauses a scheduled job, if there is one."""
+        override = self.overrides.get(schedule_key(command))
+        return override if override is not None and override.count == 0 else None
+
     @property
     def verdicts(self) -> list[Verdict]:
         return [watch.verdict for watch in (self.previous_watch, self.watch) if watch is not None]
@@ -272,6 +283,7 @@ class ClusterState(_State, kw_only=True):
     deleted_volumes: dict[str, int] = {}  # until one is created again: a copy that is left of it is stale
     volume_operations: dict[str, Operation] = {}  # by id
     rebalancing: Rebalancing | None = None
+    allowed_domains: dict[str, DomainAllowance] = {}
 
     def volumes_on(self, host: str) -> list[str]:
         return sorted(key for key, pin in self.volumes.items() if pin.host == host)
@@ -474,6 +486,7 @@ def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
         died=_latest(state.died for state in states),
         moved_ts=max((state.moved_ts for state in states), default=0),
         released=released,
+        allowed_domains=_best((state.allowed_domains for state in states), lambda entry: (entry.ts, entry.role or "")),
         volumes=pins,
         volume_operations=merge_operations(state.volume_operations for state in states),
         rebalancing=next((state.rebalancing for state in states if state.rebalancing), None),
