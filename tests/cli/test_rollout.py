@@ -259,3 +259,33 @@ def test_the_last_lines_of_a_busy_node_come_on_a_later_page():
             return kind([], "cursor", more=True)
 
     assert process_log_lines(BusyNode(), "shop", "a", [""]) == "\n    a web-b.0: no such file"
+
+
+def test_success_waits_until_the_old_workers_have_exited():
+    assert follow(lambda now: {"cutover": {"workers": ["celery"]} if now < 250 else None}) == (250, "v2, 1 of 1 ready")
+
+
+@pytest.mark.parametrize(
+    ("back_at", "expected"), [(9, (9, "v2 was rolled back: bad")), (999, (180, "v2 is being rolled back: bad"))]
+)
+def test_a_rollback_is_awaited(back_at, expected):
+    failed = {"version": "v1", "failed_versions": {"v2": {"reason": "bad"}}}
+    reverting = failed | {"update": UPDATE | {"direction": "backward", "reason": "bad"}}
+    assert follow(lambda now: reverting if now < back_at else failed) == expected
+
+
+def test_a_wrong_port_that_is_not_rolled_back_fails_and_says_so():
+    role = {"version": "v1", "update": UPDATE | {"overdue": "web"}, "given_up": {"web": "listens on port 81"}}
+    trouble = observe(Rollout({"shop": "v2"}, 0), 1, role)[-1]
+    assert (trouble.cause, trouble.is_final) == ("v2 does not serve: web listens on port 81", True)
+    assert trouble.remedy.startswith("It is not rolled back") and "`manor rollback -p shop`" in trouble.remedy
+
+
+def test_a_wait_is_not_shown_after_its_end():
+    rollout = Rollout({"shop": "v2"}, 0)
+    waiting = {"version": "v1", "update": UPDATE | {"waits_for": "web"}}
+    ready = [instance("web-b", "v2")]
+    observe(rollout, 0, waiting, [instance("web-b", "v2", "starting")])
+    assert quiet(observe(rollout, 16, waiting, ready)) == ["web: 1 of 1 ready"]
+    assert quiet(observe(rollout, 40, waiting, ready)) == ["shop: waits for web"]
+    assert quiet(observe(rollout, 41, waiting | {"update": UPDATE}, ready)) == ["shop: continuing with v2"]

@@ -13,7 +13,7 @@ from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.deployment.verifier import Goal, verify
 from manor.verwalter.ingress.routes import declared_routes
-from manor.verwalter.ingress.status import routes_digest
+from manor.verwalter.ingress.status import options_digest, routes_digest
 
 ROUTES = declared_routes("shop/web", {"publish": ["8000:80"], "domains": ["shop.test:80"]})
 PORT, URL = "shop/web is published on port 8000", "https://shop.test"
@@ -24,15 +24,15 @@ def node(*faults, closed=(), checked=("80/tcp", "443/tcp", "8000/tcp"), **ingres
     return {"report": report | {"ingress": {"routes": routes_digest(ROUTES), "faults": faults} | ingress}}
 
 
-def printed(*polls):
+def printed(*polls, routes=ROUTES):
     """Each of `polls` is one response about the nodes. All must be requested, and no more."""
     left = list(polls)
-    fixed = {"/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES)}}}, "/v1/certificates": []}
+    fixed = {"/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(routes)}}}, "/v1/certificates": []}
 
     def get(path, kind=None):
         return fixed[path] if path in fixed else msgspec.convert(left.pop(0), kind)
 
-    lines = list(served_routes.describe_served(SimpleNamespace(get=get), ROUTES))
+    lines = list(served_routes.describe_served(SimpleNamespace(get=get), routes))
     assert not left
     return lines
 
@@ -124,3 +124,24 @@ def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
     with pytest.raises(DeployFailed, match="no node serves port 8000"):
         run("web")
     assert warnings == ["shop/db: taken", "shop/web: port 8000 is not served on a: in use"]
+
+
+def test_a_new_protection_of_a_route_must_be_in_force(monkeypatch):
+    guarded = {"domain": "shop.test", "port": 80, "allow": ["192.0.2.0/24"]}
+    routes = declared_routes("shop/web", {"publish": ["8000:80"], "routes": [guarded]})
+    before = {"a": node(options=options_digest(ROUTES))}
+    assert URL in printed(before, {"a": node(options=options_digest(routes))}, routes=routes)
+    assert URL in printed({"older": node()}, routes=routes)
+    monkeypatch.setattr(served_routes, "CONFIRMED_WITHIN_S", 0)
+    with pytest.raises(DeployFailed, match="a has not applied its passwords"):
+        printed(before, routes=routes)
+
+
+def test_the_removal_of_the_last_route_is_awaited():
+    left = [{"a": node()}, {"a": node(routes=routes_digest([]))}]
+
+    def get(path, kind=None):
+        return {"data": {}} if path == "/v1/schedule" else msgspec.convert(left.pop(0), kind)
+
+    verify(Session(SimpleNamespace(get=get), LinesDisplay()), [Goal(project="shop", routes=(), had_routes=True)])
+    assert not left

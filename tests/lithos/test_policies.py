@@ -229,3 +229,17 @@ def test_a_kill_is_a_crash_only_if_memory_ran_out():
     crashes = [Ending(code=1), Ending(signal=11), Ending(code=139), Ending(signal=9, out_of_memory=True)]
     others = [Ending(code=0), Ending(signal=9), Ending(code=137), Ending(code=143)]
     assert [ending for ending in (*crashes, *others) if ending.is_crash] == crashes
+
+
+def test_open_ports_cut_the_wait_for_a_check_short() -> None:
+    world = running(instance(readiness=Probe(tcp="80", timing="docker", interval=30.0)))
+    assert probe_times(world, 3) == []
+    world.tell(e.PortsOpened(world.id()))
+    assert probe_times(world, 3) == [0.5, 1.5, 2.5]
+
+
+def test_the_longest_run_before_a_crash_is_reported() -> None:
+    world = running(instance())
+    world.tick(7.0)
+    world.end(WEB, Ending(code=1))
+    assert world.status().crashed_after_ms == 7000

@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from manor.verwalter.cutover import find_cutovers
 from manor.verwalter.health.instance_history import mark_crash_loops
 from manor.verwalter.models import Cutover, NodeInfo
 from manor.verwalter.projects.services import ClusterServices
@@ -77,3 +78,17 @@ def test_a_crash_loop_is_failing_until_it_is_over(state, after_s, shown):
 def test_a_health_check_that_cannot_run_is_final():
     web = {"state": "starting", "since": 1, "check_cannot_run": True, "error": "no curl"}
     assert view(web).projects["shop"].given_up == {"web": "has a health check that cannot be executed: no curl"}
+
+
+@pytest.mark.parametrize(
+    ("listens", "after", "is_worker"), [(False, ["web"], True), (True, [], True), (True, ["web"], False)]
+)
+def test_an_old_worker_counts_until_it_has_exited(listens, after, is_worker):
+    schedule = {
+        "roles": {"shop": {"info": {"project": {"name": "shop", "kind": "compose"}}}},
+        "network": {"generation": 7, "services": {"shop/web": {"listens": listens}}},
+        "state": {"shop": {"slots": {"a": {"declaration": {"daemons": {"proxy": {"after": after}}}}}}},
+    }
+    nodes = {"a": node({"shop/web-a.0": {"state": "stopping", "since": 1, "drained": True}})}
+    cutovers = find_cutovers(schedule, msgspec.convert(nodes, dict[str, NodeInfo]), set())
+    assert cutovers == ({"shop": Cutover(workers=["web"])} if is_worker else {})

@@ -18,7 +18,7 @@ from manor.compose.hooks import hook_options
 from manor.compose.images import base_containers, project_root
 from manor.compose.mounts import Mounts, is_switched_on
 from manor.compose.parser.model import Data, Diagnostics, Project
-from manor.compose.ports import check_routes, shared_networks
+from manor.compose.ports import check_routes, listening_ports, shared_networks
 from manor.compose.secret_arguments import SecretArguments, hide_in_backups
 from manor.compose.secret_files import check_secret_files
 from manor.compose.service import Service, Target
@@ -116,6 +116,7 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     add_update_options(native.release, project, diagnostics)
     for name, daemon in native.release["daemons"].items():
         daemon["patient"] = True
+        daemon["named_ports"] = listening_ports(services[name])
         if not is_switched_on(services[name], "rebalance"):
             daemon["rebalance"] = False
         daemon |= given({"after_started": scheduling.only_started_daemons(services[name], services)})

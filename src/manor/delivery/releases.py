@@ -114,12 +114,14 @@ class Releases:
 
 
 def without_mounts(release: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the release as an older manor made it. Mount points only repeat what its images say."""
+    """Return the release as an older manor made it. Mount points and named ports only repeat what its images say."""
     stripped = copy.deepcopy(release)
     for processes in (stripped.get("daemons"), stripped.get("commands")):
         for process in processes.values() if isinstance(processes, dict) else ():
             if isinstance(process, dict) and process.keys() & {"named_volumes", "shipped_volumes"}:
                 process.pop(MOUNTS_KEY, None)
+            if isinstance(process, dict):
+                process.pop("named_ports", None)
     return stripped
 
 

@@ -19,7 +19,7 @@ from manor.deployment.cached_reads import CachedReads
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan import Action, Plan, Wanted
 from manor.deployment.project_state import ProjectState, fetch_metadata, fetch_state, read_state
-from manor.deployment.published_routes import is_in_roles_file, routes_of
+from manor.deployment.published_routes import has_routes, is_in_roles_file, routes_of
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.release_diff import describe_uploads, differs
 from manor.deployment.rollback import dismiss_rollback, is_current, rollback_target, start_rollback
@@ -251,7 +251,13 @@ def _goal(change: Change, options: ChangeOptions, *, is_repeated: bool) -> Goal:
     if change.built is not None:
         return _deployment_goal(change, change.built, options, is_repeated=is_repeated)
     if wanted.rollback_to is not None:
-        return Goal(project=project, version=wanted.rollback_to, is_rollback=True, replication=True)
+        return Goal(
+            project=project,
+            version=wanted.rollback_to,
+            is_rollback=True,
+            replication=True,
+            had_routes=has_routes(change.state.release),
+        )
     return Goal(
         project=project,
         counts=wanted.counts,
@@ -285,5 +291,6 @@ def _deployment_goal(change: Change, release: Release, options: ChangeOptions, *
         judged=judged,
         watch_s=watch_s,
         replication=bool((release.metadata.get("role") or {}).get("volumes")),
+        had_routes=has_routes(change.state.release),
         routes=() if is_in_roles_file(role) else routes_of(release),
     )

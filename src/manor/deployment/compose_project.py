@@ -231,6 +231,7 @@ class ComposeDeployment:
             if self._no_build:
                 problem = f"the last build may have another {moved[0]} than the cluster runs"
                 raise DeployFailed(f"{problem}; leave out --no-build, or add --pull to deploy it anyway")
+            display.say(f"{self.name}: building again, from the {', '.join(moved)} that the cluster runs")
             self._write_containers()
             release = release_of(self.root, self.name, build())
         if self._pins is not None and (names := self._pins.kept_names):

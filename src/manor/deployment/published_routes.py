@@ -126,6 +126,13 @@ def routes_of(release: Release) -> list[Route]:
     return _role_routes(release.name, release.metadata.get("role"))
 
 
+def has_routes(metadata: Mapping[str, Any]) -> bool:
+    """Return whether a stored release declares a domain or a published port."""
+    role = metadata.get("role")
+    daemons = (role.get("daemons") or {}) if isinstance(role, dict) else {}
+    return any(daemon.get(key) for daemon in daemons.values() if daemon for key in ("domains", "publish", "routes"))
+
+
 def refuse_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Collection[str]) -> None:
     """A kept orphan still has its domains and ports, which a renamed service also asks for."""
     routes = [(str(route), route.service.partition("/")[2]) for route in _role_routes(project, role)]

@@ -14,6 +14,7 @@ from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo
 
 FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress
 LEADER_WITHIN_S: Final = 180.0
+ROLLED_BACK_WITHIN_S: Final = 180.0
 WAIT_SHOWN_AFTER_S: Final = 15.0  # shorter waits are the ordinary steps of an update
 BLOCKING: Final = (Kind.ROLE_FROZEN, Kind.RENDER_FAILED, Kind.UNPLACEABLE, Kind.CRASH_LOOP)  # shown while waiting
 PROBLEMS_MAX: Final = 10
@@ -69,6 +70,8 @@ class _Followed:
     was_overtaken: bool = False
     stages: set[object] = field(default_factory=set)
     wait: tuple[str | None, float] = (None, 0.0)  # what it waits for, and since when
+    is_wait_shown: bool = False
+    failed_at: float | None = None  # when its rollback was first seen
     earlier_runs: set[str] | None = None  # of jobs, which had ended before the rollout was followed
     old_processes: set[str] = field(default_factory=set)
     old_counts: dict[str, int] = field(default_factory=dict)
@@ -128,7 +131,7 @@ class Rollout:
         if _is_being_restored(role, seen.problems):
             self._progressed_at = seen.now
         problems = [one for one in seen.problems if one.role == name]
-        state = summarize(role, followed.version, problems)
+        state = summarize(role, followed.version, problems, project=name)
         overtaken = None
         if _destination(role) == followed.version:
             followed.has_begun = True
@@ -137,27 +140,45 @@ class Rollout:
         if overtaken and followed.was_overtaken:  # one response may come from a node that is just rejoining
             state = overtaken
         followed.was_overtaken = overtaken is not None
+        if state.failure is not None and _awaits_rollback(role, followed, seen.now):
+            self._progressed_at = seen.now
+            yield from self._if_new(Row(name, f"rolling back to {_destination(role)}"))
+            return
         state = _settle(state, role, followed, problems, seen.now)
-        if followed.cutover.nodes:  # that wait has a limit of its own
+        if followed.cutover.nodes or _old_workers(role):  # these waits have limits of their own
             self._progressed_at = seen.now
         yield from self._if_new(Row(name, state.text, state.percent, is_detail=True), again=state.done)
         if state.failure is not None:
             yield _failure(name, role, followed, state.failure)
             return
         prefix = f"{name}/" if self._prefixed else ""
-        for row in (*_job_rows(prefix, role, followed), *_service_rows(prefix, name, role, followed, seen)):
-            yield from self._if_new(row, again=state.done)
-        waits_for = role.update.waits_for if role.update else role.waits_for
-        if followed.cutover.nodes:
-            waits_for = f"{name_nodes(followed.cutover.nodes)} to apply the new routes"
-        if waits_for != followed.wait[0]:
-            followed.wait = (waits_for, seen.now)
-        elif waits_for and seen.now - followed.wait[1] >= WAIT_SHOWN_AFTER_S:
-            yield from self._if_new(Row(name, f"waits for {waits_for}"))
+        rows = [*_job_rows(prefix, role, followed), *_service_rows(prefix, name, role, followed, seen)]
+        news = [new for row in rows for new in self._if_new(row, again=state.done)]
+        yield from news
+        if not state.done:
+            yield from self._wait_rows(name, role, followed, seen.now, has_news=bool(news))
         yield from _new_troubles(name, role, followed, problems, seen.now)
         if state.done:
             self.results[name] = state.text
             del self.left[name]
+
+    def _wait_rows(
+        self, name: str, role: RoleInfo, followed: _Followed, now: float, *, has_news: bool
+    ) -> Iterator[Row]:
+        """Yield a wait that lasts, and replace it once it is over. The schedule lags behind the services' rows."""
+        waits_for = role.update.waits_for if role.update else role.waits_for
+        if followed.cutover.nodes:
+            waits_for = f"{name_nodes(followed.cutover.nodes)} to apply the new routes"
+        elif _old_workers(role):
+            waits_for = f"the old {_old_workers(role)} to exit"
+        if waits_for != followed.wait[0] and followed.is_wait_shown:
+            followed.is_wait_shown = False
+            yield from self._if_new(Row(name, f"continuing with {followed.version}"), again=True)
+        if waits_for != followed.wait[0] or has_news:
+            followed.wait = (waits_for, now)
+        elif waits_for and now - followed.wait[1] >= WAIT_SHOWN_AFTER_S:
+            followed.is_wait_shown = True
+            yield from self._if_new(Row(name, f"waits for {waits_for}"))
 
     def _if_new(self, row: Row, *, again: bool = False) -> Iterator[Row]:
         key = (row.name, row.is_detail)
@@ -178,17 +199,23 @@ class Rollout:
         return Trouble(name, cause, processes or [""], remedy, is_final=True)
 
 
-def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = ()) -> Progress:
+def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = (), *, project: str = "") -> Progress:
     """How far a role is on its way to `version`, in the scheduler's words."""
     update, failed = role.update, role.failed_versions.get(version)
+    option = f" -p {project}" if project else ""
     is_reverting = update is not None and update.direction == "backward" and update.from_ != version
     if failed or is_reverting:
         reason = (failed.reason if failed else update and update.reason) or "at an operator's request"
         return Progress("rolled back", failure=f"{version} was rolled back: {reason}")
     if update and update.paused and role.verdict and (role.verdict.version, role.verdict.outcome) == (version, "worse"):
-        return Progress("paused", failure=f"{version} was paused: {role.verdict.reason}; `manor rollback` undoes it")
+        return Progress(
+            "paused", failure=f"{version} was paused: {role.verdict.reason}; `manor rollback{option}` undoes it"
+        )
     if update and update.paused and update.reason and update.to == version:  # an operator's pause has no reason
         return Progress("paused", failure=f"{version} was paused: {update.reason}; see `manor status`")
+    if update and update.to == version and isinstance(update.overdue, str) and update.overdue in role.given_up:
+        fault = f"{update.overdue} {role.given_up[update.overdue]}"
+        return Progress("failed", failure=f"{version} does not serve: {fault}")
     if why := role.bad_versions.get(version):
         return Progress("refused", failure=f"{version} cannot be used: {why}")
     causes = [_cause(one) for one in problems if one.kind in BLOCKING]
@@ -202,7 +229,9 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = ()) ->
         return Progress(f"waits for {version} to begin{trouble}")
     if role.given_up:
         daemon, error = min(role.given_up.items())
-        return Progress("failed", failure=f"`{daemon}` {error}; deploy a fix, or run it again with `manor restart`")
+        return Progress(
+            "failed", failure=f"`{daemon}` {error}; deploy a fix, or run it again with `manor restart{option}`"
+        )
     missing = "".join(f"; `{daemon}` is declared, but {why}" for daemon, why in role.missing_daemons.items())
     if role.waits_for:
         return Progress(f"waits for {role.waits_for}{trouble}")
@@ -232,9 +261,41 @@ def _settle(state: Progress, role: RoleInfo, followed: _Followed, problems: Sequ
             cause = f"{followed.version} runs, but {nodes} not applied its routes and may still serve the old version"
             return Progress("not applied everywhere", failure=f"{cause}; see `manor status`")
         return Progress("waits for traffic to leave the old instances", 100)
+    workers = _old_workers(role)
+    if workers and followed.cutover.are_workers_overdue(now):
+        return Progress("failed", failure=f"{followed.version} runs, but so does the old {workers}; see `manor status`")
+    if workers:
+        return Progress(f"waits for the old {workers} to exit", 100)
     if not followed.attempts.has_stayed_up(now):
         return Progress(f"waits for {', '.join(role.unproven)} to stay up", 100)
     return state
+
+
+def _old_workers(role: RoleInfo) -> str:
+    """Return the workers that an update has replaced and that still run, as text."""
+    if role.update is not None or role.cutover is None:
+        return ""
+    return ", ".join(role.cutover.workers)
+
+
+def is_rolling_back(role: RoleInfo, version: str) -> bool:
+    """Return whether the update to a version is being undone, or the role is leaving it because it has failed."""
+    update = role.update
+    if update is None:
+        return False
+    if update.direction == "backward":
+        return update.from_ != version
+    return update.from_ == version and version in role.failed_versions
+
+
+def _awaits_rollback(role: RoleInfo, followed: _Followed, now: float) -> bool:
+    """Return whether the old release has yet to be back in force, and is still worth waiting for."""
+    is_rerouting = followed.version in role.failed_versions and role.cutover is not None and bool(role.cutover.nodes)
+    if not is_rolling_back(role, followed.version) and not is_rerouting:
+        return False
+    if followed.failed_at is None:
+        followed.failed_at = now
+    return now - followed.failed_at < ROLLED_BACK_WITHIN_S
 
 
 def format_problems(role: RoleInfo, name: str | None, problems: Sequence[Problem]) -> str:
@@ -276,12 +337,29 @@ def _overtaken(role: RoleInfo, version: str) -> Progress | None:
 
 def _failure(name: str, role: RoleInfo, followed: _Followed, cause: str) -> Trouble:
     failed = role.failed_versions.get(followed.version)
+    if is_rolling_back(role, followed.version):
+        reason = failed.reason if failed else "at an operator's request"
+        cause = f"{followed.version} is being rolled back: {reason}"
     if role.version in (None, followed.version) or (failed is not None and failed.manual):
         return Trouble(name, cause, is_final=True)
     unsaid = {service: error for service, error in followed.errors.items() if error not in cause}
     cause += "".join(f"\n    {service}: {error}" for service, error in sorted(unsaid.items()))
-    remedy = f"{name} stays on {role.version}. Fix the cause and deploy again; `{_logs_command(name)}` shows more."
+    outcome = _describe_outcome(name, role, followed.version)
+    remedy = f"{outcome} Fix the cause and deploy again; `{_logs_command(name)}` shows more."
     return Trouble(name, cause, (failed and failed.entries) or [""], remedy, is_final=True)
+
+
+def _describe_outcome(name: str, role: RoleInfo, version: str) -> str:
+    """Return what was last observed of a role whose update to `version` has failed."""
+    update = role.update
+    if update is not None and update.direction == "backward":
+        return f"The rollback to {role.version} still waits for {update.waits_for or 'its instances'}."
+    if update is not None and update.to == version:
+        reason = ", because this image may have changed the data in its volume" if update.overdue else ""
+        return f"It is not rolled back{reason}; `manor rollback -p {name}` returns to {role.version}."
+    if role.ready < role.wanted:
+        return f"{name} is on {role.version}, but only {role.ready} of {role.wanted} instances are ready."
+    return f"{name} stays on {role.version}."
 
 
 def _logs_command(project: str, services: Sequence[str] = ()) -> str:

@@ -17,8 +17,9 @@ from manor.deployment.target_ports import wait_for_targets
 from manor.features import Feature, has_feature
 from manor.http.client import Client, ClientError
 from manor.verwalter.health.snapshot import name_nodes
+from manor.verwalter.ingress.route_options import RouteOptions
 from manor.verwalter.ingress.routes import Route, scheduled_routes
-from manor.verwalter.ingress.status import routes_digest
+from manor.verwalter.ingress.status import has_applied
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.reports import NodeReport
@@ -36,6 +37,7 @@ class _Survey:
     causes: dict[tuple[str, str], set[str]] = field(default_factory=lambda: defaultdict(set))
     restrictions: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     refused: set[tuple[str, str]] = field(default_factory=set)  # routes whose port an ingress cannot open
+    unprotected: set[str] = field(default_factory=set)  # nodes that may still serve a route without its protection
     too_old: set[str] = field(default_factory=set)
     with_listeners: set[str] = field(default_factory=set)  # the nodes that can list their instances' ports
     target_warnings: list[str] = field(default_factory=list)
@@ -132,6 +134,11 @@ def _warnings(survey: _Survey) -> Iterator[str]:
 def _require_open_ports(survey: _Survey) -> None:
     if survey.target_errors:
         raise DeployFailed(visible(f"the release runs, but does not serve: {'. '.join(survey.target_errors)}"))
+    if survey.unprotected:
+        nodes = name_nodes(survey.unprotected, "has", "have")
+        raise DeployFailed(
+            f"the release runs, but {nodes} not applied its passwords and allow lists; see `manor status`"
+        )
     if lost := sorted(survey.refused - {(route.service, str(route)) for route, _ in survey.served}):
         listed = ", ".join(f"{route} of {service}" for service, route in lost)
         raise DeployFailed(f"the release runs, but no node serves {listed}; free the port, or publish another")
@@ -151,9 +158,9 @@ def _wait_for_nodes(agent: Client, routes: Sequence[Route]) -> _Survey:
 def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeInfo]) -> _Survey:
     survey = _Survey()
     scheduled = scheduled_routes(schedule)
-    granted = {(route.service, str(route)) for route in scheduled}
-    digest = routes_digest(scheduled)
+    granted = {(route.service, str(route)): route for route in scheduled}
     reports = {name: node.report for name, node in nodes.items() if node.state == "alive" and _has_ingress(node.report)}
+    current = {name for name, report in reports.items() if _is_current(report, scheduled)}
     for name, node in nodes.items():
         if node.state == "alive" and node.report is not None and has_feature(node.report, Feature.LISTENERS):
             survey.with_listeners.add(name)
@@ -166,8 +173,17 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
         elif not reports:
             survey.causes[subject, "no live node has the label that `ingress` in verwalter.yaml names"] = set()
         else:
+            if (granted[route.service, str(route)].options or RouteOptions()) != (route.options or RouteOptions()):
+                survey.patience_s = max(survey.patience_s, SCHEDULED_WITHIN_S)
+            if route.is_protected:
+                survey.unprotected.update(
+                    name for name, report in reports.items() if name not in current or _is_stuck(report)
+                )
             for port in route.ports:
-                causes = {name: _cause(route, port, report, digest, survey) for name, report in reports.items()}
+                causes = {
+                    name: _cause(route, port, report, survey, is_current=name in current)
+                    for name, report in reports.items()
+                }
                 for name, cause in causes.items():
                     if cause is not None:
                         survey.causes[subject, cause].add(name)
@@ -176,16 +192,47 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
     return survey
 
 
+def wait_for_withdrawal(agent: Client, warn: Callable[[str], None]) -> None:
+    """Wait until no node serves a route that the schedule no longer has."""
+    deadline = time.monotonic() + CONFIRMED_WITHIN_S
+    while True:
+        try:
+            nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+            scheduled = scheduled_routes(schedule_of(agent.get("/v1/schedule")))
+        except ClientError as error:
+            warn(visible(_describe_unknown(error)))
+            return
+        reports = {name: node.report for name, node in nodes.items() if node.state == "alive" and node.report}
+        behind = [name for name, report in reports.items() if not _is_current(report, scheduled)]
+        if not behind:
+            return
+        if time.monotonic() > deadline:
+            warn(f"{name_nodes(behind)} may still serve removed ports and domains; see `manor status`")
+            return
+        time.sleep(POLL_S)
+
+
+def _is_current(report: NodeReport | None, scheduled: Sequence[Route]) -> bool:
+    """Return whether a node has applied the scheduled routes, or is too old to tell."""
+    return report is not None and (report.ingress is None or has_applied(report.ingress, scheduled))
+
+
+def _is_stuck(report: NodeReport | None) -> bool:
+    """Return whether a fault concerns the whole ingress, so that nginx may still have its old configuration."""
+    faults = report.ingress.faults if report and report.ingress else []
+    return any(fault.port is None and fault.domain is None and not fault.roles for fault in faults)
+
+
 def _has_ingress(report: NodeReport | None) -> bool:
     return report is None or report.ingress is None or report.ingress.is_enabled
 
 
-def _cause(route: Route, port: str, report: NodeReport | None, digest: int, survey: _Survey) -> str | None:
+def _cause(route: Route, port: str, report: NodeReport | None, survey: _Survey, *, is_current: bool) -> str | None:
     """Why a node does not serve a route on a port. Notes in `survey` if it cannot tell, or cannot yet."""
     if report is not None and report.ingress is None:
         survey.too_old.add(report.hostname)
         return None
-    if report is not None and report.ingress is not None and report.ingress.routes == digest:
+    if report is not None and report.ingress is not None and is_current:
         for fault in report.ingress.faults:
             is_of_role = not fault.roles or route.role in fault.roles
             if is_of_role and fault.port in (None, port) and fault.domain in (None, route.domain):

@@ -11,6 +11,7 @@ from manor.verwalter.models import Cutover, Kind, Problem, RoleInfo
 
 _LINGERS_S: Final = 3.0  # `keepalive_time` plus `keepalive_timeout` of the ingress
 _APPLIED_WITHIN_S: Final = 60.0  # a node that is off counts as dead much sooner
+_WORKERS_EXIT_WITHIN_S: Final = 3600.0  # lithos kills them after their grace period, unless it is down
 _STAYS_UP_S: Final = 3.0  # an update's default `min-age`
 _RETRIED_FOR_S: Final = 20.0
 _RETRIED_BESIDE_OTHERS_FOR_S: Final = 60.0  # a database without a health check counts as ready while it initialises
@@ -37,6 +38,9 @@ class CutoverWait:
         if self._applied_at is None:
             self._applied_at = now
         return not cutover.lingers or now - self._applied_at >= _LINGERS_S
+
+    def are_workers_overdue(self, now: float) -> bool:
+        return now - self._began_at > _WORKERS_EXIT_WITHIN_S
 
     def is_overdue(self, now: float) -> bool:
         return bool(self.nodes) and now - self._began_at > _APPLIED_WITHIN_S

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from manor.delivery.releases import without_mounts
 from manor.delivery.source import shared_layers
 from manor.deployment.release import Release
 from manor.lithos.formats.container import DataVolume
@@ -49,7 +50,7 @@ def record_base_images(release: Release, current: Mapping[str, Any]) -> None:
     This alone makes no new release out of the running one, `current`.
     """
     daemons = release.metadata.get("daemons") or {}
-    if daemons == current.get("daemons"):
+    if without_mounts(release.metadata).get("daemons") == without_mounts(current).get("daemons"):
         return
     for daemon in daemons.values():
         is_patient = isinstance(daemon, dict) and daemon.get("patient") is True

@@ -135,6 +135,8 @@ def restart_service(agent: Client, project: str, service: str, say: Callable[[st
             break
         if role.update.direction == "backward" or role.update.paused:
             raise DeployFailed(f"the restart was stopped: {role.update.reason or 'by an operator'}")
+        if role.update.overdue == service and service in role.given_up:
+            raise DeployFailed(f"{service} {role.given_up[service]}; `manor rollback -p {project}` ends the restart")
         if role.update.waits_for not in (None, shown):
             shown = role.update.waits_for
             say(f"waiting for {shown}")

@@ -11,7 +11,7 @@ import msgspec
 from manor.config.errors import visible
 from manor.delivery.progress import Display
 from manor.deployment.release import DeployFailed, Release
-from manor.deployment.rollout import LEADER_WITHIN_S, leader_problem
+from manor.deployment.rollout import LEADER_WITHIN_S, ROLLED_BACK_WITHIN_S, is_rolling_back, leader_problem
 from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.provision.clusters import Cluster
 from manor.verwalter.health.client import fetch_problems
@@ -141,6 +141,13 @@ def _fetch_verdict(agent: Client, name: str, version: str, *, thorough: bool) ->
     """`thorough` also finds one that a later deployment has displaced."""
     role = msgspec.convert(agent.get("/v1/roles").get(name) or {}, RoleInfo)
     if failure := role.failed_versions.get(version):
+        deadline = time.monotonic() + ROLLED_BACK_WITHIN_S
+        while is_rolling_back(role, version):
+            if time.monotonic() > deadline:
+                cause = visible(failure.reason or "")
+                raise DeployFailed(f"{name}: {version} is being rolled back: {cause}; see `manor status`")
+            time.sleep(_POLL_S)
+            role = msgspec.convert(agent.get("/v1/roles").get(name) or {}, RoleInfo)
         raise DeployFailed(_rolled_back(name, version, failure.reason))
     if role.verdict is not None and role.verdict.version == version:
         return role.verdict

@@ -1,5 +1,6 @@
 """Observe the result of a change, and so decide its command's exit status.
 
+A change has succeeded once its new instances are ready and stay up, and nothing of what it replaces is in force.
 Every change passes the same checks in the same order. A goal only says what they apply to.
 Checks import their code on demand, because imports are most of a deployment without a change.
 """
@@ -16,7 +17,7 @@ from manor.delivery.retry import retrying
 from manor.deployment.release import DeployFailed
 from manor.deployment.rollback import report_abandoned_jobs, report_rollback
 from manor.deployment.scaling import POLL_S, SETTLES_WITHIN_S, is_stuck
-from manor.deployment.served_routes import SCHEDULED_WITHIN_S, check_served, describe_served
+from manor.deployment.served_routes import SCHEDULED_WITHIN_S, check_served, describe_served, wait_for_withdrawal
 from manor.deployment.services import ClusterView, ServiceStatus, schedule_of
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.shipped_notices import fetch_shipped_notices
@@ -43,6 +44,7 @@ class Goal:
     ready: Collection[str] = ()  # other services that must be ready
     done: str = _DATA_IN_PLACE  # what has succeeded, even if they are not
     routes: Sequence[Route] | None = None  # to check and list; None: those that the schedule has for `served`
+    had_routes: bool = False  # before the change; they must be gone even if it leaves none to check
     served: Collection[str] | None = None  # None: all services
     must_serve: bool = True  # otherwise a route of `served` that fails only gets a warning
 
@@ -199,6 +201,8 @@ def _has_count(agent: Client, service: ServiceStatus, count: int | None, waited_
 
 def _describe_count(goal: Goal, service: ServiceStatus) -> str:
     name = f"{service.project}/{service.service}"
+    if service.state == "job":
+        return f"{name}: its schedule is {'paused' if service.manual_count == 0 else 'resumed'}"
     if service.wanted:
         return f"{name}: {service.ready} of {service.wanted} ready"
     return f"{name}: {'killed' if goal.kill else 'stopped'}"
@@ -206,6 +210,8 @@ def _describe_count(goal: Goal, service: ServiceStatus) -> str:
 
 def _check_routes(session: Session, goals: Sequence[Goal]) -> None:
     declared = [route for goal in goals for route in goal.routes or ()]
+    if not declared and any(goal.had_routes for goal in goals):
+        wait_for_withdrawal(session.agent, session.warn)
     for line in describe_served(session.agent, declared, session.note):
         session.display.say(visible(line))
     for goal in goals:

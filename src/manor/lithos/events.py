@@ -89,6 +89,13 @@ class Removed:
 
 
 @dataclass(frozen=True, slots=True)
+class PortsOpened:
+    """A starting container listens where its predecessor did."""
+
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
 class ProbeDone:
     """The result of RunProbe. `waited` means that the probe was skipped because too many were running."""
 
@@ -150,6 +157,7 @@ Event = (
     | ProcessChanged
     | Ended
     | Removed
+    | PortsOpened
     | ProbeDone
     | HookDone
     | Notified

@@ -99,6 +99,8 @@ class Slot:
     waits_for: str | None = None  # a service in `depends-on`
     hook_run: str | None = None  # the last one requested in this phase
     awaited_database: str | None = None  # the volume on which another container runs the server
+    crashed_after_ms: int = 0  # its longest run that ended in a crash
+    has_opened_ports: bool = False  # those of its predecessor, while it is starting
 
     @property
     def alive(self) -> bool:
@@ -141,6 +143,7 @@ class Slot:
         self.phase = TRANSITIONS[self.phase][step]
         self.probe = None
         self.hook_run = None
+        self.has_opened_ports = False
 
     def addresses(self, now: float, *, stopping: bool) -> Iterator[Address]:
         """The shared sockets of its container, and of an upgrade or a start that is under way."""
@@ -187,6 +190,7 @@ class Slot:
             hook_failed=bool(hook_failure) or UNSET,
             writes_to_host=(instance is not None and instance.writes_to_host) or UNSET,
             database=self.awaited_database or (record.database if record else None) or UNSET,
+            crashed_after_ms=self.crashed_after_ms or UNSET,
             drained=self.phase in (Phase.STOPPING, Phase.KILLED) or UNSET,
         )
 

@@ -142,6 +142,8 @@ class Supervisor:
         if before is None or before.waits_for is not None:
             return
         slot.restarts, slot.oom_kills, slot.exit_status = before.restarts, before.oom_kills, before.exit_status
+        if slot.instance is not None and before.image == slot.instance.entry.image:
+            slot.crashed_after_ms = before.crashed_after_ms or 0
         if slot.instance is not None and before.oom_kills and before.image == slot.instance.entry.image:
             slot.error = before.error
         slot.started_before = before.state not in ("waiting", "broken") or bool(before.restarts or before.error)
@@ -199,6 +201,8 @@ class Supervisor:
                 return exits.process_changed(slot, event, now)
             case e.Ended():
                 return self._ended(slot, event.life, now)
+            case e.PortsOpened():
+                readiness.ports_opened(slot, now)
             case e.ProbeDone():
                 return readiness.probe_done(slot, self._drains, event, now)
             case e.HookDone():

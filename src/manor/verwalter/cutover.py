@@ -2,6 +2,7 @@
 
 The scheduler ends an update when it drops the last old instance. Each node routes to that instance until it has applied
 the new service map, and the ingress may reuse a connection to it until it has drained.
+A worker fetches its own tasks, so it counts until it has exited.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ import re
 from collections.abc import Container, Iterator, Mapping
 from typing import Any, Final
 
+from manor.delivery.project_section import PROJECT_KEY
+from manor.verwalter.ingress.routes import scheduled_routes
 from manor.verwalter.models import Cutover, NodeInfo
 from manor.verwalter.schedule import ENTRY_SUFFIX, found_at
 from manor.verwalter.scheduler.reports import NodeReport
@@ -27,7 +30,8 @@ def find_cutovers(
     live = {host: node for host, node in nodes.items() if node.state != "dead" and node.mode.mode != "maintenance"}
     reports = {host: node.report for host, node in live.items()}
     retired = {*_reported_retired(reports, scheduled), *_unreported_retired(schedule, reports)}
-    if not retired:
+    running = set(_reported_retired(reports, scheduled, with_drained=True))
+    if not retired and not running:
         return {}
     behind = {host: report for host, report in reports.items() if _is_behind(report, generation)}
     awaited = sorted(host for host, report in behind.items() if report is None or _reports_generations(report))
@@ -40,18 +44,37 @@ def find_cutovers(
         )
         if daemons and (behind or is_proxied):
             cutovers[role] = Cutover(nodes=awaited, lingers=is_proxied or has_old_nodes)
+        own = (daemon for sandbox, daemon in running if sandbox == role)
+        workers = sorted(daemon for daemon in own if _is_worker(schedule, role, daemon))
+        if workers:
+            cutovers.setdefault(role, Cutover()).workers = workers
     return cutovers
 
 
+def _is_worker(schedule: Mapping[str, Any], role: str, daemon: str) -> bool:
+    """Return whether it is a Compose service that is removed, listens nowhere, or has no route and no dependent."""
+    if found_at(schedule, "roles", role, "info", PROJECT_KEY, "name") != role:
+        return False
+    if not found_at(schedule, "network", "services", f"{role}/{daemon}", "listens"):
+        return True
+    if any(route.service == f"{role}/{daemon}" for route in scheduled_routes(schedule)):
+        return False
+    state = found_at(schedule, "state", role)
+    declared = found_at(state, "slots", str(found_at(state, "slot") or "a"), "declaration", "daemons")
+    others = declared.values() if isinstance(declared, Mapping) else ()
+    return not any(daemon in (options or {}).get("after", ()) for options in others)
+
+
 def _reported_retired(
-    reports: Mapping[str, NodeReport | None], scheduled: Container[tuple[str, str]]
+    reports: Mapping[str, NodeReport | None], scheduled: Container[tuple[str, str]], *, with_drained: bool = False
 ) -> Iterator[tuple[str, str]]:
-    """The sandbox and daemon of each instance that has left the schedule and has not drained."""
+    """The sandbox and daemon of each instance that has left the schedule and, by default, has not drained."""
     for host, report in reports.items():
         if report is None or not report.instances:
             continue
         for name, instance in report.instances.items():
-            if (host, name) not in scheduled and instance.drained is not True and (match := _INSTANCE.fullmatch(name)):
+            counts = with_drained or instance.drained is not True
+            if (host, name) not in scheduled and counts and (match := _INSTANCE.fullmatch(name)):
                 yield match["sandbox"], match["daemon"]
 
 

@@ -260,10 +260,11 @@ class CrashLoop(Struct, kw_only=True):
 
 
 class Cutover(Struct, kw_only=True):
-    """Why a new connection may still reach an instance that is no longer scheduled."""
+    """Why a new connection or task may still reach an instance that is no longer scheduled."""
 
     nodes: list[str] = []  # that have not applied the current service map
     lingers: bool = False  # for some seconds after that: the ingress reuses connections, or a node is too old to tell
+    workers: list[str] = []  # daemons whose old instances take work without connections, and have yet to exit
 
 
 class RoleInfo(Struct, kw_only=True):
@@ -277,7 +278,7 @@ class RoleInfo(Struct, kw_only=True):
     wanted: int = 0
     ready: int = 0
     completed: int = 0  # of the ready instances, those that have exited with 0 and stay stopped
-    given_up: dict[str, str] = {}  # daemon -> how an instance, its hook or its health check failed for good
+    given_up: dict[str, str] = {}  # daemon -> how an instance, its hook, health check or port failed for good
     crash_loops: dict[str, CrashLoop] = {}  # by daemon
     unproven: dict[str, int] = {}  # daemon -> restarts; of a first version, while only time can show that it stays up
     cutover: Cutover | None = None

@@ -1,7 +1,9 @@
 """Updates with instances that complete, that fail for good, or that start on a volume."""
 
+import msgspec
 import pytest
 
+from manor.lithos.formats.expected_ports import ExpectedPorts, ListeningPorts
 from manor.verwalter.scheduler.simulation import NewVersion
 from manor.verwalter.views import describe_nodes, describe_roles, list_instances
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, images, role, settle, simulate
@@ -216,3 +218,100 @@ def test_the_wrong_check_of_another_service_interrupts_no_upgrade(play, states, 
     assert role(after(play, 3))["update"]["direction"] == "forward"
     del states["db1"]
     assert "health check of web" in role(after(play, 0.5))["failed_versions"]["v2"]["reason"]
+
+
+def test_a_restart_is_not_undone_during_a_slow_start(play, states):
+    update(play, "v2", db=DATABASE)
+    settle(play)
+    answer_to(play, role="site", action="restart", daemon="db")
+    states["db1"] = "starting"
+    assert role(after(play, 5))["update"]["direction"] == "forward"
+    del states["db1"]
+    assert not role(after(play, 1)).keys() & {"update", "restart_error"}
+
+
+def report_for(play, image, **fields):
+    def report(document):
+        for node in document["nodes"].values():
+            for instance in node["report"]["instances"].values():
+                if instance["image"] == image:
+                    instance.update(fields)
+
+    edit_input(play, report)
+
+
+def deploy_api(play, version, ports, *, named=(8000,), publish=(), loopback=(), state="ready", start_ms=0, **process):
+    """Start an update whose instance listens on `ports`. Return whether lithos is told to hold it back."""
+    open_ports = {"reachable": ports, "loopback": list(loopback)}
+    report_for(play, f"api{version}", open_ports=open_ports, state=state, start_ms=start_ms)
+    api = {"image": f"api{version}", "named_ports": [f"{port}/tcp" for port in named], **process}
+    declared = {"daemons": {"api": {"networks": ["default"], "publish": list(publish)}}}
+    play.runtime["site"][version] = release(api=api) | {"role": declared}
+    answer_to(play, role="site", action="start_update", version=version)
+    service = play.round().outcome.data["network"]["services"]["site/api"]
+    expected = msgspec.convert(service.get("expected_ports", {}), dict[str, ExpectedPorts])
+    return any(entry.missing(ListeningPorts(**open_ports)) for entry in expected.values())
+
+
+@pytest.mark.parametrize(
+    ("ports", "options", "reason"),
+    [
+        ([8001], {}, "api listens on port 8001, not on 8000 as before;"),
+        ([8001], {"named": []}, "api listens on port 8001, not on 8000, 9090 as before;"),
+        ([8001, 9090], {"named": [9090, 8000]}, "api listens on port 8001, 9090, not on 8000 as before;"),
+        ([], {"loopback": [8000]}, "api listens on port 8000 only at localhost;"),
+        ([8000, 9090], {"named": [81], "publish": ["80:81"]}, "api listens on port 8000, 9090, not on 81;"),
+    ],
+)
+def test_a_wrong_port_is_rolled_back_within_seconds(play, ports, options, reason):
+    deploy_api(play, "v2", [8000, 9090])
+    settle(play)
+    assert deploy_api(play, "v3", ports, state="starting", **options)
+    assert role(after(play, 0.25))["failed_versions"]["v3"]["reason"].startswith(reason)
+
+
+@pytest.mark.parametrize(
+    ("ports", "options"),
+    [
+        ([8001], {"named": [8001], "exposed_ports": ["8000/tcp", "8001/tcp"]}),
+        ([8001], {"named": [], "exposed_ports": ["8001/tcp"]}),
+        ([8000], {"named": [8000, 9090], "publish": ["80:8000", "90:9090"]}),
+        ([8000, 9090, 40002], {"named": []}),
+        ([8001], {"named_ports": None}),
+    ],
+)
+def test_a_deliberate_or_harmless_change_of_ports_is_deployed(play, ports, options):
+    deploy_api(play, "v2", [8000, 9090, 40001])
+    settle(play)
+    assert not deploy_api(play, "v3", ports, **options)
+    assert role(settle(play))["version"] == "v3"
+
+
+@pytest.mark.parametrize(("ports", "start_ms"), [([], 0), ([9090], 0), ([7000], 80_000)])
+def test_a_slow_start_is_no_wrong_port(play, ports, start_ms):
+    deploy_api(play, "v2", [8000, 9090], start_ms=start_ms)
+    settle(play)
+    assert deploy_api(play, "v3", ports, state="starting")
+    assert role(after(play, 1))["update"]["direction"] == "forward"
+
+
+@pytest.mark.parametrize("base_image", ["old", "new"])
+def test_a_wrong_port_on_a_volume_is_only_reported_if_the_image_is_new(play, base_image):
+    deploy_api(play, "v2", [8000], named_volumes=["data"], patient=True, base_image="old")
+    settle(play)
+    deploy_api(play, "v3", [8001], state="starting", named_volumes=["data"], patient=True, base_image=base_image)
+    after(play, 0.5)
+    found = summary(play)
+    if base_image == "old":
+        assert "not on 8000" in found.failed_versions["v3"].reason
+    else:
+        assert (found.update.direction, found.update.overdue) == ("forward", "api")
+        assert "not on 8000" in found.given_up["api"]
+
+
+def test_an_instance_that_has_crashed_must_outlast_its_earlier_runs(play):
+    report_for(play, "web2", crashed_after_ms=20_000, restarts=2)
+    update(play, "v2", web={"image": "web2", "named_ports": []})
+    assert role(after(play, 0.5))["update"]["waits_for"] == "web of v2 to stay up"
+    assert "web" in images(play)
+    assert role(after(play, 0.4))["version"] == "v2"

@@ -177,6 +177,7 @@ export type CurrentSchedule = {
 export type Cutover = {
   nodes: Array<string>
   lingers: boolean
+  workers: Array<string>
 }
 
 export type Decision = {
@@ -352,6 +353,7 @@ export type IngressStatus = {
   faults?: Array<IngressFault>
   is_enabled?: boolean
   is_reloaded?: boolean
+  options?: number | null
 }
 
 export type Instance = {
@@ -369,6 +371,9 @@ export type Instance = {
   hook_failed?: boolean
   database?: string
   drained?: boolean
+  open_ports?: ListeningPorts
+  start_ms?: number
+  crashed_after_ms?: number
   crash_loop?: boolean
 }
 
@@ -418,6 +423,11 @@ export type Leader = {
   name: string
   hostname: string
   address: string | null
+}
+
+export type ListeningPorts = {
+  reachable?: Array<number>
+  loopback?: Array<number>
 }
 
 export type NetworkStatus = {

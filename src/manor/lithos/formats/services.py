@@ -14,6 +14,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from manor.lithos.formats.expected_ports import ExpectedPorts
 from manor.lithos.formats.field_types import PLAIN_NAME
 
 SERVICE_MAP_BYTES_MAX: Final = 32 * 2**20
@@ -86,6 +87,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         networks: if there are any, all its ports are reachable, from the containers in these networks.
         listens: an instance has a listening TCP port, so new ones are expected to open one too.
         request_ports: those that the ingress sends HTTP requests to.
+        expected_ports: during an update, the entry of the new instances -> where they must listen to be ready.
         never_ready: no instance has ever been ready, so starting ones get all traffic. They may show a setup page.
     """
 
@@ -98,6 +100,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     listens: bool = False
     request_ports: tuple[int, ...] = ()
     never_ready: bool = False
+    expected_ports: dict[str, ExpectedPorts] = {}
 
     def __post_init__(self) -> None:
         for port in self.ports:

@@ -16,6 +16,7 @@ import msgspec
 from manor.kernel.files import write_whole
 from manor.lithos.errors import RecordError
 from manor.lithos.formats.container import ContainerConfig, Hook
+from manor.lithos.formats.expected_ports import ListeningPorts
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.network_status import NetworkStatus
 from manor.lithos.formats.processes import entry_of_instance
@@ -292,6 +293,9 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         hook_failed: present while the last attempt of a `post-start` hook has failed.
         database: the volume on which it runs a database server, or waits to; the mount point of a host path.
         drained: present once it has been sent its stop signal.
+        open_ports: present while a container with `networks` and sockets of its own listens.
+        start_ms: how long that container took to become ready.
+        crashed_after_ms: present after a crash: the longest run that ended in one.
     """
 
     name: str
@@ -317,6 +321,9 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     hook_failed: bool | msgspec.UnsetType = msgspec.UNSET
     database: str | msgspec.UnsetType = msgspec.UNSET
     drained: bool | msgspec.UnsetType = msgspec.UNSET
+    open_ports: ListeningPorts | msgspec.UnsetType = msgspec.UNSET
+    start_ms: int | msgspec.UnsetType = msgspec.UNSET
+    crashed_after_ms: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -213,6 +213,8 @@ class Master:
 
     def _network_changed(self) -> None:
         """An update waits for a route, or for the end of an instance. While many start, the rate limit holds."""
+        for container_id in self._network.starting_with_open_ports():
+            self._feed(e.PortsOpened(container_id))
         if self._supervisor.has_converged:
             self._status.hurry()
         else:

@@ -2,6 +2,8 @@
 
 Without a declared port or a health check, an instance is ready as soon as it starts. A rolling update would then send
 it connections, and stop its predecessor, before it accepts any.
+
+During an update, the service map may say on which ports. No time limit lifts that.
 """
 
 from __future__ import annotations
@@ -11,11 +13,13 @@ from typing import Final, NamedTuple
 
 from manor.kernel.tcp_sockets import listening_sockets
 from manor.kernel.tcp_sockets import tcp_tables as tcp_tables
+from manor.lithos.formats.expected_ports import ExpectedPorts, ListeningPorts
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.services import Backend, ServiceMap
 from manor.lithos.formats.state import Record
 
 LISTEN_WITHIN_S: Final = 60.0  # the new version may have become a worker
+_DNS_PORT: Final = 53  # lithos listens on it in each container
 
 
 class Listeners(NamedTuple):
@@ -40,6 +44,7 @@ def find_listeners(services: ServiceMap, records: Iterable[Record], known: Colle
         if service.listens
         for entry in service.backends.get(services.node, Backend()).entries
     }
+    expectations = expectations_of(services)
     found = Listeners(set(), [], set())
     for record in records:
         if record.networks and record.ready_at is not None and record.owner == "master":
@@ -49,7 +54,33 @@ def find_listeners(services: ServiceMap, records: Iterable[Record], known: Colle
                 found.expected.append(record)
                 if InstanceName.parse(record.name).entry in servers:
                     found.held_back.add(record.id)
+            expected = expectations.get(InstanceName.parse(record.name).entry)
+            if expected is not None and has_own_ports(record) and expected.missing(read_ports(record)):
+                found.held_back.add(record.id)
     return found
+
+
+def expectations_of(services: ServiceMap) -> dict[str, ExpectedPorts]:
+    """Return the expected ports by `SANDBOX/ENTRY`."""
+    return {
+        f"{service.sandbox}/{entry}": expected
+        for service in services.services.values()
+        for entry, expected in service.expected_ports.items()
+    }
+
+
+def has_own_ports(record: Record) -> bool:
+    """Return whether it is a running instance that has itself opened all sockets of its network namespace."""
+    is_instance = record.owner == "master" and record.state == "running"
+    return is_instance and bool(record.networks) and record.shared_network is None and not record.ports
+
+
+def read_ports(record: Record) -> ListeningPorts:
+    """Return the ports on which the container listens now."""
+    sockets = [] if record.init_pid is None else list(listening_sockets(record.init_pid))
+    reachable = {socket.port for socket in sockets if not socket.is_loopback}
+    loopback = {socket.port for socket in sockets} - reachable - {_DNS_PORT}
+    return ListeningPorts(reachable=tuple(sorted(reachable)), loopback=tuple(sorted(loopback)))
 
 
 def is_overdue(record: Record, now: float) -> bool:

@@ -38,7 +38,7 @@ from manor.lithos.network import host_firewall, links, nftables
 from manor.lithos.network.access import Access, container_zone
 from manor.lithos.network.dns import Zone
 from manor.lithos.network.hosts_file import forward_hosts, prepare_hosts, update_hosts
-from manor.lithos.network.listeners import Listeners, find_listeners
+from manor.lithos.network.listeners import Listeners, expectations_of, find_listeners, has_own_ports
 from manor.lithos.network.name_service import NameService, installed_version, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
 from manor.lithos.network.published_ports import plan_published_ports
@@ -271,6 +271,8 @@ class Router:
         routes.listening = {record.name for record in records if record.id in listeners.listening}
         routes.held_back = {record.name for record in records if record.id in listeners.held_back}
         routes.expected = listeners.expected
+        routes.with_own_ports = list(filter(has_own_ports, records))
+        routes.expected_ports = expectations_of(services)
         groups = {Access.of(record): record.link_group for record in records if record.link_group is not None}
         routes.host_ports = {group: self._sandbox(access.sandbox).allow_host_ports for access, group in groups.items()}
         ingress_ports = read_ingress_ports(Path(self._config.ingress_ports_file))

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from manor.kernel.conntrack import Flow
+from manor.lithos.formats.expected_ports import ExpectedPorts
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.services import SUBNET_PREFIX, Backend, ClusterNode, Service, ServiceMap, parse_service_port
@@ -76,6 +77,8 @@ class Routes:
     overlay_addresses: dict[str, str] = field(default_factory=dict)
     listening: set[str] = field(default_factory=set)
     held_back: set[str] = field(default_factory=set)
+    with_own_ports: list[Record] = field(default_factory=list, kw_only=True)
+    expected_ports: dict[str, ExpectedPorts] = field(default_factory=dict, kw_only=True)  # by `SANDBOX/ENTRY`
     expected: list[Record] = field(default_factory=list)
     subnets: list[str] = field(default_factory=list)
     dead_subnets: list[ipaddress.IPv4Network] = field(default_factory=list)

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from manor.kernel import inotify, process
+from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.network_status import NetworkStatus
 from manor.lithos.formats.services import parse_service_port, standby_path
@@ -21,6 +22,7 @@ from manor.lithos.network import nftables
 from manor.lithos.network.draining import DrainProgress, open_connections
 from manor.lithos.network.listeners import is_listening, is_overdue
 from manor.lithos.network.monitor import NetworkMonitor
+from manor.lithos.network.port_tracker import PortTracker
 from manor.lithos.network.router import Router
 from manor.lithos.network.routing import Routes
 
@@ -29,6 +31,7 @@ INGRESS_POLL_S: Final = 2.0  # its directory comes and goes with it, so it canno
 DRAIN_POLL_S: Final = 0.1
 LISTENER_POLL_S: Final = 0.1  # while an instance gets no traffic until it opens a port
 BATCH_S: Final = 0.02  # between two updates
+_REPORTED_PORTS_MAX: Final = 32  # of one instance; a node report has a limited size
 _WRITTEN_OR_REMOVED: Final = 0x8 | 0x40 | 0x80 | 0x200  # sys/inotify.h: CLOSE_WRITE, MOVED_FROM, MOVED_TO, DELETE
 
 
@@ -42,6 +45,8 @@ class NetworkWatcher:
     def __init__(self, config: MasterConfig, places: Places) -> None:
         self._config, self._router = config, Router(config, places)
         self._monitor = NetworkMonitor(config)
+        self._ports = PortTracker()
+        self._has_new_ports = False  # they may have opened after the routes were planned
         self._wake = asyncio.Event()
         self._routes = Routes(None, [], [])  # as last applied
         self._unrouted: dict[str, Record] = {}  # by name: ready, but not yet in the table
@@ -93,12 +98,41 @@ class NetworkWatcher:
         routes = self._routes
         if address := routes.overlay_addresses.get(status.name):
             status = msgspec.structs.replace(status, overlay_address=address, listening=status.name in routes.listening)
+            status = self._with_ports(status)
         if status.state == "ready" and status.name in routes.held_back:
-            return msgspec.structs.replace(status, state="starting")
+            error = self._describe_missing_port(status.name) or status.error
+            return msgspec.structs.replace(status, state="starting", error=error)
         record = self._unrouted.get(status.name)
         if record is None or status.state != "ready" or (self._error and record.link_group is None):
             return status
         return msgspec.structs.replace(status, state="starting", error=self._error or status.error)
+
+    def _with_ports(self, status: InstanceStatus) -> InstanceStatus:
+        sighting = self._ports.sightings.get(status.name)
+        if sighting is None or status.pid is None:
+            return status
+        record, ports, _ = sighting
+        if not 0 < len(ports.reachable) + len(ports.loopback) <= _REPORTED_PORTS_MAX:
+            return status
+        if record.ready_at is None:
+            return msgspec.structs.replace(status, open_ports=ports)
+        start_ms = round(1000 * (record.ready_at - record.process_started_at))
+        return msgspec.structs.replace(status, open_ports=ports, start_ms=start_ms)
+
+    def _describe_missing_port(self, name: str) -> str | None:
+        expected = self._routes.expected_ports.get(InstanceName.parse(name).entry)
+        sighting = self._ports.sightings.get(name)
+        missing = expected.missing(sighting.ports) if expected and sighting else []
+        return f"it does not listen on port {missing[0]}" if missing else None
+
+    def starting_with_open_ports(self) -> list[str]:
+        """Return the ids of the containers that are not ready yet, but listen where their predecessors did."""
+        found = []
+        for name, (record, ports, _) in self._ports.sightings.items():
+            expected = self._routes.expected_ports.get(InstanceName.parse(name).entry)
+            if record.ready_at is None and expected is not None and expected.listens_as_before(ports):
+                found.append(record.id)
+        return found
 
     async def run(self, in_thread: Callable[[Callable[[], None]], Awaitable[None]], done: Callable[[], None]) -> None:
         """Run until cancelled, calling `done` after each update."""
@@ -146,13 +180,19 @@ class NetworkWatcher:
         if self._wake.is_set() or not self._router.has_name_server():
             return True
         expected, now = self._routes.expected, process.boottime()
+        if self._has_new_ports or (self._ports.is_due(now) and await asyncio.to_thread(self._scan_ports)):
+            return True
         changes = (is_overdue(record, now) or is_listening(record) for record in expected)
         return bool(expected) and await asyncio.to_thread(any, changes)
+
+    def _scan_ports(self) -> bool:
+        return self._ports.scan(self._routes.with_own_ports, self._routes.held_back, process.boottime())
 
     def _reconcile(self, *, verify: bool) -> None:
         self._stamp, self._ingress_stamp = self._router.map_stamp(), self._router.ingress_stamp()
         try:
             self._routes = self._router.reconcile(verify=verify or self._error is not None)
+            self._has_new_ports = self._scan_ports() and bool(self._routes.expected_ports)
             self._monitor.routes_applied(self._routes, verify=verify)
             self._error = None
         except Exception as error:  # supervision must go on, and this is retried

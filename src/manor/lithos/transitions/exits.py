@@ -52,7 +52,8 @@ def count_ends(slot: Slot, life: Life, now: float) -> Actions:
     entry = slot.name.entry
     if record.term_sent_at is None:
         slot.error = str(ending)
-    uptime_s = max(0, int((life.at if life.ending is not None else now) - record.process_started_at))
+    ran_for_s = (life.at if life.ending is not None else now) - record.process_started_at
+    uptime_s = max(0, int(ran_for_s))
     slot.record = changed(record, ends=life.ends, oom_count=life.oom_count)
     actions: Actions = [
         e.Log("error", f'Container "{slot.name}" (pid: {record.main_pid or record.init_pid}) {ending}'),
@@ -68,4 +69,5 @@ def count_ends(slot: Slot, life: Life, now: float) -> Actions:
         actions.append(e.Count(entry, "failures", deaths))
         if ending.is_crash and record.term_sent_at is None:
             actions.append(e.Count(entry, "crashes", deaths))
+            slot.crashed_after_ms = max(slot.crashed_after_ms, round(1000 * ran_for_s), 1)
     return actions

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from manor.lithos import events as e
 from manor.lithos.events import Actions
 from manor.lithos.policies import first_probe_in_s, is_probe_program_due, probe_interval_s
 from manor.lithos.slots import Phase, ProbeState, Slot, Step, changed
 from manor.lithos.transitions import stopping
+
+_LISTENING_INTERVAL_S: Final = 1.0
 
 
 def became_ready(slot: Slot, now: float) -> Actions:
@@ -17,6 +21,16 @@ def became_ready(slot: Slot, now: float) -> Actions:
         slot.error = None
     slot.record = changed(slot.record, ready_at=now)
     return [e.WriteRecord(slot.record)]
+
+
+def ports_opened(slot: Slot, now: float) -> None:
+    """Check a starting instance now, and often from now on: connections may be waiting for it."""
+    settled = slot.active_probe
+    if slot.phase is not Phase.STARTING or slot.has_opened_ports or settled is None:
+        return
+    slot.has_opened_ports = True
+    slot.probe = slot.probe or ProbeState(now)
+    slot.probe.next_at = min(slot.probe.next_at, now)
 
 
 def probe_due(slot: Slot, drains: stopping.Drains, now: float) -> Actions:
@@ -52,6 +66,8 @@ def probe_done(slot: Slot, drains: stopping.Drains, event: e.ProbeDone, now: flo
     assert slot.record is not None
     uptime_s = now - slot.record.process_started_at
     interval_s = probe_interval_s(settled, uptime_s, starting=slot.phase is Phase.STARTING)
+    if slot.has_opened_ports:
+        interval_s = min(interval_s, _LISTENING_INTERVAL_S)
     counts_from = now if settled.probe.timing == "docker" and not event.waited else slot.probe.next_at
     slot.probe.next_at = max(now, counts_from + interval_s)
     if event.waited:

@@ -139,5 +139,7 @@ def launch_interrupted(slot: Slot, now: float, remove: Callable[[Record], e.Remo
 
 
 def _count_start(slot: Slot) -> None:
+    if slot.upgrading:
+        slot.crashed_after_ms = 0
     slot.restarts += slot.started_before and not slot.upgrading
     slot.started_before, slot.upgrading = True, False

@@ -21,7 +21,14 @@ from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
 from manor.verwalter.ingress.proxies import PROXIES_FILE, TrustedProxies
 from manor.verwalter.ingress.routes import sandbox_problem, scheduled_routes
-from manor.verwalter.ingress.status import SERVING_FILE, IngressFault, IngressStatus, routes_digest
+from manor.verwalter.ingress.status import (
+    SERVING_FILE,
+    IngressFault,
+    IngressStatus,
+    has_applied,
+    options_digest,
+    routes_digest,
+)
 from manor.verwalter.ingress.stored_plan import encode_plan
 from manor.verwalter.schedule import Envelope, found_at
 from manor.verwalter.settings import Settings
@@ -120,6 +127,7 @@ class IngressPublisher:
             return IngressStatus(routes=digest, faults=[IngressFault(str(error).splitlines()[0])])
         return IngressStatus(
             routes=digest if is_settled else None,
+            options=options_digest(scheduled_routes(schedule)),
             faults=refused + serving.faults,
             is_enabled=self._has_label(),
             is_reloaded=serving.is_reloaded,
@@ -172,7 +180,7 @@ class IngressPublisher:
         if not path.exists() or path.read_bytes() != text:
             write_whole(path, text, mode=0o640, durable=True)
         status = self._read_status()
-        if status is not None and status.routes in (None, routes_digest(plan.routes)):
+        if status is not None and (status.routes is None or has_applied(status, plan.routes)):
             return True, status if status.routes is not None else IngressStatus(faults=status.faults)
         self._missing_since = missing_since or time.monotonic()
         if time.monotonic() - self._missing_since <= START_WITHIN_S:

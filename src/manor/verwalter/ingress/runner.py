@@ -44,7 +44,7 @@ from manor.verwalter.ingress.nginx import (
     public_ports,
     render,
 )
-from manor.verwalter.ingress.status import SERVING_FILE, IngressFault, IngressStatus, routes_digest
+from manor.verwalter.ingress.status import SERVING_FILE, IngressFault, IngressStatus, options_digest, routes_digest
 from manor.verwalter.ingress.stored_plan import decode_plan
 
 NGINX: Final = Path("/usr/sbin/nginx")
@@ -84,9 +84,11 @@ def main() -> int:
                 return 0
             if (found.st_ino, found.st_mtime_ns) != applied or time.monotonic() >= retry_at:
                 digest = None
+                options = None
                 try:
                     plan = _read_plan(plan_file)
                     digest = routes_digest(plan.routes)
+                    options = options_digest(plan.routes)
                     versions |= plan.versions
                     labels |= plan.versions.items()
                     in_maintenance |= plan.services_in_maintenance
@@ -98,7 +100,7 @@ def main() -> int:
                     problems = [IngressFault(f"cannot apply {plan_file}: {error}")]
                 applied = found.st_ino, found.st_mtime_ns
                 retry_at = time.monotonic() + RETRY_S if problems else float("inf")
-                status = IngressStatus(routes=digest, faults=problems, is_reloaded=nginx.is_reloaded)
+                status = IngressStatus(routes=digest, options=options, faults=problems, is_reloaded=nginx.is_reloaded)
                 write_whole(directory / SERVING_FILE, msgspec.json.encode(status))
                 write_whole(directory / STATUS_FILE, msgspec.json.encode([fault.text for fault in problems]))
             time.sleep(POLL_INTERVAL_S)

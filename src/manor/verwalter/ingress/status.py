@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -31,9 +31,21 @@ class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
     faults: list[IngressFault] = []
     is_enabled: bool = True  # false if the node lacks the ingress' label
     is_reloaded: bool = False  # nginx was seen to take up its last configuration; older releases do not look
+    options: int | None = None  # `options_digest` of the applied routes; None from an older release
 
 
 def routes_digest(routes: Iterable[Route]) -> int:
     """Clients and nodes of different releases compare this, so it must not change."""
     keys = sorted((route.service, route.address, route.port, route.target_port, route.loopback) for route in routes)
     return zlib.crc32(b"".join(map(msgspec.json.encode, keys)))
+
+
+def options_digest(routes: Iterable[Route]) -> int:
+    """Return a digest of what `routes_digest` leaves out, such as passwords. It must not change either."""
+    encoded = (msgspec.json.encode((route.address, route.options), order="sorted") for route in routes if route.options)
+    return zlib.crc32(b"".join(sorted(encoded)))
+
+
+def has_applied(status: IngressStatus, routes: Sequence[Route]) -> bool:
+    """Return whether an ingress serves exactly these routes, as far as its release can tell."""
+    return status.routes == routes_digest(routes) and status.options in (None, options_digest(routes))

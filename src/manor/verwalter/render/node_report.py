@@ -358,6 +358,9 @@ class Reporter:
                 hook_failed=status.hook_failed,
                 database=status.database,
                 drained=status.drained,
+                open_ports=status.open_ports,
+                start_ms=status.start_ms,
+                crashed_after_ms=status.crashed_after_ms,
             )
             for status in (self._status.instances if self._status is not None else ())
         }

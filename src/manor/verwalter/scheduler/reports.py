@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.lithos.formats.expected_ports import ListeningPorts
 from manor.lithos.formats.network_status import NetworkStatus
 from manor.verwalter.backup_status import BackupReport
 from manor.verwalter.ingress.status import IngressStatus
@@ -55,6 +56,9 @@ class Instance(msgspec.Struct, kw_only=True):
     hook_failed: bool | msgspec.UnsetType = msgspec.UNSET  # one of `post-start`
     database: str | msgspec.UnsetType = msgspec.UNSET  # the volume on which it runs a database server, or waits to
     drained: bool | msgspec.UnsetType = msgspec.UNSET  # it has been sent its stop signal
+    open_ports: ListeningPorts | msgspec.UnsetType = msgspec.UNSET
+    start_ms: int | msgspec.UnsetType = msgspec.UNSET  # how long one with `open_ports` took to become ready
+    crashed_after_ms: int | msgspec.UnsetType = msgspec.UNSET  # its longest run that ended in a crash
     crash_loop: bool | msgspec.UnsetType = msgspec.UNSET  # whatever `state` is at this moment
 
 

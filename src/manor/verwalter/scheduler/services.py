@@ -21,6 +21,7 @@ import msgspec
 
 from manor.config.units import Check, Pattern
 from manor.lithos import process_config as lithos
+from manor.lithos.formats.expected_ports import ExpectedPorts
 from manor.verwalter.allowed_domains import read_allowed_domains
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
 from manor.verwalter.schedule import count_of, entries, found_at
@@ -52,6 +53,7 @@ class _Declared(msgspec.Struct, frozen=True):
     routes: list[Route]
     networks: tuple[str, ...]
     standby_routes: frozenset[str]  # another service has them for now; their target ports stay reachable
+    expected_ports: dict[str, ExpectedPorts]
 
 
 class _Host(msgspec.Struct, frozen=True):
@@ -127,6 +129,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
                 networks=one.networks,
                 listens=bool(one.networks) and _listens(one.sandbox, backends, hosts, previous.get(name)),
                 request_ports=tuple(sorted({route.target for route in one.routes if route.is_http})),
+                expected_ports=one.expected_ports,
                 never_ready=bool(one.networks) and _was_never_ready(backends, previous.get(name)),
             )
     nodes = _nodes(document.get("nodes") or {}, parents, has_overlay=has_overlay)
@@ -187,7 +190,8 @@ def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _
             name = "/".join(_host_names([role, daemon]))
             aliases = _host_names(service.get("aliases") or ())
             standby = msgspec.convert(service.get("standby_routes") or (), frozenset[str])
-            found[name] = _Declared(sandbox, ports, aliases, routes, networks, standby)
+            expected = msgspec.convert(service.get("expected_ports") or {}, dict[str, ExpectedPorts])
+            found[name] = _Declared(sandbox, ports, aliases, routes, networks, standby, expected)
     if (count := sum(len(one.ports) for one in found.values())) > PORTS_PER_ROLE_MAX:
         raise ValueError(f"{count} `listen` ports; a role may have at most {PORTS_PER_ROLE_MAX}")
     return found

@@ -71,6 +71,7 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
     shipped_volumes: tuple[str, ...] = ()  # likewise, but they have no node until they are written to
     volume_mounts: Any = None  # unparsed; see `volumes/mounts.py`
     exposed_ports: tuple[str, ...] = ()  # that its container config exposes, such as `5432/tcp`
+    named_ports: tuple[str, ...] | None = None  # those that its Compose file names; None: no evidence is weighed
     min_age_once: bool = False  # after one instance has reached `min-age`, the others count as soon as they are ready
     start_ahead: bool = False  # while new instances wait for `min-age`, further ones start, up to one for each node
     after_started: tuple[str, ...] = ()  # those of its `after` that are not awaited for ever if they run

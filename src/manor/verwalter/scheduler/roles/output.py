@@ -17,6 +17,7 @@ from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
 from manor.verwalter.scheduler.roles.handover import is_predecessor, standby_routes
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import Placed
+from manor.verwalter.scheduler.roles.port_evidence import expected_ports
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.rollback import rollback_target
@@ -149,6 +150,7 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
             if one.command or one.restore
         },
         "setup_only": this.is_setup_release(state.version),
+        "given_up": this.wrong_ports if this.slot_on_trial else None,
         "restart_error": state.restart_error,
         "maintenance_services": sorted(filter(state.maintenance.covers, role.daemons)),
         "declared_by": "release" if this.from_release else None,
@@ -173,9 +175,9 @@ def _why_unplaced(placed: Placed) -> str:
     )
 
 
-def _services(this: RoleRound) -> dict[str, dict[str, list[Any]]]:
+def _services(this: RoleRound) -> dict[str, dict[str, Any]]:
     """Ports, aliases and networks for service discovery; during an update those of both versions."""
-    found: dict[str, dict[str, list[Any]]] = {}
+    found: dict[str, dict[str, Any]] = {}
     for _, slot in sorted(this.state.slots.items(), key=lambda item: item[0] != this.state.slot):
         for key, daemon in this.role_of(slot).daemons.items():
             exposed = slot.daemons[key].exposed_ports if key in slot.daemons else ()
@@ -195,6 +197,11 @@ def _services(this: RoleRound) -> dict[str, dict[str, list[Any]]]:
                     found[key]["routes"] = routes
     for key, standby in standby_routes(this).items():
         found[key]["standby_routes"] = standby
+    for key, service in found.items():
+        expected = expected_ports(this, key)
+        if expected is not None and this.state.update is not None:
+            entry = this.entry(key, this.state.update.target)
+            service["expected_ports"] = {entry: msgspec.json.decode(msgspec.json.encode(expected))}
     if any("routes" in service for service in found.values()):
         for service in found.values():
             hide_from_old_leaders(service)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -15,6 +15,10 @@ from manor.verwalter.scheduler.roles.releases import declared_role, for_older_cl
 from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot
 from manor.verwalter.scheduler.versions import Process, Versions
 from manor.volumes.pin import VolumePin
+
+_PROBATION_PER_RESTART_MS: Final = 3_000
+_PROBATION_RESTARTS_MAX: Final = 4
+_FIRST_PROBATION_MAX_MS: Final = 30_000  # one crash may be a long wait for a database that has timed out
 
 
 @dataclass(slots=True)
@@ -51,6 +55,7 @@ class RoleRound:
     up_to_date: frozenset[str] = frozenset()  # the nodes that have stored the previous schedule
     awaits_majority: bool = False  # before a job starts; not where a minority may lead
     previous_schedule: Mapping[str, Any] = field(default_factory=dict, repr=False, kw_only=True)
+    wrong_ports: dict[str, str] = field(default_factory=dict, kw_only=True)  # daemon -> where it listens instead
 
     @property
     def sandbox(self) -> str | None:
@@ -68,6 +73,14 @@ class RoleRound:
     def is_leaving_bad_release(self) -> bool:
         """Whether a watch is rolling back. The old release has proved itself, and every second costs requests."""
         return self.state.watch is not None and self.state.watch.is_rolling_back
+
+    @property
+    def slot_on_trial(self) -> str | None:
+        """The slot whose instances have yet to show that they work. The target of a rollback has done so."""
+        update = self.state.update
+        if update is None:
+            return self.state.slot if self.state.unproven else None
+        return None if update.rollback else update.target
 
     def say(self, text: str) -> None:
         self.changes.append(f"{self.name}: {text}")
@@ -208,11 +221,27 @@ class RoleRound:
             for name in self.instance_names(daemon, slot, host, count):
                 one = node.instances.get(f"{self.sandbox}/{name}")
                 if one is not None and one["state"] in (READY, COMPLETED) and one["image"] in ("", setup.image):
+                    if min_age and not age_ms and self.is_on_probation(daemon, slot, one):
+                        continue
                     total += self._is_old(one["since"], min_age)
                     of_any_age += 1
         if age_ms:
             return total
         return of_any_age if 0 < total < of_any_age and self._needs_min_age_once(daemon, slot) else total
+
+    def is_on_probation(self, daemon: str, slot: str, instance: Mapping[str, Any]) -> bool:
+        """Return whether a new instance has crashed, and has yet to run clearly longer than it did then."""
+        crashed_after_ms = instance.get("crashed_after_ms")
+        if not crashed_after_ms or instance["state"] != READY or slot != self.slot_on_trial:
+            return False
+        process = self.released_daemon(daemon, slot)
+        if process is None or process.named_ports is None:
+            return False
+        restarts = min(instance["restarts"], _PROBATION_RESTARTS_MAX)
+        probation_ms = crashed_after_ms * 3 // 2 + restarts * _PROBATION_PER_RESTART_MS
+        if restarts <= 1:
+            probation_ms = min(probation_ms, _FIRST_PROBATION_MAX_MS)
+        return not self._is_old(instance["since"], probation_ms)
 
     def _needs_min_age_once(self, daemon: str, slot: str) -> bool:
         process = self.released_daemon(daemon, slot)

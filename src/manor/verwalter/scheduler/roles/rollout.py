@@ -22,7 +22,7 @@ from manor.verwalter.scheduler.roles.preparation import awaits_preparation
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.rollback import fail_update, revert_update
 from manor.verwalter.scheduler.roles.slots import activate, finish
-from manor.verwalter.scheduler.roles.starts import final_failure, initializing_daemon
+from manor.verwalter.scheduler.roles.starts import describe_patience, final_failure, initializing_daemon
 from manor.verwalter.scheduler.roles.state import Update
 from manor.verwalter.scheduler.roles.update_health import awaits_health, track_previous_owner, why_unhealthy
 from manor.verwalter.scheduler.roles.watch_judge import why_undecided
@@ -47,10 +47,7 @@ def advance(this: RoleRound) -> None:
             return
         revert_update(this, "it was paused for too long")
     if (daemon := initializing_daemon(this)) is not None:
-        this.waits_for = (
-            f"{daemon} to become ready, with no time limit because it may be upgrading the data in its volume;"
-            f" `manor rollback -p {this.name}` aborts"
-        )
+        this.waits_for = describe_patience(this, daemon)
         if this.now - update.goal_ts >= settings.up_timeout * 500:  # what follows keeps at least half of its time
             update.goal_ts = this.now
         this.wake(update.goal_ts + int(settings.up_timeout * 500) + 1)
@@ -101,7 +98,7 @@ def _has_run(this: RoleRound, update: Update, command: str) -> bool:
         return False
     ended = jobs.outcome(this, update.run)
     if ended is None:
-        this.waits_for = f"the end of {command} on {this.state.runs[update.run].host}"
+        this.waits_for = f"{command} to finish on {this.state.runs[update.run].host}"
         this.wake(this.state.runs[update.run].deadline_ts + jobs.DEADLINE_GRACE_MS + 1_000)
         return False
     if not ended.ok:
@@ -190,14 +187,23 @@ def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str]
             update.goals[daemon], update.goal_ts = following, this.now
         if not _daemon_reached(this, update, daemon, growing, limit):
             reached = False
-            version = this.state.slots[growing].version
-            this.waits_for = this.waits_for or f"{daemon} of {version} ({update.goals[daemon]} of {limit} begun)"
+            this.waits_for = this.waits_for or _describe_wait(this, daemon, growing)
     if not reached:
         _check_timeout(this, update, this.waits_for or "", only_forward=True)
     elif share >= 100 and not daemons and awaits_ingress(this):
         this.waits_for = "the ingress to move domains and ports"
         return False
     return reached
+
+
+def _describe_wait(role: RoleRound, daemon: str, slot: str) -> str:
+    subject = f"{daemon} of {role.state.slots[slot].version}"
+    placed = role.placed(daemon, slot)
+    if not placed:
+        return f"{subject} to start"
+    if role.ready(daemon, slot, placed, any_age=True) < sum(placed.values()):
+        return f"{subject} to become ready"
+    return f"{subject} to stay up"
 
 
 def units(this: RoleRound, daemon: str) -> int:

@@ -48,6 +48,7 @@ from manor.verwalter.scheduler.roles.one_writer import note_databases
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
+from manor.verwalter.scheduler.roles.port_evidence import note_ports
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 from manor.verwalter.scheduler.roles.releases import declaring_versions, preload_role_readers, takeover_problem
@@ -58,6 +59,7 @@ from manor.verwalter.scheduler.roles.replication_round import (
     volumes_in_use_by_commands,
 )
 from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.starts import describe_probation
 from manor.verwalter.scheduler.roles.state import (
     InvalidState,
     Parent,
@@ -409,6 +411,7 @@ class _Round:
 
     def _advance(self, this: RoleRound) -> None:
         note_databases(this)
+        note_ports(this)
         undeployed = [name for name in this.role.with_ if name not in self.rounds]
         if undeployed and this.state.preparing_ts is not None:
             this.waits_for = f"the first version of {undeployed[0]}"
@@ -420,6 +423,8 @@ class _Round:
             rollout.advance(this)
             if this.role is not declared:  # rolled back: the old release's counts apply again
                 self.allocator.count(this)
+        elif this.waits_for is None:
+            this.waits_for = describe_probation(this)
 
     def _place(self, this: RoleRound) -> None:
         state = this.state

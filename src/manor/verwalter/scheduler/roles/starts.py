@@ -17,6 +17,8 @@ STARTED_AFTER_MS: Final = 60_000  # how long a dependency that only has to be st
 def final_failure(this: RoleRound, slot: str) -> str | None:
     """Describe a new instance that has failed for good, or can never become ready, so that waiting is of no use."""
     for daemon in this.changed_daemons(slot):
+        if daemon in this.wrong_ports:
+            return f"{daemon} {this.wrong_ports[daemon]}"
         for host, instance in reported_instances(this, daemon, slot):
             if instance["state"] == "failed":
                 return f"{daemon} on {host} {instance.get('error') or 'has failed'}"
@@ -28,18 +30,43 @@ def final_failure(this: RoleRound, slot: str) -> str | None:
 
 
 def initializing_daemon(this: RoleRound) -> str | None:
-    """Return a daemon that is starting on a volume for the first time, or with a new image.
+    """Return a daemon that is starting on a volume for the first time or with a new image, or is restarting.
 
     A rollback must not stop it: half an import looks complete, and half an upgrade suits neither version.
+    Undoing a restart would only begin the same start again.
     """
     return next((daemon for daemon, _ in _initializing(this)), None)
 
 
+def describe_patience(role: RoleRound, daemon: str) -> str:
+    """Return what an update waits for while `daemon` is initializing."""
+    update = role.state.update
+    assert update is not None
+    if _is_restarting(role, update, daemon):
+        reason = "that would only start it again"
+    elif daemon in role.state.databases:
+        reason = "it may be importing or upgrading its data"
+    else:
+        reason = "this image is new to its volume"
+    return f"{daemon} to become ready; no automatic rollback, because {reason}; `manor rollback -p {role.name}` aborts"
+
+
+def describe_probation(role: RoleRound) -> str | None:
+    """Return what the role waits for if a new instance runs again after a crash."""
+    slot = role.slot_on_trial
+    if slot is None:
+        return None
+    for daemon in role.changed_daemons(slot):
+        if any(role.is_on_probation(daemon, slot, instance) for _, instance in reported_instances(role, daemon, slot)):
+            return f"{daemon} to stay up after a crash"
+    return None
+
+
 def overdue_daemon(this: RoleRound) -> str | None:
-    """Return such a daemon once it has taken longer than any other may."""
+    """Return such a daemon once it has taken longer than any other may, or listens on the wrong port."""
     for daemon, since in _initializing(this):
         due_at = since + int(this.role.update.up_timeout * 1000)
-        if this.now >= due_at:
+        if this.now >= due_at or daemon in this.wrong_ports:
             return daemon
         this.wake(due_at)
     return None
@@ -67,7 +94,7 @@ def _initializing(this: RoleRound) -> Iterator[tuple[str, int]]:
     if update is None or update.backward:
         return
     for daemon in this.changed_daemons(update.target):
-        if not _may_convert_data(this, update, daemon):
+        if not may_convert_data(this, update, daemon) and not _is_restarting(this, update, daemon):
             continue
         for _, instance in reported_instances(this, daemon, update.target):
             is_hopeless = instance.get("check_cannot_run") or (instance.get("restarts") or 0) > RESTARTS_MAX
@@ -75,7 +102,17 @@ def _initializing(this: RoleRound) -> Iterator[tuple[str, int]]:
                 yield daemon, instance["since"]
 
 
-def _may_convert_data(this: RoleRound, update: Update, daemon: str) -> bool:
+def _is_restarting(role: RoleRound, update: Update, daemon: str) -> bool:
+    """Return whether old instances have stopped for new ones with the same settings."""
+    source = role.state.slots[update.source]
+    target = role.state.slots[update.target]
+    if source.version != target.version or source.daemons.get(daemon) != target.daemons[daemon]:
+        return False
+    return sum(role.placed(daemon, update.source).values()) < role.wanted.get(daemon, 1)
+
+
+def may_convert_data(this: RoleRound, update: Update, daemon: str) -> bool:
+    """Return whether the daemon can write to a volume on which its image has not run before."""
     source, target = this.state.slots[update.source], this.state.slots[update.target]
     process = _released(this, target, daemon)
     if process is None or not process.patient:

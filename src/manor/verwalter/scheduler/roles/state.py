@@ -64,6 +64,13 @@ class Slot(_Fixed, frozen=True, kw_only=True):
     declaration: dict[str, Any] | None = None  # the release's `role:`, if that declares the role
 
 
+class Predecessor(_Fixed, frozen=True, kw_only=True):
+    """The TCP ports of a daemon's old instances, and how long those took to become ready."""
+
+    ports: list[int] = []
+    start_ms: int = 0
+
+
 class Update(_State, kw_only=True):
     """An update in progress, from slot `source` to slot `target`."""
 
@@ -87,6 +94,7 @@ class Update(_State, kw_only=True):
     rollback: bool = False  # it leads to the previous version, at the request of an operator or a watch
     names_in_use: bool = False  # a node still has failing instances of an earlier release under the new entry names
     served: list[str] = []  # the target's changed daemons that have been ready on a volume
+    predecessors: dict[str, Predecessor] = {}  # by daemon
 
     @property
     def growing(self) -> str:
@@ -217,6 +225,7 @@ class RoleState(_State, kw_only=True):
     auto_update: tuple[bool, int] | None = None  # None: as declared
     overrides: dict[str, Override] = {}
     databases: dict[str, str] = {}  # daemon -> the volume on which it runs a database server
+    wrong_port_ts: dict[str, int] = {}  # daemon -> since when a new instance listens elsewhere than expected
     maintenance: Maintenance = Maintenance()
     scaling: dict[str, Scaling] = {}
     place: Places = {}
