@@ -44,6 +44,12 @@ def test_doctor_checks_only_what_a_client_needs(tmp_path):
     assert [line.split()[1] for line in result.stdout.splitlines()] == ["ssh", "containers"]
 
 
+@pytest.mark.parametrize(("pattern", "is_valid"), [("5..", True), ("(5", False)])
+def test_a_query_is_checked_without_re2(tmp_path, pattern, is_valid):
+    program = "import sys; from manor.cantal.query_client import query_problem; print(not query_problem(sys.argv[1]))"
+    assert run(tmp_path, "python", "-c", program, f'up{{code=~"{pattern}"}}').stdout == f"{is_valid}\n"
+
+
 def test_a_compose_file_is_written_and_resolved(tmp_path):
     (tmp_path / "Dockerfile").write_text("FROM scratch\nEXPOSE 80\n")
     assert run(tmp_path, "manor", "init").stderr == ""
@@ -76,7 +82,7 @@ def test_the_control_file_is_read_back(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("machine", "python"), [("aarch64", "3.14"), ("x86_64", "3.11")])
+@pytest.mark.parametrize(("machine", "python"), [("aarch64", "3.15"), ("aarch64", "3.14"), ("x86_64", "3.11")])
 def test_the_locked_dependencies_have_macos_wheels(machine, python, monkeypatch):
     monkeypatch.setenv("MACOSX_DEPLOYMENT_TARGET", "14.0")
     command = [

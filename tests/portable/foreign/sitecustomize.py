@@ -44,7 +44,7 @@ for module in (os, posix, signal, _signal, select, socket, time):
     for name in list(filter(LINUX_ONLY.fullmatch, vars(module))):
         delattr(module, name)
 sys.platform = "darwin"
-sys.modules.update(dict.fromkeys(["acme", "cbor2", "cryptography", "josepy"]))  # installed only on Linux
+sys.modules.update(dict.fromkeys(["acme", "cbor2", "cryptography", "josepy", "re2"]))  # installed only on Linux
 sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
 os.uname = lambda: posix.uname_result(("Darwin", "laptop", "24.0.0", "", "arm64"))
 platform.machine = lambda: "arm64"

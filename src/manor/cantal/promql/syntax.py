@@ -7,6 +7,7 @@ first.
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -16,7 +17,6 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 import promql_parser as parser
-import re2
 
 from manor.cantal.promql.error_position import locate
 
@@ -147,6 +147,8 @@ Expression: TypeAlias = Number | Text | Selector | Subquery | Call | Negation | 
 
 def compile_regex(pattern: str) -> Any:
     """The RE2 pattern. Raises BadQuery."""
+    import re2  # installed only on Linux
+
     options = re2.Options()
     options.log_errors = False
     options.dot_nl = True
@@ -363,7 +365,8 @@ def _matchers(tree: Any) -> tuple[Matcher, ...]:
     found = [Matcher(one.name, how[str(one.op).rpartition(".")[2]], one.value) for one in tree.matchers.matchers]
     for matcher in found:
         if matcher.how in (Matching.LIKE, Matching.UNLIKE):
-            compile_regex(matcher.text)
+            with contextlib.suppress(ModuleNotFoundError):  # on a Mac, the parser's own check has to do
+                compile_regex(matcher.text)
     named = (Matcher(NAME, Matching.EQUAL, tree.name),) if tree.name else ()
     return (*named, *found)
 
