@@ -58,6 +58,7 @@ class Server:
                 task.cancel()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*self._connections, return_exceptions=True), limits.CLOSE_WITHIN_S)
+        await asyncio.sleep(0)  # from Python 3.12, `gather` does not wait for `_release` of a task that has just ended
 
     def _listen(self) -> None:
         if self._listener.fileno() >= 0:
