@@ -56,8 +56,8 @@ def test_a_missing_ssh_is_reported_with_the_command_that_installs_it(monkeypatch
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("option", "level"), [("-t", "ERROR"), ("-T", "INFO")])
-def test_a_session_on_a_terminal_does_not_announce_its_end(option, level):
+@pytest.mark.parametrize("option", ["-t", "-T"])
+def test_ssh_adds_only_its_errors_to_a_session(option):
     command = Remote("node", ("ssh", "-F", "/dev/null")).command("true", option)
     words = command[command.index("ssh") + 1 :]
-    assert f"loglevel {level}" in subprocess.check_output(["ssh", "-G", *words], text=True).splitlines()
+    assert "loglevel ERROR" in subprocess.check_output(["ssh", "-G", *words], text=True).splitlines()

@@ -1,6 +1,7 @@
 """Which tunnels are used again. The command responds to each line with its PID."""
 
 import select
+import threading
 
 import pytest
 
@@ -65,3 +66,14 @@ def test_the_notice_of_a_simultaneous_login_is_not_shown(capfd):
     with tunnels.tunnel(("sh", "-c", script)):
         printed, _ = wait_until("the message", lambda: capfd.readouterr().err or None, within_s=60)
     assert printed == "Next\n"
+
+
+def test_the_banner_of_a_login_that_works_is_not_shown(capfd):
+    script = "echo response; read request; echo 'Authorised use only' >&2; exec cat 2>&-"
+    earlier = set(threading.enumerate())
+    with tunnels.tunnel(("sh", "-c", script)) as connection, connection.makefile("rb") as responses:
+        (relay,) = set(threading.enumerate()) - earlier
+        assert responses.readline() == b"response\n"
+        connection.sendall(b"request\n")
+        relay.join(60)
+    assert capfd.readouterr().err == ""

@@ -21,6 +21,7 @@ from manor.backup.model import BackupFailed, Target
 from manor.backup.paused_copy import find_sqlite_files
 from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.config.errors import ManorError
+from manor.config.program_errors import without_middle
 from manor.lithos.formats.state import Record
 
 _CHECK_WITHIN_S: Final = 4 * 3600.0
@@ -82,4 +83,4 @@ def _check_sqlite(volume: Path, path: str) -> bool:
 
 
 def _one_line(output: str) -> str:
-    return " ".join(output.split())[:300] or "no message"
+    return without_middle(" ".join(output.split())) or "no message"

@@ -13,6 +13,7 @@ from typing import Final
 
 from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.model import BackupFailed, Target
+from manor.config.program_errors import last_errors
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.lithos.process_config import Places, read_master
@@ -29,7 +30,7 @@ class Ended:
 
     def require_success(self, subject: str) -> None:
         if self.status != 0:
-            last_line = self.errors.strip().rpartition("\n")[2][:300] or "no message"
+            last_line = last_errors(self.errors) or "no message"
             raise BackupFailed("method", f"{subject} failed with status {self.status}: {last_line}")
 
 

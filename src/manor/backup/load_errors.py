@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from manor.config.program_errors import without_middle
+
 _CLIENT_ERROR: Final = re.compile(
     r"""
       ^ERROR\ \d+\ \(\w+\)\ at\ line\ .*                           # mysql, mariadb
@@ -21,7 +23,10 @@ _POSTGRES_CLIENT_LINE: Final = re.compile(r"(?:psql:\S* |pg_restore: .*?)?(ERROR
 _POSTGRES_LOG_LINE: Final = re.compile(r"(?!\t).*?\b([A-Z]+):  (.*)")
 # On a new server, `--clean` has nothing to drop, and the image has created some roles and databases.
 _HARMLESS_STATEMENT: Final = re.compile(r"CREATE ROLE |DROP |ALTER TABLE .* DROP (CONSTRAINT|DEFAULT)")
-_HARMLESS_MESSAGE: Final = re.compile(r'(role|database) ".*" already exists|current user cannot be dropped')
+# Only at the start, after an optional SQLSTATE: other errors quote the user's data.
+_HARMLESS_MESSAGE: Final = re.compile(
+    r'(?:\w{5}: )?(?:(role|database) ".*" already exists|current user cannot be dropped)'
+)
 
 
 @dataclass(slots=True)
@@ -30,7 +35,7 @@ class _SqlError:
     statement: str = ""
 
     def is_harmless(self) -> bool:
-        return bool(_HARMLESS_STATEMENT.match(self.statement) or _HARMLESS_MESSAGE.search(self.message))
+        return bool(_HARMLESS_STATEMENT.match(self.statement) or _HARMLESS_MESSAGE.match(self.message))
 
 
 def first_error(client_lines: Iterable[str], postgres_log: Iterable[str] = ()) -> str | None:
@@ -41,7 +46,7 @@ def first_error(client_lines: Iterable[str], postgres_log: Iterable[str] = ()) -
     postgres_lines = []
     for line in client_lines:
         if found := _CLIENT_ERROR.search(line):
-            return f"with: {found[0][:300]}"
+            return f"with: {without_middle(found[0])}"
         if _POSTGRES_CLIENT_LINE.match(line):
             postgres_lines.append(line)
     # Those without a statement come from background workers.
@@ -51,7 +56,7 @@ def first_error(client_lines: Iterable[str], postgres_log: Iterable[str] = ()) -
     for error in (*logged, *printed):
         if not error.is_harmless():
             place = f"at `{error.statement[:80]}`" if error.statement else "with"
-            return f"{place}: {error.message[:200]}"
+            return f"{place}: {without_middle(error.message, 200)}"
     return None
 
 

@@ -19,6 +19,7 @@ from typing import Final
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, Target
 from manor.backup.volume_mount import mount_privately
+from manor.config.program_errors import first_errors
 from manor.kernel import cgroups
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
@@ -128,7 +129,7 @@ def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -
         except subprocess.TimeoutExpired:
             break
     remove_tree(copy)
-    cause = errors.decode(errors="replace").partition("\n")[0] or "it changes too much for a short pause"
+    cause = first_errors(errors) or "it changes too much for a short pause"
     raise CannotCopy("method", f"cannot make a consistent copy of the database: {cause}")
 
 

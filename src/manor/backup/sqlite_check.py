@@ -22,7 +22,8 @@ def _check() -> int:
             [result] = database.execute(f"pragma {pragma}(1)").fetchone()
         except sqlite3.DatabaseError as error:
             is_corrupt = error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
-            if not is_corrupt or "syntax error" in str(error):  # SQLite calls the schema of a later version corrupt
+            is_newer_schema = str(error).endswith(": syntax error")  # SQLite calls that corrupt too
+            if not is_corrupt or is_newer_schema:
                 continue
             result = str(error)
         print(result)

@@ -57,6 +57,9 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
     pin = read_pins(target.schedule).get(key)
     if pin is not None:
         require_current(target.path, pin.oldest_copy)
+    if not target.path.exists():
+        remedy = "start a service that mounts it, or see `manor volumes`"
+        raise BackupFailed("other", f"the volume has no directory on its node; {remedy}")
     top = target.path.stat()
     place = target.path.resolve()
     is_repository_damaged = damage.prepare_backup(node, key)

@@ -6,7 +6,8 @@ import subprocess
 from collections.abc import Collection
 from pathlib import Path
 
-from manor.config.errors import ManorError, shortened
+from manor.config.errors import ManorError
+from manor.config.program_errors import last_errors, without_middle
 
 
 class StorageError(ManorError):
@@ -22,6 +23,6 @@ def run(*words: str | Path, stdin: str = "", within_s: float | None = 120.0, tol
     except subprocess.TimeoutExpired:
         raise StorageError(f"{words[0]} has not finished in {within_s:.0f} s") from None
     if done.returncode != 0 and done.returncode not in tolerated:
-        lines = (done.stderr or done.stdout).strip().splitlines() or [f"{words[0]}: exit status {done.returncode}"]
-        raise StorageError(shortened("; ".join(line.strip() for line in lines[-2:]), 250))
+        cause = without_middle(last_errors(done.stderr or done.stdout, 2), 250)
+        raise StorageError(cause or f"{words[0]}: exit status {done.returncode}")
     return done.stdout

@@ -32,7 +32,7 @@ from manor.config.errors import ConfigError, Position, Problem
 from manor.config.loader import load
 from manor.lithos.formats.container import SUPPLEMENTARY_GROUPS_MAX
 from manor.lithos.process_config import ContainerConfig
-from manor.lithos.validation.results import Finding
+from manor.lithos.validation.results import AnonymousVolume, Finding
 from manor.verwalter.scheduler.roles.declaration import Role
 
 RELEASE_FILE: Final = "release.yaml"
@@ -144,9 +144,11 @@ def role_position(project: Project, path: tuple[str | int, ...]) -> Position:
 def explain_finding(project: Project, process: str, finding: Finding) -> str:
     """Restate what lithos says about a generated config, at the Compose key that it comes from."""
     name = process if process in project.spec.services else process.removesuffix("-before-deploy")
-    text, native_remedy, _ = finding.text.partition("; to keep it, add `volumes:")
-    if native_remedy:
-        text += f"; to keep it, add `{name}-data:{finding.path[-1]}` to `volumes`, and declare that volume"
+    text = finding.text
+    if isinstance(finding, AnonymousVolume):
+        mount_point = str(finding.path[-1])
+        remedy = f"add `{name}-data:{mount_point}` to `volumes`, and declare that volume"
+        text = f"{finding.cause(mount_point)}; to keep it, {remedy}"
     return f"{project.at('services', name, *_source_key(finding.path))}: {name}: {text}"
 
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from manor.config.program_errors import last_errors, without_middle
 from manor.config.programs import require_programs
 from manor.http.ssh import PRINT_MARKER, SKIP_GREETING, for_any_shell, is_openssh, session_command
 
@@ -100,5 +101,5 @@ def run(words: Sequence[str], *, on_percent: Callable[[int], None], pass_fds: Se
             process.terminate()
             raise
     if status != 0:
-        lines = [line for line in said.splitlines() if line.strip()] or [f"rsync: exit status {status}"]
-        raise RsyncFailed("; ".join(lines)[-ERROR_CHARACTERS_MAX:])
+        cause = without_middle(last_errors(said, 4), ERROR_CHARACTERS_MAX)
+        raise RsyncFailed(cause or f"rsync: exit status {status}")

@@ -11,13 +11,14 @@ import threading
 import time
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import IO, Final
+from typing import IO, Any, Final
 
+from manor.config.program_errors import last_errors
 from manor.config.programs import require_programs
 
 SSH_ENDS_WITHIN_S: Final = 2.0
 IDLE_S_MAX: Final = 2.0  # a node may have lost power unnoticed
-_MESSAGE_HELD_S: Final = 1.0  # a failing ssh exits right after its message
+_MESSAGE_HELD_S: Final = 3.0  # by then, an ssh that does not wait for the user has failed or connected
 _CAUSE_LINES: Final = 2  # a banner or a long warning may precede them
 _HARMLESS: Final = b"already exists, disabling multiplexing"  # two commands have logged in at the same moment
 
@@ -25,11 +26,23 @@ _idle: list[_Tunnel] = []
 _idle_lock = threading.Lock()
 
 
+class _Socket(socket.socket):
+    """Notes when a response has been read through `makefile`, as http.client does."""
+
+    has_received = False
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        count = super().recv_into(buffer, nbytes, flags)
+        self.has_received |= count > 0
+        return count
+
+
 class _Tunnel:
     def __init__(self, command: tuple[str, ...], prefix: str) -> None:
         require_programs(command[0])
         self.command, self.used_at = command, time.monotonic()
-        self.socket, theirs = socket.socketpair()
+        ours, theirs = socket.socketpair()
+        self.socket = _Socket(fileno=ours.detach())
         with theirs:
             self._ssh = subprocess.Popen(command, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=subprocess.PIPE)
         self._last_output = b""
@@ -37,12 +50,14 @@ class _Tunnel:
         self._relay.start()
 
     def _relay_messages(self, pipe: IO[bytes], prefix: str) -> None:
-        """Keep ssh's last words for `failure`. Print what it says while it goes on, since it may wait for the user."""
+        """Keep ssh's last words for `failure`. Print them only if it does not connect: it may wait for the user."""
         with pipe:
             while output := os.read(pipe.fileno(), 65536):
                 try:
                     self._ssh.wait(_MESSAGE_HELD_S)
                 except subprocess.TimeoutExpired:
+                    if self.socket.has_received:
+                        continue
                     for line in output.splitlines():
                         if not line.endswith(_HARMLESS):
                             _print_once(os.fsencode(prefix) + line + b"\n")
@@ -54,8 +69,7 @@ class _Tunnel:
         """After `close`: why ssh has failed, or nothing if it has not."""
         if self._ssh.returncode <= 0:
             return ""
-        lines = self._last_output.decode(errors="replace").strip().splitlines()
-        return "; ".join(lines[-_CAUSE_LINES:])
+        return last_errors(self._last_output, _CAUSE_LINES)
 
     def is_usable(self) -> bool:
         """Whether it was used recently, and neither side has closed it or sent anything since."""

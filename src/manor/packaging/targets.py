@@ -89,7 +89,7 @@ def compile_init(architecture: str, output: Path) -> None:
     unfinished = output.with_name(f".{output.name}.{os.getpid()}")
     flags = ["-static", "-Os", "-s", "-o", str(unfinished), str(PACKAGE / "container/init.c")]
     done = subprocess.run([*compiler, *flags], capture_output=True, text=True, env=os.environ | {"LC_ALL": "C"})
-    if "No such file" in done.stderr:
+    if done.returncode != 0 and "ziglang" not in compiler and not has_compiler(architecture):
         raise BuildFailed(f"manor needs the C library's development files for {architecture}; {remedy}")
     if done.returncode != 0:
         raise BuildFailed(f"cannot compile manor-init for {architecture}:\n{done.stderr.strip()}")

@@ -223,4 +223,4 @@ def _run(command: list[str]) -> None:
         raise RemoteFailed(f"{failed}: apt-get timed out after {FETCH_TIMEOUT_S:.0f} s") from error
     if done.returncode != 0:
         errors = [line for line in (done.stderr + done.stdout).splitlines() if line.startswith("E:")] or ["no message"]
-        raise RemoteFailed(f"{failed}: {errors[-1]}")
+        raise RemoteFailed(f"{failed}: {errors[0]}")  # the last one only sums up

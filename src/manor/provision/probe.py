@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from manor.config.program_errors import last_errors
 from manor.provision.joining import in_parallel
 from manor.provision.remote import Remote, RemoteFailed
 
@@ -153,5 +154,5 @@ class _Session:
             if (line := raw.decode(errors="replace").strip()) == last:
                 return lines
             lines.append(line)
-        reason = self.process.stderr.read().decode(errors="replace").strip().rpartition("\n")[2]
+        reason = last_errors(self.process.stderr.read())
         raise RemoteFailed(f"{self.login}: cannot try its addresses: {reason or 'the connection ended'}")

@@ -18,6 +18,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from manor.config.errors import visible
+from manor.config.program_errors import last_errors
 from manor.delivery.progress import Display
 from manor.http.client import ClientError
 from manor.lithos.self_test.protocol import Check, Describe, Finding, Outcome, Probe, Request, Result, Start, View
@@ -140,7 +141,7 @@ class _Connection:
         with self._errors, self._responses:
             status = self._process.wait()
             self._errors.seek(0)
-            last_line = self._errors.read().decode(errors="replace").strip().rpartition("\n")[2]
+            last_line = last_errors(self._errors.read())
         return status, last_line or f"exit status {status}"
 
 

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from manor.config.errors import ManorError, shortened
+from manor.config.errors import ManorError
+from manor.config.program_errors import last_errors
 from manor.config.programs import require_programs
 from manor.http.ssh import (
     MARKER,
@@ -62,8 +63,8 @@ class Remote:
         Unless they request a terminal, standard output has only the command's own output.
         """
         has_terminal = any(re.fullmatch(r"-q?t+q?", option) for option in options)
-        if has_terminal and is_openssh(self.ssh):
-            options = ("-oLogLevel=ERROR", *options)  # or it ends with "Connection to HOST closed."
+        if is_openssh(self.ssh):  # no banner, warning or "Connection to HOST closed." among the command's own errors
+            options = ("-oLogLevel=ERROR", *(options or ("-T",)))
         if self.login == THIS_MACHINE or has_terminal:
             return self._shell(as_root(words), options)
         return [*SKIP_GREETING, *self._shell(PRINT_MARKER + as_root(words), options)]
@@ -97,8 +98,7 @@ class Remote:
     def _describe(self, done: subprocess.CompletedProcess[bytes]) -> str:
         is_cut_off = MARKER in done.stdout and not 0 < done.returncode < KILLED  # its last line may be part of a key
         output = done.stderr or (b"" if is_cut_off else strip_greeting(done.stdout))
-        lines = output.decode(errors="replace").strip().splitlines()
-        last = shortened(lines[-1].strip(), ERROR_CHARACTERS_MAX) if lines else "no message"
+        last = last_errors(output) or "no message"
         return f"{self.login}: {last} (exit status {done.returncode})"
 
     def connect(self, *, prompt: bool) -> str | None:

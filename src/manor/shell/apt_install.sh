@@ -6,7 +6,9 @@ cd /var/cache/manor-setup
 for file in ./*.deb; do [ ! -e "$file" ] || set -- "$@" "$file"; done
 apt-get install -y -q --no-install-recommends --allow-downgrades -o DPkg::Lock::Timeout=600 \
     -o Dpkg::Options::=--force-confold -o Dpkg::Options::=--force-confmiss "$@" >install.log 2>&1 || {
-    echo "$(tail -n 1 install.log); see $PWD/install.log" >&2
+    # apt's last line only sums up. dpkg gives its reason on the line after its error.
+    cause=$(sed -n '/^dpkg: error processing/ { N; s/\n//p; q; }; /^\(E\|Error\|dpkg: error\): / { p; q; }' install.log)
+    echo "${cause:-$(tail -n 1 install.log)}; see $PWD/install.log" >&2
     exit 1
 }
 cd / && rm -rf /var/cache/manor-setup

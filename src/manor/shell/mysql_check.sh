@@ -11,4 +11,4 @@ where table_type in ('BASE TABLE', 'SYSTEM VERSIONED') and coalesce(engine, 'Inn
 SQL
 )
 results=$(printf '%s\n' "$statements" | sql --default-character-set=utf8mb4 -NB)
-! printf '%s\n' "$results" | grep -i '[[:blank:]]check[[:blank:]]error[[:blank:]]'
+! printf '%s\n' "$results" | grep -i "$(printf '\tcheck\terror\t')" # a tab in a name is escaped

@@ -17,7 +17,7 @@ if [ "$manor" != installed ]; then
         done
 fi
 case "$manor" in "" | not-installed | config-files)  # setup repairs its own interrupted installation
-    apt-get --simulate check 2>&1 | sed -n 's/^E: /apt_error=/p' | head -n 1
+    apt-get --simulate check 2>&1 | sed -nE 's/^(E|Error): /apt_error=/p' | head -n 1
     dpkg-query -W -f '${db:Status-Status} ${Package}\n' | sed -nE 's/^(half-[a-z]*|unpacked) /unconfigured=/p'
 esac
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.ceph.programs import StorageError
-from manor.config.errors import shortened
+from manor.config.program_errors import without_middle
 from manor.volumes.damage import Damage
 
 # The bits of the exit status in e2fsck(8). Lower ones mean that it has repaired something.
@@ -30,7 +30,7 @@ def check_file_system(device: Path, *, force: bool = False) -> None:
     check = _run("e2fsck", "-pf" if force else "-p", device)
     if 0 <= check.returncode < _UNCORRECTED:
         return
-    output = shortened(" ".join((check.stderr + check.stdout).split()), 200)
+    output = without_middle(" ".join((check.stderr + check.stdout).split()), 200)
     is_damaged = check.returncode > 0 and _shows_damage(check.returncode, device)
     read_uncached(device)  # to e2fsck, a device that Ceph has fenced looks damaged too
     if is_damaged:

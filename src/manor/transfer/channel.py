@@ -20,6 +20,7 @@ from typing import Final, Literal
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.config.program_errors import first_errors
 from manor.http.client import ClientError
 from manor.trust.keys import ClusterKeys
 
@@ -71,7 +72,7 @@ class _Program:
         if is_at_end:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 status = self._child.wait(_IDLE_S)
-                return _Chunk(status=status, error=os.pread(self._errors, 500, 0).decode(errors="replace").strip())
+                return _Chunk(status=status, error=first_errors(os.pread(self._errors, _CHUNK_BYTES, 0), 3))
         return _Chunk(data=data, is_full=len(self._backlog) > 2 * _CHUNK_BYTES)
 
     def _has_left_nothing(self) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import IO, Final
 
 from manor.config.errors import ManorError
+from manor.config.program_errors import last_errors
 
 Watch = Callable[[], None]  # is called while a command is silent, and ends it by raising ManorError
 
@@ -73,4 +74,4 @@ def write_locally(chunks: Iterable[bytes], output: IO[bytes]) -> None:
 
 
 def last_lines(errors: bytes) -> str:
-    return "; ".join(errors.decode(errors="replace").strip().splitlines()[-2:]) or "no message"
+    return last_errors(errors, 2) or "no message"

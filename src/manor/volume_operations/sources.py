@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.config.program_errors import first_errors
 from manor.shell import shell_script
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.archives import check_archive
@@ -73,7 +74,7 @@ def _pipe(transfer: VolumeAccess, key: str, node: str, pack: Sequence[str], show
             except ManorError as error:
                 failure = error
         errors.seek(0)
-        cause = errors.readline().decode(errors="replace").strip()
+        cause = first_errors(errors.read())
     if packer.returncode != 0 and (cause or failure is None):
         raise ManorError(f"cannot copy {shown}: {cause or f'exit status {packer.returncode}'}; {_REMEDY}")
     if failure is not None:

@@ -15,6 +15,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.config.program_errors import last_errors
 from manor.shell import shell_script
 from manor.volumes.dump_check import DumpCheck, IncompleteDump
 
@@ -109,6 +110,5 @@ def _read_output(
 
 def _last_words(errors: bytearray) -> str:
     """Return the last lines of standard error, as the continuation of a message."""
-    lines = errors.decode(errors="replace").strip().splitlines()[-2:]
-    text = "; ".join(line.strip()[:200] for line in lines)
+    text = last_errors(bytes(errors), 2)
     return f": {text}" if text else ""

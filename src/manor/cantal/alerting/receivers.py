@@ -24,6 +24,7 @@ from manor.cantal.integrations.integration import post
 from manor.cantal.prometheus_json import rfc3339
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.promql.operators import format_labels
+from manor.config.program_errors import last_errors
 
 HTTP_TIMEOUT_S: Final = 10.0
 APPRISE_TIMEOUT_S: Final = 60.0
@@ -184,4 +185,4 @@ async def _send_by_apprise(receiver: Receiver, notification: Notification) -> No
             child.kill()
             await child.wait()
     if child.returncode:
-        raise DeliveryFailed(errors.decode(errors="replace").strip().rpartition("\n")[2][:300] or "Apprise failed")
+        raise DeliveryFailed(last_errors(errors) or "Apprise failed")

@@ -30,6 +30,7 @@ from manor.compose.mounts import (
 )
 from manor.compose.service import KeyPath, Service
 from manor.config.errors import ManorError
+from manor.config.program_errors import first_errors
 from manor.container.launch import open_source
 from manor.container.plan import Mount
 from manor.kernel import rooted_paths
@@ -256,7 +257,7 @@ def _seed_volumes(image: Path, seeds: list[tuple[Path, str | None]]) -> None:
                 ["cp", "-a", source, temporary / "new"], capture_output=True, text=True, check=False
             )
             if result.returncode != 0:
-                raise ManorError(f"cannot create the volume {place}: {result.stderr.partition(chr(10))[0]}")
+                raise ManorError(f"cannot create the volume {place}: {first_errors(result.stderr)}")
             for generated in (Path(file) for file in GENERATED_FILES if os.path.dirname(file) == target):
                 (temporary / "new" / generated.name).unlink(missing_ok=True)
             os.rename(temporary / "new", place)

@@ -7,6 +7,7 @@ import socket
 import subprocess
 from typing import Final
 
+from manor.config.program_errors import first_errors
 from manor.kernel import netlink
 
 NFT_WITHIN_S: Final = 30.0
@@ -26,7 +27,7 @@ def run(commands: str, *, with_elements: bool = False) -> str:
     except subprocess.TimeoutExpired:
         raise OSError(errno.ETIMEDOUT, "nft timed out") from None
     if done.returncode != 0:
-        raise OSError(errno.EINVAL, f"nft: {(done.stderr.strip() or 'failed').splitlines()[0]}")
+        raise OSError(errno.EINVAL, f"nft: {first_errors(done.stderr) or 'failed'}")
     return done.stdout
 
 

@@ -44,6 +44,14 @@ class Finding:
     warning: bool = False
 
 
+class AnonymousVolume(Finding):
+    """The warning about a volume without a name. A Compose project needs another remedy than the one in `text`."""
+
+    @staticmethod
+    def cause(mount_point: str) -> str:
+        return f"volume `{mount_point}` is anonymous: its data is lost when the instance is replaced or moved"
+
+
 def container(path: OptionPath | str, text: str, *, warning: bool = False) -> Finding:
     return Finding(SourceFile.CONTAINER, (path,) if isinstance(path, str) else path, text, warning)
 

@@ -23,7 +23,15 @@ from manor.lithos.formats.container import (
 )
 from manor.lithos.formats.field_types import InstanceName, is_below, normal
 from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.validation.results import Finding, HostPath, Identity, PlannedVolume, container
+from manor.lithos.validation.results import (
+    AnonymousVolume,
+    Finding,
+    HostPath,
+    Identity,
+    PlannedVolume,
+    SourceFile,
+    container,
+)
 
 
 def planned_volumes(
@@ -55,9 +63,9 @@ def planned_volumes(
                 continue
             host = HostPath(base=limits.volumes_dir, beneath=volume.name or anonymous_path(name, key))
             if volume.name is None:
-                text = f"volume `{key}` is anonymous: its data is lost when the instance is replaced or moved"
                 line = f"volumes: {{ {key}: !Volume {{ name: data }} }}"
-                findings.append(container(("volumes", key), f"{text}; to keep it, add `{line}`", warning=True))
+                text = f"{AnonymousVolume.cause(key)}; to keep it, add `{line}`"
+                findings.append(AnonymousVolume(SourceFile.CONTAINER, ("volumes", key), text, warning=True))
         owner, owner_findings = _owner(key, volume, who)
         findings += owner_findings
         planned.append(PlannedVolume(mount_point=normal(key), volume=volume, host=host, owner=owner))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Callable
@@ -125,7 +126,9 @@ def _container() -> None:
         ids = maps_for(ALL_IDS, ALL_IDS).texts
         started = launch(plan, (None, None, None), LaunchOptions(ids=ids, adopts=False))
     except LaunchFailed as error:
-        advice = "" if "proc" not in str(error) else "; if this is a container itself, it must show all of /proc"
+        advice = ""
+        if re.search(r"\bproc\b", str(error)):  # bwrap has one exit status for every failure
+            advice = "; if this is a container itself, it must show all of /proc"
         raise PreparationError(f"{error}{advice}") from None
     os.waitpid(started.pid, 0)
 

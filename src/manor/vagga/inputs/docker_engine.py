@@ -17,6 +17,7 @@ from typing import IO, Any, Final
 
 import msgspec
 
+from manor.config.program_errors import without_middle
 from manor.vagga.errors import PreparationError, StepFailed, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import dig_holes
@@ -190,4 +191,4 @@ def _docker(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def _last_line(text: str) -> str:
-    return (text.strip().splitlines() or ["no output"])[-1][:1000]
+    return without_middle((text.strip().splitlines() or ["no output"])[-1], 1000)

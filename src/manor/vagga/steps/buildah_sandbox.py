@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from manor.config.program_errors import without_middle
 from manor.container.launch import BWRAP
 from manor.vagga.errors import StepFailed
 from manor.vagga.image_store.buildah_history import step_ids
@@ -57,7 +58,7 @@ def run_sandboxed(
         )
     except StepFailed as error:
         causes = re.findall(r"(?m)^Error: (.*)", error.output) or error.output.splitlines() or ["no output"]
-        raise StepFailed(f"buildah failed: {causes[-1][:1000]}") from None
+        raise StepFailed(f"buildah failed: {without_middle(causes[-1], 1000)}") from None
     return steps
 
 

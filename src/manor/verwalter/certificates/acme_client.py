@@ -18,6 +18,7 @@ from josepy.jwk import JWK
 
 from manor import VERSION
 from manor.config.errors import ManorError
+from manor.config.program_errors import last_errors
 from manor.verwalter.certificates.pem import generate_key, parse_certificate
 from manor.verwalter.certificates.policy import MINUTE, uses_dns
 from manor.verwalter.certificates.state import Account, Certificate, Outcome, Step
@@ -175,7 +176,7 @@ class AcmeSession:
             except (OSError, subprocess.TimeoutExpired) as error:
                 raise DnsHookFailed(f"DNS hook {command[0]}: {getattr(error, 'strerror', 'timed out')}") from error
             if done.returncode != 0:
-                last_line = done.stderr.strip().rpartition("\n")[2]
+                last_line = last_errors(done.stderr)
                 raise DnsHookFailed(f"DNS hook {command[0]}: exit status {done.returncode}: {last_line}")
 
         call_hook("add")

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.config.program_errors import first_errors
 from manor.delivery.batches import IN_FLIGHT, BatchQueue
 from manor.delivery.errors import BadUsage, Busy, DeliveryError, DiskFailed, ImageMalformed, NameTaken, NotBegun
 from manor.delivery.retry import RESTART_WITHIN_S
@@ -151,7 +152,7 @@ class Fetcher:
         finally:
             if rsync.returncode is None:
                 rsync.kill()
-        if b"max connections" in stderr:
+        if rsync.returncode != 0 and b"\n@ERROR: max connections" in b"\n" + stderr:
             raise Busy(f"{address} is at its limit of transfers")
         if rsync.returncode != 0:
-            raise DeliveryError(stderr.decode(errors="replace").strip().rpartition("\n")[2] or "rsync failed")
+            raise DeliveryError(first_errors(stderr, 2) or "rsync failed")

@@ -163,7 +163,7 @@ def load(sources: Sources) -> Run:
             raise SchedulerFailed(f"scheduler raised {error}", str(log)) from error
         if not ok:
             text = str(returned[0]) if returned else "an error without a text"
-            if "not enough memory" in text:
+            if text.partition("\n")[0] == "not enough memory":  # a script's own error starts with its position
                 raise MemoryError
             raise SchedulerFailed(f"scheduler raised {sources.directory}/{text}", str(log))
         schedule, said, answers = (*returned, None, None, None)[:3]

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from manor.config.errors import ManorError
+from manor.config.program_errors import first_errors
 from manor.kernel.file_systems import exchange, sync_file_system
 from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
 from manor.kernel.mounts import read_mounts
@@ -335,6 +336,4 @@ def _run(
 ) -> None:
     done = subprocess.run(words, stdin=stdin, stdout=stdout, stderr=subprocess.PIPE, text=True, errors="replace")
     if done.returncode != 0 and done.returncode not in tolerated:
-        raise ManorError(
-            "; ".join(done.stderr.strip().splitlines()[:3]) or f"{words[0]}: exit status {done.returncode}"
-        )
+        raise ManorError(first_errors(done.stderr, 3) or f"{words[0]}: exit status {done.returncode}")
