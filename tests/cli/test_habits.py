@@ -67,3 +67,8 @@ def test_advice_is_the_last_line(words, advice, capsys):
     with pytest.raises(SystemExit, match="2"):
         cli.main(words.split())
     assert advice in capsys.readouterr().err.splitlines()[-1]
+
+
+def test_a_guess_at_the_web_ui_names_its_command(capsys):
+    assert cli.main(["dashboard"]) == 2
+    assert "`manor pages`" in capsys.readouterr().err

@@ -27,6 +27,7 @@ COMMANDS: Final[Mapping[str, str]] = {
     "stats": "the web UI shows CPU and memory for each service; open it with `manor pages`",
     "unpause": _NO_PAUSE,
     "watch": "mount the source as a volume in compose.override.yaml, and run `manor up`",
+    **dict.fromkeys(("dashboard", "open", "ui", "web"), "`manor pages` prints a link to the web UI"),
 }
 
 # After `docker compose up -d`, these change the local containers. In manor they change the cluster's.

@@ -60,7 +60,7 @@ def _list(context: Context) -> None:
     rows = [
         (
             node.name,
-            f"{node.state} leads" if node.leader else node.state,
+            f"{node.state} (leader)" if node.leader else node.state,
             node.mode or "-",
             node.address or "-",
             "-" if node.instances is None else str(node.instances),

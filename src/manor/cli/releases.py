@@ -28,7 +28,7 @@ def _time(moment_ms: int) -> str:
 
 
 def _row(release: ReleaseInfo) -> tuple[str, ...]:
-    result = f"{release.result}: {release.reason}" if release.reason else release.result
+    result = f"{release.result} ({release.reason})" if release.reason else release.result
     if release.result == "replaced" and not release.kept:
         result += ", no longer kept"
     changes = [str(change) for change in release.changes or ()]
