@@ -10,10 +10,11 @@ SERVICES = "services: {web: {image: 'web:1', deploy: {replicas: 4}, x-manor: {be
 
 
 def test_canaries_follow_the_migrations_and_the_watch_stays_out_of_the_role(tmp_path):
-    options = "{watch: off, watch-for: 2m, steps: [{share: 25%, hold: 30s}, {share: 50%, hold: manual}]}"
+    options = "{watch: off, watch-for: 2m, max-wait: 1m, steps: [{share: 25%, hold: 30s}, {share: 50%, hold: manual}]}"
     compiled = Compiled(tmp_path, f"{SERVICES}x-manor: {{update: {options}}}")
     release = check_metadata(compiled.files["release.yaml"].encode(), "release.yaml")
     assert release["update_watch"] == {"action": "off", "seconds": 120}
+    assert release["pause_max_wait"] == 60
     steps = [{"run": "web-before-deploy"}, {"share": "25%", "hold": "30s"}, {"share": "50%", "hold": "manual"}]
     assert release["role"]["update"] == {"steps": steps, "up-timeout": 120}
     assert "update_watch" not in Compiled(tmp_path, SERVICES).native.release, "an upgrade makes no new release"
@@ -27,6 +28,7 @@ def test_canaries_follow_the_migrations_and_the_watch_stays_out_of_the_role(tmp_
         ("{update: {wacth: off}}", "unknown key `wacth`.*watch"),
         ("{update: {watch: [never]}}", "invalid `watch`"),
         ("{update: {watch-for: 2h}}", "from `10s` to `1h`"),
+        ("{update: {max-wait: 1h}}", "from `0s` to `5m`"),
         ("{update: {steps: [10%]}}", "not a list of steps"),
         ("{update: {steps: [{hold: 1m}]}}", "percentage above 0%"),
         ("{update: {steps: [{share: 50%}, {share: 10%}]}}", "percentage above 50%"),

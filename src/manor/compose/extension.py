@@ -62,6 +62,7 @@ class UpdateOptions(_Keys, frozen=True, kw_only=True):
     steps: list[CanaryStep] = []
     watch: Annotated[WatchAction | Literal[True, False], "What happens if a new release is clearly worse."] = "auto"
     watch_for: Annotated[Duration, "How long after the update the release is watched."] = 300
+    max_wait: Annotated[Duration, "How long a connection waits for a service that is paused."] = 30
 
 
 class ProjectExtension(_Keys, frozen=True, kw_only=True):

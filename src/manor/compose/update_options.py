@@ -1,7 +1,8 @@
-"""Translate the top-level `x-manor.update`: canary steps, and the watch on a new release."""
+"""Translate the top-level `x-manor.update`: canary steps, the watch on a new release, and the wait in a pause."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, Final, get_args
 
@@ -9,6 +10,7 @@ from manor.compose.extension import CanaryStep, ProjectExtension, UpdateOptions,
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.readers import suggest
 from manor.config.units import parse_duration
+from manor.lithos.process_config import MAX_WAIT_S_MAX
 from manor.verwalter.scheduler.roles.declaration import parse_share
 from manor.verwalter.scheduler.versions import WATCH_S_MAX, WATCH_S_MIN, WatchAction
 
@@ -25,6 +27,8 @@ def add_update_options(release: Data, project: Project, diagnostics: Diagnostics
     options = reader.mapping(extension.get("update"), _PATH, keys_of(UpdateOptions), "{ watch: alert }")
     if watch := reader.watch(options):
         release["update_watch"] = watch
+    if "max-wait" in options:
+        release["pause_max_wait"] = reader.max_wait(options["max-wait"])
     if steps := reader.steps(options.get("steps", [])):
         role = release["role"]
         role["update"]["steps"] = [*role["update"].get("steps", ()), *steps]
@@ -62,6 +66,13 @@ class _Reader:
             if not WATCH_S_MIN <= watch["seconds"] <= WATCH_S_MAX:
                 self._error((*_PATH, "watch-for"), "invalid `watch-for`; write a duration from `10s` to `1h`")
         return watch
+
+    def max_wait(self, written: object) -> int:
+        seconds = _seconds(written)
+        if seconds is None or not 0 <= seconds <= MAX_WAIT_S_MAX:
+            self._error((*_PATH, "max-wait"), "invalid `max-wait`; write a duration from `0s` to `5m`")
+            return 0
+        return math.ceil(seconds)
 
     def steps(self, written: Any) -> list[Data]:
         if not isinstance(written, list) or not all(isinstance(step, dict) for step in written):

@@ -18,6 +18,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         repository: the remote's URL, without credentials.
         directory: the project's place in the repository; empty at its top.
         dirty: tracked files had uncommitted changes.
+        holds_connections: its manor makes connections wait during a pause, so this release gets that by default.
         root_commit: the first commit, which identifies a repository without a remote.
         env_files: the paths given with `--env-file`, relative to the project. None if not recorded.
         guarantees: a digest of the project's guarantees at that time, which are shown again when it changes.
@@ -32,6 +33,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     subject: str | None = None
     committed_at: int | None = None
     dirty: bool = False
+    holds_connections: bool = False
     root_commit: str | None = None
     env_files: list[str] | None = None
     guarantees: str | None = None

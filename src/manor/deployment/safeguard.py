@@ -84,7 +84,7 @@ class Safeguard:
     @cached_property
     def _origin(self) -> Origin:
         env_files = [] if self._env_files == [".env"] else self._env_files
-        return msgspec.structs.replace(read_origin(self._directory), env_files=env_files)
+        return msgspec.structs.replace(read_origin(self._directory), env_files=env_files, holds_connections=True)
 
     def check_roles(self, names: Iterable[str]) -> None:
         """Check native roles before the build. Only their images tell which volumes they use."""

@@ -131,6 +131,14 @@ class InternalError:
 
 
 @dataclass(frozen=True, slots=True)
+class Closed:
+    """A retiring container of a paused service is to get no new connections, and this long for its last requests."""
+
+    id: str
+    finish_within_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class Drained:
     """A retiring container gets no new connections, and has none that are worth waiting for."""
 
@@ -162,6 +170,7 @@ Event = (
     | HookDone
     | Notified
     | InternalError
+    | Closed
     | Drained
     | StopAll
     | Hold

@@ -210,6 +210,9 @@ class Supervisor:
                 return actions + (readiness.became_ready(slot, now) if slot.is_ready_unprobed else [])
             case e.Notified():
                 return readiness.notified(slot, event.notice, now)
+            case e.Closed() if slot.phase is Phase.DRAINING:
+                slot.record = changed(slot.record, closed_at=now, term_at=now + event.finish_within_s)
+                return [e.WriteRecord(slot.record)]
             case e.Drained() if slot.phase is Phase.DRAINING and (record := slot.record) and record.drain:
                 slot.record = changed(record, term_at=record.drain.since + record.pre_stop_delay, drain=None)
                 return [e.WriteRecord(slot.record)]

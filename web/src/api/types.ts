@@ -523,6 +523,7 @@ export type Origin = {
   subject?: string | null
   committed_at?: number | null
   dirty?: boolean
+  holds_connections?: boolean
   root_commit?: string | null
   env_files?: Array<string> | null
   guarantees?: string | null

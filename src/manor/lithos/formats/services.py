@@ -23,6 +23,7 @@ NODE_PORTS: Final = range(61_001, 65_536)  # above Linux's ephemeral ports and t
 SUBNET_NUMBERS: Final = range(1_024)  # offsets into `overlay-addresses`, a /13
 SUBNET_PREFIX: Final = 23
 READY_MAX: Final = 1_000  # instances of one service on one node that count for load balancing
+MAX_WAIT_S_MAX: Final = 300
 HOST_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}"
 
 _OCTET: Final = "(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
@@ -77,6 +78,21 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return (*self.ready_addresses, *self.draining_addresses, *self.starting_addresses)
 
 
+class Pause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A planned gap between a service's instances, during which new TCP connections wait.
+
+    Attributes:
+        clients: the services that depend on it. It keeps serving while they drain.
+        has_stopped: the old instances have exited.
+        since: when it began, and then when they exited; in ms since 1970, by the leader's clock.
+    """
+
+    max_wait_s: Annotated[int, msgspec.Meta(ge=1, le=MAX_WAIT_S_MAX)]
+    clients: tuple[str, ...] = ()
+    has_stopped: bool = False
+    since: int = 0
+
+
 class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A daemon that is reachable by name.
 
@@ -101,6 +117,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     request_ports: tuple[int, ...] = ()
     never_ready: bool = False
     expected_ports: dict[str, ExpectedPorts] = {}
+    pause: Pause | None = None
 
     def __post_init__(self) -> None:
         for port in self.ports:

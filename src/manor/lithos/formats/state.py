@@ -97,6 +97,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     normal_exit_codes: tuple[int, ...] = ()
     term_at: float | None = None
     drain: Drain | None = None  # it may get its stop signal before `term_at`
+    closed_at: float | None = None  # since when it gets no new connections, because they wait for its successor
     term_sent_at: float | None = None
     kill_at: float | None = None
     kill_timeout: float = 5.0

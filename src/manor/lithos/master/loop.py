@@ -390,7 +390,7 @@ class Master:
     def _watch_drain(self, record: Record) -> None:
         async def watch() -> None:
             try:
-                if await self._network.wait_until_drained(partial(self._supervisor.record_of, record.id)):
+                if await self._network.wait_until_drained(partial(self._supervisor.record_of, record.id), self._feed):
                     self._feed(e.Drained(record.id))
             finally:
                 self._draining.discard(record.id)

@@ -34,6 +34,19 @@ def installed_version() -> str:
     return str(os.stat(name_server.__file__).st_ctime_ns)
 
 
+def start_detached(words: list[str], inherited: socket.socket) -> None:
+    """Start a process that outlives this one, and pass it a socket."""
+    subprocess.run(
+        ["setsid", "--fork", *words],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        cwd="/",
+        env={name: value for name, value in os.environ.items() if name.startswith(("PATH", "PYTHON"))},
+        pass_fds=[inherited.fileno()],
+    )
+
+
 def write_zone(files: Path, zone: dns.Zone) -> bool:
     """Return whether it has changed. `files`: the container's directory."""
     path, text = files / name_server.ZONE_FILE, msgspec.json.encode(zone, order="sorted")
@@ -136,15 +149,7 @@ class NameService:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as control, self._short_path() as address:
             control.bind(address)
             words = name_server.command(control, path, self._cgroup, installed_version())
-            subprocess.run(
-                ["setsid", "--fork", *words],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                cwd="/",
-                env={name: value for name, value in os.environ.items() if name.startswith(("PATH", "PYTHON"))},
-                pass_fds=[control.fileno()],
-            )
+            start_detached(words, control)
 
     @contextlib.contextmanager
     def _connect(self) -> Iterator[socket.socket]:

@@ -41,7 +41,9 @@ from manor.lithos.network.hosts_file import forward_hosts, prepare_hosts, update
 from manor.lithos.network.listeners import Listeners, expectations_of, find_listeners, has_own_ports
 from manor.lithos.network.name_service import NameService, installed_version, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
+from manor.lithos.network.pauses import Hold, divert_paused, track_pauses
 from manor.lithos.network.published_ports import plan_published_ports
+from manor.lithos.network.relay_service import RelayService
 from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
 from manor.lithos.network.ruleset import DIGEST_SET, TABLE, Ruleset, build_ruleset, update_commands
 from manor.lithos.network.shared_namespace import MemberIsStarting, open_shared_namespace
@@ -66,6 +68,8 @@ class _Applied(msgspec.Struct, frozen=True, kw_only=True):
     overlay: Overlay | None = None
     overlay_error: str = ""
     published: list[tuple[str, int]] = []
+    holds: dict[str, Hold] = {}  # by virtual IP
+    relay_port: int | None = None
 
 
 class Router:
@@ -79,6 +83,7 @@ class Router:
         self._temporary_file = places.self_test / "services.json"
         self._records = RecordStore(places.records)
         self._name_service = NameService(self._directory, config.cgroup_name)
+        self._relay = RelayService(self._directory, gateway_address(config), config.cgroup_name)
 
     @property
     def in_use(self) -> bool:
@@ -230,6 +235,7 @@ class Router:
             with contextlib.suppress(OSError):  # it was never added
                 netlink.delete_loopback_address(gateway_address(self._config))
             shutil.rmtree(self._directory, ignore_errors=True)
+            self._relay.stop()
 
     def _reconcile(self, old: _Applied, *, verify: bool) -> tuple[_Applied, Routes]:
         stamp, records = self.map_stamp(), self._live_records()
@@ -242,6 +248,7 @@ class Router:
             if has_changed := new != old:  # after a failure from here on, the kernel's state is unknown
                 self._applied_file.unlink(missing_ok=True)
             self._load(old.ruleset, new.ruleset, routes)
+            self._relay.retire_others(new.relay_port, new.holds)
             if verify:
                 links.restore_claims(self._config)
             if verify or new.overlay != old.overlay:
@@ -273,6 +280,7 @@ class Router:
         routes.expected = listeners.expected
         routes.with_own_ports = list(filter(has_own_ports, records))
         routes.expected_ports = expectations_of(services)
+        holds = self._hold_connections(services, records, old, routes)
         groups = {Access.of(record): record.link_group for record in records if record.link_group is not None}
         routes.host_ports = {group: self._sandbox(access.sandbox).allow_host_ports for access, group in groups.items()}
         ingress_ports = read_ingress_ports(Path(self._config.ingress_ports_file))
@@ -301,8 +309,23 @@ class Router:
             overlay=plan_overlay(self._config, services),
             overlay_error=old.overlay_error,
             published=sorted(routes.published),
+            holds=holds,
+            relay_port=routes.relay_port,
         )
         return new, routes
+
+    def _hold_connections(
+        self, services: ServiceMap, records: list[Record], old: _Applied, routes: Routes
+    ) -> dict[str, Hold]:
+        """Have a relay ready while a service is paused, and add it to the routes. Return all pauses of the map."""
+        now = process.boottime()
+        holds = track_pauses(self._config, services, old.holds, now)
+        active = {address: hold for address, hold in holds.items() if now < hold.ends_at}
+        if active:
+            routes.relay_port = self._relay.prepare(old.relay_port, old.holds | holds)
+        if routes.relay_port is not None:
+            divert_paused(self._config, services, records, active, routes)
+        return holds
 
     def _connect_nodes(self, old: _Applied, overlay: Overlay | None) -> str:
         """Apply the overlay network and return why that failed. Containers without `networks` do not need it."""

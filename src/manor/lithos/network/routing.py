@@ -64,6 +64,8 @@ class Routes:
         host_ports: link group -> the ports of the nodes that its sandbox opens.
         service_of: the service of each of `instances`.
         withdrawn: the ids of the stopping containers that no node with this map sends new connections to.
+        closed: the local containers that finish their last requests before a pause: id -> address.
+        diverted, never_held, pause_ends_at: virtual IPs, client addresses and the next deadline; see `pauses.py`.
         generation, confirmed_generation: of the map.
         cluster_map, ingress_ports, overlay_error: for `monitor.py`; without what a self-test has added.
     """
@@ -88,6 +90,11 @@ class Routes:
     host_ports: dict[int, tuple[int, ...]] = field(default_factory=dict)
     service_of: dict[str, Service] = field(default_factory=dict)
     withdrawn: set[str] = field(default_factory=set)
+    closed: dict[str, str | None] = field(default_factory=dict)
+    diverted: set[str] = field(default_factory=set)
+    never_held: set[str] = field(default_factory=set)
+    pause_ends_at: float | None = None
+    relay_port: int | None = None
     generation: int = 0
     confirmed_generation: int = 0
     cluster_map: ServiceMap | None = None
@@ -136,6 +143,7 @@ def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Re
     records = list(records)
     routes.generation, routes.confirmed_generation = services.generation, services.confirmed_generation
     routes.withdrawn = {record.id for record in records if record.state == "stopping"}
+    routes.closed = {record.id: record.address for record in records if record.closed_at is not None}
     _plan_pools(config, services, records, routes)
     serving: dict[str, list[Record]] = defaultdict(list)
     for record in filter(_is_serving, records):
@@ -233,8 +241,8 @@ def _within(subnet: ipaddress.IPv4Network, addresses: Iterable[str]) -> list[str
 
 
 def _is_serving(record: Record) -> bool:
-    """Whether it became ready, is healthy and has not been sent its stop signal."""
-    is_up = record.state in ("running", "stopping") and record.term_sent_at is None
+    """Whether it became ready, is healthy and has been neither closed nor sent its stop signal."""
+    is_up = record.state in ("running", "stopping") and record.term_sent_at is None and record.closed_at is None
     return is_up and record.ready_at is not None and record.stop_reason is None
 
 

@@ -9,6 +9,8 @@ IPs that each group may use. Containers cannot bypass that, since they cannot co
 
 Ports without a frontend go the same way through `pools` and `instances`, straight to an instance's address. `peers`
 lists the instances that each group may address directly. The tunnel accepts packets only from members.
+
+TCP connections to a `paused` virtual IP go to `relay.py`, after the same check of `allowed`.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from typing import Final
 import msgspec
 
 from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.network.relay import PRIORITY
 from manor.lithos.network.routing import Routes, gateway_address
 
 TABLE: Final = "ip manor"
@@ -159,6 +162,23 @@ table {table} {{
 }}
 """
 _FRONTEND: Final = "ip daddr . meta l4proto . th dport"
+_HELD: Final = (
+    "ip daddr @paused tcp flags & (syn | ack) == syn ip saddr != @never_held"
+    f" meta priority != {PRIORITY >> 16:x}:{PRIORITY & 0xFFFF:x}"
+)
+# What later releases have added, by one of its sets. It is not in the rules, so an upgrade keeps the table.
+_ADDITIONS: Final = {
+    DIGEST_SET: f"add set {TABLE} {DIGEST_SET} {{ type mark; }}",
+    "paused": f"""\
+add set {TABLE} paused {{ type ipv4_addr; }}
+add set {TABLE} never_held {{ type ipv4_addr; }}
+add set {TABLE} closed {{ type ipv4_addr; }}
+add map {TABLE} relay {{ type ipv4_addr : ipv4_addr . inet_service; }}
+insert rule {TABLE} translate {_HELD} dnat ip to ip daddr map @relay
+insert rule {TABLE} nat_output {_HELD} dnat ip to ip daddr map @relay
+insert rule {TABLE} untranslated {_HELD} drop
+insert rule {TABLE} from_tunnel ip daddr @closed goto refuse""",
+}
 
 
 class Ruleset(msgspec.Struct, frozen=True):
@@ -205,7 +225,7 @@ def build_ruleset(
         },
     }
     elements |= _overlay_elements(routes, allowed) | {"internal": dict.fromkeys(map(str, internal), "")}
-    elements |= _host_elements(routes)
+    elements |= _host_elements(routes) | _pause_elements(config, routes)
     elements["hairpin"] |= {f"{address} . {address}": "" for address in routes.overlay_addresses.values()}
     if routes.tunnel_port is not None:
         elements["node_ports"][f"udp . {routes.tunnel_port}"] = ""
@@ -256,6 +276,15 @@ def _host_elements(routes: Routes) -> dict[str, dict[str, str]]:
     }
 
 
+def _pause_elements(config: MasterConfig, routes: Routes) -> dict[str, dict[str, str]]:
+    return {
+        "paused": dict.fromkeys(routes.diverted, ""),
+        "relay": dict.fromkeys(routes.diverted, f"{gateway_address(config)} . {routes.relay_port}"),
+        "never_held": dict.fromkeys(routes.never_held, ""),
+        "closed": dict.fromkeys(filter(None, routes.closed.values()), ""),
+    }
+
+
 def _rules(config: MasterConfig, node_address: str | None, balancers: Iterable[int]) -> str:
     gateway = gateway_address(config)
     return _RULES.format(
@@ -288,8 +317,7 @@ def update_commands(old: Ruleset, new: Ruleset) -> str:
     commands = []
     if old.rules != new.rules:
         commands, old = [f"add table {TABLE}", f"delete table {TABLE}", new.rules], Ruleset()
-    if DIGEST_SET in new.elements.keys() - old.elements.keys():  # not in the rules, so an upgrade keeps the table
-        commands.append(f"add set {TABLE} {DIGEST_SET} {{ type mark; }}")
+    commands += [text for name, text in _ADDITIONS.items() if name in new.elements and name not in old.elements]
     for name, wanted in new.elements.items():
         present = old.elements.get(name, {})
         if removed := [key for key, _ in present.items() - wanted.items()]:

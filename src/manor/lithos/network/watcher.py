@@ -12,16 +12,19 @@ from typing import Final
 import msgspec
 
 from manor.kernel import inotify, process
+from manor.lithos.events import Closed
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.network_status import NetworkStatus
-from manor.lithos.formats.services import parse_service_port, standby_path
+from manor.lithos.formats.services import Service, parse_service_port, standby_path
 from manor.lithos.formats.state import Drain, InstanceStatus, Record
 from manor.lithos.log import log
 from manor.lithos.network import nftables
 from manor.lithos.network.draining import DrainProgress, open_connections
+from manor.lithos.network.last_requests import LastRequests
 from manor.lithos.network.listeners import is_listening, is_overdue
 from manor.lithos.network.monitor import NetworkMonitor
+from manor.lithos.network.pauses import has_draining_client
 from manor.lithos.network.port_tracker import PortTracker
 from manor.lithos.network.router import Router
 from manor.lithos.network.routing import Routes
@@ -29,6 +32,8 @@ from manor.lithos.network.routing import Routes
 POLL_INTERVAL_S: Final = 0.5  # after a failure, or without inotify
 INGRESS_POLL_S: Final = 2.0  # its directory comes and goes with it, so it cannot be watched
 DRAIN_POLL_S: Final = 0.1
+LAST_REQUESTS_POLL_S: Final = 0.02  # clients are waiting
+CLOSE_AHEAD_S: Final = 0.5  # before the drain's deadline would bring the stop signal
 LISTENER_POLL_S: Final = 0.1  # while an instance gets no traffic until it opens a port
 BATCH_S: Final = 0.02  # between two updates
 _REPORTED_PORTS_MAX: Final = 32  # of one instance; a node report has a limited size
@@ -81,17 +86,48 @@ class NetworkWatcher:
         ports = tuple(port for port, protocol in map(parse_service_port, service.ports) if protocol == "tcp")
         return Drain(since=now, ports=ports, request_ports=service.request_ports)
 
-    async def wait_until_drained(self, current_record: Callable[[], Record | None]) -> bool:
-        """Return False if the container gets its stop signal or exits first."""
-        progress = None
+    async def wait_until_drained(
+        self, current_record: Callable[[], Record | None], close: Callable[[Closed], None] = lambda _: None
+    ) -> bool:
+        """Return False if the container gets its stop signal or exits first.
+
+        A paused service has no other instance, so this one takes new connections during its drain. Only then is it
+        closed, and finishes those too. A long request or an idle connection thus makes no other client wait.
+        """
+        record = current_record()
+        if record is None or record.drain is None:
+            return False
+        progress = DrainProgress(record.drain, self._config.drain_delay)
+        last_requests = await asyncio.to_thread(LastRequests, record, record.drain)
         while (record := current_record()) and record.drain and record.term_sent_at is None:
-            progress = progress or DrainProgress(record.drain, self._config.drain_delay)
+            if record.closed_at is not None:
+                if record.id in self._routes.closed and await asyncio.to_thread(last_requests.finish, record.closed_at):
+                    return True
+                await asyncio.sleep(LAST_REQUESTS_POLL_S)
+                continue
+            has_drained = False
             if progress.is_withdrawn(record.id, self._routes, process.boottime()):
                 connections = await asyncio.to_thread(open_connections, record, record.drain)
-                if progress.has_ended(connections, process.boottime()):
+                has_drained = progress.has_ended(connections, process.boottime())
+            service = self._routes.service_of.get(record.name)
+            if service is None or service.pause is None:
+                if has_drained:
                     return True
+            elif self._is_time_to_close(record, record.drain, service, has_drained=has_drained):
+                grace_s = max(self._config.drain_delay, record.kill_timeout)
+                close(Closed(record.id, finish_within_s=min(grace_s, service.pause.max_wait_s / 2)))
+                await asyncio.sleep(LAST_REQUESTS_POLL_S)
+                continue
             await asyncio.sleep(DRAIN_POLL_S)
         return False
+
+    def _is_time_to_close(self, record: Record, drain: Drain, service: Service, *, has_drained: bool) -> bool:
+        now = process.boottime()
+        if now >= (record.term_at or 0.0) - CLOSE_AHEAD_S:
+            return True
+        if now < drain.since + record.pre_stop_delay:
+            return False
+        return has_drained and not has_draining_client(service, self._routes.cluster_map)
 
     def hold_back(self, status: InstanceStatus) -> InstanceStatus:
         """Report a ready instance as starting until it is reachable, and add its address on the overlay network."""
@@ -164,11 +200,13 @@ class NetworkWatcher:
             idle_s = INGRESS_POLL_S if self._routes.frontends else None
             if self._routes.held_back and self._error is None:
                 idle_s = LISTENER_POLL_S
-            elif poll or self._routes.overlay_addresses:
+            elif poll or self._routes.overlay_addresses or self._routes.pause_ends_at is not None:
                 idle_s = POLL_INTERVAL_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(idle_s):
                     await self._wake.wait()
+            if self._routes.pause_ends_at is not None and process.boottime() >= self._routes.pause_ends_at:
+                break
             if self._routes.frontends and self._router.ingress_stamp() != self._ingress_stamp:
                 break
             if self._error is not None or (self._routes.overlay_addresses and await self._has_unannounced_change()):

@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from manor.unavailable_page import UNAVAILABLE_PAGE
 from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.route_options import RouteOptions
 from manor.verwalter.ingress.routes import Route
@@ -34,11 +35,6 @@ _SHOW_PAGE: Final = (
     "types { } default_type text/html; charset utf-8; "
     "add_header Retry-After 60 always; add_header Cache-Control no-store always;"
 )
-_UNAVAILABLE_PAGE: Final = (
-    "<!doctype html><meta name=viewport content='width=device-width'><title>Temporarily unavailable</title>"
-    "<body style='font-family:sans-serif;text-align:center;margin-top:20vh'>"
-    "<h1>Temporarily unavailable</h1><p>Please try again in a moment.</p>"
-)
 
 
 def http_definitions(plan: IngressPlan) -> Iterator[str]:
@@ -50,7 +46,7 @@ def http_definitions(plan: IngressPlan) -> Iterator[str]:
 def location_files(plan: IngressPlan) -> dict[str, str]:
     """The password files and maintenance pages that the locations refer to, by name."""
     users = (route.options.basic_auth for route in plan.routes if route.options)
-    pages = (maintenance.page or _UNAVAILABLE_PAGE for maintenance in plan.maintenance.values())
+    pages = (maintenance.page or UNAVAILABLE_PAGE for maintenance in plan.maintenance.values())
     return {_file_name(text): text for text in (*map(_htpasswd, filter(None, users)), *pages)}
 
 
@@ -66,7 +62,7 @@ def domain_locations(plan: IngressPlan, routes: Sequence[Route], upstreams: Upst
         destination, log = _destination(route, options, upstreams), upstreams.log(route.service)
         maintenance = plan.maintenance.get(route.role)
         if maintenance and maintenance.covers(route.service.partition("/")[2]) and options.redirect is None:
-            page = _file_name(maintenance.page or _UNAVAILABLE_PAGE)
+            page = _file_name(maintenance.page or UNAVAILABLE_PAGE)
             blocks.append(f"location = /.manor-maintenance/{index} {{ internal; {log} {_SHOW_PAGE} alias {page}; }}")
             # Unlike `return`, `try_files` runs after the access checks.
             destination = f"{log} error_page 503 /.manor-maintenance/{index}; root none; try_files /none =503;"
@@ -89,7 +85,7 @@ def domain_locations(plan: IngressPlan, routes: Sequence[Route], upstreams: Upst
 
 def _unavailable(name: str, status: int, log: str) -> str:
     """For nginx's own errors only: 503 if no instance accepted the connection."""
-    page = f'types {{ }} default_type text/html; add_header Retry-After 5 always; return 503 "{_UNAVAILABLE_PAGE}";'
+    page = f'types {{ }} default_type text/html; add_header Retry-After 5 always; return 503 "{UNAVAILABLE_PAGE}";'
     return f'location {name} {{ {log} if ($upstream_connect_time ~ "[0-9]$") {{ return {status}; }} {page} }}'
 
 

@@ -26,6 +26,7 @@ from manor.verwalter.allowed_domains import read_allowed_domains
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
 from manor.verwalter.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.generations import number_map
+from manor.verwalter.scheduler.pauses import with_pause
 
 T = TypeVar("T")
 
@@ -132,6 +133,9 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
                 expected_ports=one.expected_ports,
                 never_ready=bool(one.networks) and _was_never_ready(backends, previous.get(name)),
             )
+    reports = {name: host.instances for name, host in hosts.items()}
+    for name, service in services.items():
+        services[name] = with_pause(service, previous.get(name), _allowed_pause(data, name), reports, document["now"])
     nodes = _nodes(document.get("nodes") or {}, parents, has_overlay=has_overlay)
     if has_overlay and len(nodes) > len(lithos.SUBNET_NUMBERS):
         errors["all roles"] = f"only {len(lithos.SUBNET_NUMBERS)} nodes get a subnet; forget the dead ones"
@@ -156,6 +160,15 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     compressed = [index for index, route in enumerate(extended) if (route.get("options") or {}).pop("compress", False)]
     extra = {"ingress": plain, "extended_ingress": extended, "compressed_ingress": compressed, "errors": errors}
     return {**msgspec.json.decode(msgspec.json.encode(result)), **{key: one for key, one in extra.items() if one}}
+
+
+def _allowed_pause(data: Mapping[str, Any], service: str) -> lithos.Pause | None:
+    role, _, daemon = service.partition("/")
+    settings = found_at(data, "roles", role, "allowed_pauses", daemon)
+    if settings is not None:
+        with contextlib.suppress(msgspec.ValidationError):  # a template variable of the same name
+            return msgspec.convert(settings, lithos.Pause)
+    return None
 
 
 def _nodes(

@@ -9,6 +9,10 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from manor.delivery.origin import ORIGIN, origin_of
+from manor.lithos.process_config import MAX_WAIT_S_MAX
+
+MAX_WAIT_S: Final = 30  # of a connection during a pause, by default
 WATCH_S_MIN: Final = 10
 WATCH_S_MAX: Final = 3_600
 WatchAction = Literal["auto", "rollback", "alert", "off"]
@@ -95,6 +99,16 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     update_watch: UpdateWatch | None = None  # None: the defaults for a Compose project, and otherwise no watch
     container_format: int = 1  # of its container configs
     setup_services: tuple[str, ...] | None = None  # of a release that `manor run` made: those that it starts
+    pause_max_wait: Annotated[int, msgspec.Meta(ge=0, le=MAX_WAIT_S_MAX)] | None = None  # in seconds
+    origin: Any = None  # unparsed; see `delivery/origin.py`
+
+    @property
+    def max_wait_s(self) -> int:
+        """Return how long a connection may wait during a pause: not at all if an older manor made the release."""
+        if self.pause_max_wait is not None:
+            return self.pause_max_wait
+        origin = origin_of({ORIGIN: self.origin})
+        return MAX_WAIT_S if origin is not None and origin.holds_connections else 0
 
     @property
     def images(self) -> list[str]:

@@ -157,6 +157,7 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
         "with": list(role.with_),
         "volumes": volumes.pinned_hosts(this),
         "services": _services(this),
+        "allowed_pauses": _allowed_pauses(this),
         "networks": list(role.networks),
         "upcoming_images": sorted(set(upcoming_images(this).values())),
     }
@@ -206,6 +207,24 @@ def _services(this: RoleRound) -> dict[str, dict[str, Any]]:
         for service in found.values():
             hide_from_old_leaders(service)
     return found
+
+
+def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:
+    """Return the settings of a pause for each daemon that is meant to run; see `scheduler/pauses.py`."""
+    state = role.state
+    slot = state.slot if state.update is None else state.update.growing
+    release = role.versions.usable.get(state.slots[slot].version)
+    if release is None or not release.max_wait_s:
+        return {}
+    daemons = role.role.daemons
+    return {
+        name: {
+            "max_wait_s": release.max_wait_s,
+            "clients": [f"{role.name}/{client}" for client in sorted(daemons) if name in daemons[client].after],
+        }
+        for name in sorted(state.slots[slot].daemons)
+        if role.wanted.get(name) or any(role.hosts.get(name, {}).values())
+    }
 
 
 def _update(this: RoleRound) -> dict[str, Any]:

@@ -1,0 +1,211 @@
+"""Connections wait during a pause, with real containers, nftables and relays on two nodes."""
+
+import contextlib
+import resource
+import select
+import signal
+import socket
+import time
+
+import pytest
+
+from manor.kernel import cgroups
+from manor.lithos.network.relay import WAITING_MAX
+from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.lithos.network.lan import CONFIGS, Container, Lan, load
+
+pytestmark = pytest.mark.system
+
+MEMBERS = {name: CONFIGS[name] | {"networks": ["net"]} for name in ("server", "idle", "gated")}
+REQUEST = b"POST / HTTP/1.1\r\n\r\n"
+
+
+class Shop:
+    """`db` runs on one node, and has a client on each. The test can serve port 81 in its containers."""
+
+    def __init__(self, lan, max_wait_s=120, listen=(80, 81), drain_delay=60):
+        self.lan = lan
+        self.here = lan.node("a", MEMBERS, **{"drain-delay": drain_delay})
+        self.there = lan.node("b", MEMBERS)
+        lan.schedule["roles"]["shop"] = {
+            "services": {"db": {"listen": listen, "networks": ["net"]}, "web": {"listen": [81], "networks": ["net"]}},
+            "allowed_pauses": {"db": {"max_wait_s": max_wait_s, "clients": ["shop/web"]}, "web": {"max_wait_s": 120}},
+        }
+        lan.place(self.here, "shop", client="idle", db_1="server")
+        lan.place(self.there, "shop", client="idle", web_1="idle")
+        lan.place(self.there, "blog", client="idle")
+        lan.publish(wait=False)
+        for node in (self.here, self.there):
+            node.call(node.machine.start)
+        self.old = self.here.container("shop/db_1.0")
+        self.web = self.there.container("shop/web_1.0")
+        self.local = self.here.container("shop/client.0")
+        self.remote = self.there.container("shop/client.0")
+        lan.publish()
+        self.db = self.local.resolve("db")
+
+    def place(self, node, **entries):
+        self.lan.place(node, "shop", client="idle", **entries)
+        self.lan.publish()
+        node.machine.master.send_signal(signal.SIGHUP)
+
+    def lead_until(self, condition):
+        wait_until(lambda: self.lan.publish(confirm=True) or condition(), self.here.machine.describe)
+        self.lan.publish(confirm=True)
+
+    def has_stopped(self):
+        return "shop/db_1.0" not in self.here.machine.states()
+
+    def pause(self):
+        self.place(self.here)
+        self.lead_until(self.has_stopped)
+
+    def resume(self):
+        self.place(self.here, db_2="server")
+        self.here.container("shop/db_2.0")
+        self.lan.publish()
+
+    def connect(self, client, port=80, address=None):
+        connection = self.lan.enter_context(client.socket())
+        connection.connect((address or self.db, port))
+        return connection
+
+    def listen(self, container):
+        listener = self.lan.enter_context(container.call(socket.create_server, ("", 81)))
+        listener.settimeout(PATIENCE_S)
+        return listener
+
+    def accept(self, listener):
+        connection = self.lan.enter_context(listener.accept()[0])
+        connection.settimeout(PATIENCE_S)
+        return connection
+
+
+@pytest.fixture
+def lan(guest):
+    with Lan(guest) as lan:
+        yield lan
+
+
+def is_waiting(*connections):
+    poll = select.poll()
+    for connection in connections:
+        poll.register(connection, select.POLLIN)
+    return not poll.poll(300)
+
+
+def response(connection):
+    with connection, contextlib.suppress(ConnectionResetError):
+        return connection.recv(200).decode().partition(" ")[0]
+    return "reset"
+
+
+@pytest.mark.parametrize("listen", [[80], []])
+def test_no_connection_fails_from_any_container_or_node(lan, listen):
+    shop = Shop(lan, listen=listen)
+    clients = (shop.local, shop.remote, shop.here, shop.there)
+    with contextlib.ExitStack() as loads:
+        results = [loads.enter_context(load(client, shop.db)) for client in clients]
+        wait_until(lambda: all(results))
+        shop.pause()
+        assert shop.there.container("blog/client.0").fetch(shop.db) == "refused", "other projects stay out"
+        shop.there.machine.kill()
+        shop.there.call(shop.there.machine.start)
+        shop.resume()
+        wait_until(lambda: all("shop/db_2.0" in seen for seen in results))
+    assert [set(seen) for seen in results] == [{"shop/db_1.0", "shop/db_2.0"}] * 4
+    wait_until(lambda: not cgroups.processes(f"/{shop.there.machine.cgroup}/lithos-relay"), "the relay's exit")
+    assert "nftables table" not in shop.here.machine.log()
+
+
+def test_the_wait_ends_without_a_leader_and_without_the_services_node(lan):
+    shop = Shop(lan, max_wait_s=4)
+    shop.pause()
+    began = time.monotonic()
+    local, remote, ingress = (shop.connect(client) for client in (shop.local, shop.remote, shop.there))
+    ingress.sendall(REQUEST)
+    assert is_waiting(local, remote, ingress)
+    lan.plug(shop.here, connected=False)
+    shop.here.machine.kill()
+    assert response(local) == response(remote) == "reset"
+    assert ingress.recv(200).startswith(b"HTTP/1.1 503 ")
+    assert time.monotonic() - began < 8
+    wait_until(lambda: shop.remote.fetch(shop.db) == "refused")
+    assert "pause" in lan.schedule["network"]["services"]["shop/db"]
+
+
+def test_only_so_many_wait_and_all_of_those_are_served(lan):
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    lan.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+    shop = Shop(lan)
+    shop.pause()
+    waiting = [shop.connect(shop.remote) for _ in range(WAITING_MAX)]
+    assert shop.remote.fetch(shop.db) == "Connection reset by peer"
+    assert is_waiting(*waiting)
+    shop.resume()
+    assert set(map(response, waiting)) == {"shop/db_2.0"}
+
+
+def test_requests_finish_and_keep_alive_connections_close_between_two(lan):
+    shop = Shop(lan, drain_delay=6)
+    listener = shop.listen(shop.old)
+    pooled = shop.connect(shop.local, 81)
+    pooled.sendall(REQUEST)
+    served = shop.accept(listener)
+    assert is_waiting(pooled)
+    served.sendall(served.recv(100))
+    assert pooled.recv(100) == REQUEST
+
+    shop.place(shop.here)
+    wait_until(lambda: shop.here.machine.states()["shop/db_1.0"] == "stopping")
+    assert is_waiting(pooled)
+    slow = shop.connect(shop.remote, 81)  # the idle connection keeps nobody waiting
+    slow.sendall(REQUEST)
+    in_progress = shop.accept(listener)
+    assert in_progress.recv(100) == REQUEST
+
+    assert response(pooled) == "reset"
+    held = shop.connect(shop.local)
+    assert is_waiting(held, slow)
+    assert not shop.has_stopped()
+    in_progress.sendall(b"done")
+    in_progress.close()
+    assert (slow.recv(100), slow.recv(100)) == (b"done", b"")
+    shop.lead_until(shop.has_stopped)
+    shop.resume()
+    assert response(held) == "shop/db_2.0"
+
+
+def test_services_that_pause_together_do_not_wait_for_each_other(lan):
+    shop = Shop(lan)
+    web_address = shop.local.resolve("web")
+    listener = shop.listen(shop.web)
+    shop.connect(shop.remote, 81, web_address).sendall(REQUEST)
+    in_progress = shop.accept(listener)
+    shop.place(shop.there)
+    shop.place(shop.here)
+    until = time.monotonic() + 1
+    shop.lead_until(lambda: time.monotonic() > until)
+    assert shop.web.fetch(shop.db) == "shop/db_1.0", "a draining client still has its database"
+    in_progress.close()
+    shop.lead_until(shop.has_stopped)
+
+    shop.place(shop.there, web_2="gated")
+    shop.lead_until(lambda: getattr(shop.there.machine.instances().get("shop/web_2.0"), "pid", None))
+    starting = Container(shop.there.machine.record("shop/web_2.0"))
+    assert starting.fetch(shop.db) == "refused"
+    listener = shop.listen(starting)
+    shop.connect(starting, 81, web_address)  # a health check that calls its own service
+    shop.accept(listener)
+
+    abandoned, patient = (shop.connect(shop.remote, 81, web_address) for _ in range(2))
+    abandoned.sendall(REQUEST)
+    abandoned.close()
+    patient.sendall(b"all of it")
+    patient.shutdown(socket.SHUT_WR)
+    assert is_waiting(listener), "it listens, but is not ready"
+    (shop.there.machine.images / "first/data/up").touch()
+    delivered = shop.accept(listener)
+    assert (delivered.recv(100), delivered.recv(100)) == (b"all of it", b"")
+    assert is_waiting(listener)
