@@ -25,7 +25,6 @@ class Shop:
     def deploy(self, image, options="", *, dry_run=False, follow=False):
         text = f"services: {{web: {{image: app, {options}}}}}\nvolumes: {{uploads: }}"
         self.release = unbuilt_release(self._directory, text, image)
-        self.release.metadata["origin"] = {"deployer": "me", "deployed_at": 1}
         lines = []
         session = Session(self.cluster, CallbackDisplay(lines.append), Cluster("live", self._directory, ClusterFile()))
         role = session.reads.get("/v1/roles").get("shop", {})

@@ -23,4 +23,5 @@ def unbuilt_release(directory, text, version="v1"):
     (directory / "release.yaml").write_text(dump(native.release | {"project": {"name": "shop", "kind": "compose"}}))
     release = release_of(directory, "shop", ProjectRole(image=images["web"], release="release.yaml", images=images))
     record_host_access(release, native.configs)
+    release.metadata["origin"] = {"deployer": "me", "deployed_at": 1, "holds_connections": True}
     return release

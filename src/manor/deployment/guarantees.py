@@ -45,7 +45,7 @@ def record_shown(state: ProjectState, metadata: dict[str, Any], guarantees: Sequ
 def _digest(state: ProjectState, guarantees: Sequence[Guarantee]) -> str:
     """Hash all but the texts, which also change when a volume gets its node."""
     facts = [
-        (service, guarantee.topic, guarantee.effect, guarantee.uses_host)
+        (service, guarantee.topic, guarantee.effect, guarantee.uses_host, guarantee.max_wait_s)
         for guarantee in guarantees
         for service in guarantee.services
     ]

@@ -10,6 +10,7 @@ import yaml
 from manor.deployment.guarantees import describe_guarantees
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.guarantees import ClusterFacts, Effect, Topic, find_guarantees
+from manor.verwalter.schedule import found_at
 from manor.volumes.pin import VolumePin
 from tests.compose.unbuilt_release import unbuilt_release
 from tests.docs.pages import DOCS
@@ -116,6 +117,18 @@ OBSERVERS = {
 def test_the_scheduler_keeps_the_guarantee(tmp_path, project, topic):
     release = unbuilt_release(tmp_path, compose(*PROJECTS[project])).metadata
     assert OBSERVERS[topic](deployed(release)) == promised(release, topic).effect
+
+
+@pytest.mark.parametrize(
+    ("options", "fate"), [("", "wait up to 30 s"), ("max-wait: 1m", "wait up to 60 s"), ("max-wait: 0s", "fail")]
+)
+def test_a_pause_names_the_limit_that_the_schedule_gives_the_nodes(tmp_path, options, fate):
+    text = compose(f"deploy: {{{STOP_FIRST}}}", f"x-manor: {{update: {{{options}}}}}")
+    release = unbuilt_release(tmp_path, text).metadata
+    guarantee = promised(release, Topic.UPDATE)
+    assert guarantee.detail.endswith(f"new connections {fate}")
+    scheduled = found_at(deployed(release).play.schedule, "roles", "shop", "allowed_pauses", "web", "max_wait_s")
+    assert guarantee.max_wait_s == (scheduled or 0)
 
 
 def test_a_volume_that_is_only_read_does_not_prevent_a_rollback(tmp_path):

@@ -318,6 +318,7 @@ export type Guarantee = {
   detail?: string
   remedy?: string
   uses_host?: boolean
+  max_wait_s?: number
 }
 
 export type HeldVolume = {

@@ -62,6 +62,7 @@ class Guarantee(Struct, frozen=True):
     detail: str = ""  # the reason, or a consequence
     remedy: str = ""  # what changes the effect
     uses_host: bool = False  # the services depend on their node, yet nothing keeps them on it
+    max_wait_s: int = 0  # of a new connection during a pause
 
 
 class ClusterFacts(Struct, frozen=True, kw_only=True):
@@ -78,6 +79,7 @@ class _Outcome(NamedTuple):
     detail: str = ""
     remedy: str = ""
     uses_host: bool = False
+    max_wait_s: int = 0
 
 
 def find_guarantees(release: Mapping[str, Any], facts: ClusterFacts) -> list[Guarantee]:
@@ -162,17 +164,21 @@ class _Project:
         is_batched = pacing.update_order(role, service) is pacing.Order.STOP_FIRST
         if is_batched and pacing.batch_size(role, service, count) < count:
             return _Outcome(Effect.IN_TURN, reason, remedy)
-        return _Outcome(Effect.PAUSE, reason, remedy)
+        max_wait_s = role.versions.usable[role.state.version].max_wait_s
+        if not max_wait_s or service in self.section.host_network:  # whose clients bypass the service map
+            return _Outcome(Effect.PAUSE, f"{reason}; new connections fail", remedy)
+        detail = f"{reason}; new connections wait up to {max_wait_s} s"
+        return _Outcome(Effect.PAUSE, detail, remedy, max_wait_s=max_wait_s)
 
     def _why_stopped_first(self, service: str) -> tuple[str, str]:
         """Return the reason and the remedy."""
         cause = pacing.pause_cause(self.role, service)
         if cause is pacing.PauseCause.ONE_WRITER:
-            return "a database's open connections break", ""
+            return "database, whose open connections break", ""
         if service in self.section.host_network or self._network_anchors(service):
             return "`network_mode` leaves no ports for a second instance", ""
         if cause is pacing.PauseCause.WRITES_VOLUME:
-            return "writable volume", f"if two versions can share the files: {_START_FIRST}"
+            return "writable volume", f"if two instances can share the files, as with uploads: {_START_FIRST}"
         return "set to stop first", ""
 
     def on_bad_release(self, service: str) -> _Outcome:
