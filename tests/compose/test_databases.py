@@ -39,8 +39,33 @@ def test_another_data_directory_is_a_hazard(tmp_path, new, is_hazard):
         return release.metadata
 
     found = [hazard.consequence for hazard in find_hazards("shop", metadata("/data/pg"), metadata(new), {"a"})]
-    expected = f"`db` would start its database in {new} instead of `pg` in the volume `a`, which has its current data"
+    expected = f"`db` would load its database from {new} instead of `pg` in the volume `a`, which has its current data"
     assert found == [expected] * is_hazard
+
+
+@pytest.mark.parametrize(
+    ("arguments", "settings", "loaded"),
+    [
+        ("", "", ["/data/dump.rdb"]),
+        ("--appendonly, 'yes'", "", ["/data/appendonlydir"]),
+        ("/etc/redis.conf", '# dir /no\r\ndir "/data/a b"\r\n DBFILENAME x.rdb', ["/data/a b/x.rdb"]),
+        ("/etc/redis.conf, --dir, new", "#\n" * 60_000 + "appendonly yes\ndir old", ["/data/new/appendonlydir"]),
+        ("/etc/redis.conf", "include /etc/more.conf", None),
+        ("/run/secrets/redis.conf", "", None),
+    ],
+    ids=["default", "option", "file", "both", "include", "unreadable"],
+)
+def test_a_release_records_the_file_that_redis_loads(tmp_path, arguments, settings, loaded):
+    project, release = build(tmp_path, {"db": {}})
+    (tmp_path / "image/mounted").write_text(settings)
+    (tmp_path / "image/config/db.yaml").write_text(
+        f"executable: /bin/redis-server\narguments: [{arguments}]\nworkdir: /data\n"
+        "volumes: {/data: !Volume {name: a}, /etc/redis.conf: !ImagePath /mounted}"
+    )
+    mount = {"volume": "a"}
+    release.metadata["daemons"]["db"]["volume_mounts"] = {"/data": mount}
+    record_databases(project, release)
+    assert mount.get("databases") == loaded
 
 
 def test_only_the_database_loses_start_first(tmp_path):

@@ -18,6 +18,14 @@ _SWITCHES: Final = ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")
 def discards_signal(pid: int, number: int) -> bool:
     """Whether the process is a PID 1 that has made no provision for the signal. False if that is uncertain."""
     try:
+        return _status(pid)["NSpid"].split()[-1] == "1" and lacks_handler(pid, number)
+    except OSError:
+        return False
+
+
+def lacks_handler(pid: int, number: int) -> bool:
+    """Whether the process has made no provision for the signal. False if that is uncertain."""
+    try:
         before = _status(pid)
         call = Path(f"/proc/{pid}/syscall").read_text().split()[0]
         after = _status(pid)
@@ -26,7 +34,7 @@ def discards_signal(pid: int, number: int) -> bool:
     # While a process waits in sigtimedwait(2), as tini does, the awaited signals appear in none of its masks.
     may_wait = call in ("running", _RT_SIGTIMEDWAIT.get(os.uname().machine, call))
     has_run = after["State"].startswith("R") or any(before.get(name) != after.get(name) for name in _SWITCHES)
-    if may_wait or has_run or after["NSpid"].split()[-1] != "1":
+    if may_wait or has_run:
         return False
     return not any(int(after[mask], 16) >> (number - 1) & 1 for mask in _MASKS)
 

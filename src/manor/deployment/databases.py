@@ -5,18 +5,20 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
-from typing import Any
+from pathlib import Path, PurePosixPath
+from typing import Any, Final
 
 from manor.compose.parser.model import Project
 from manor.delivery.releases import MOUNTS_KEY
 from manor.delivery.source import shared_layers
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.volume_notices import built_daemons
-from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, Command
-from manor.lithos.databases.servers import data_directories, databases_started_by
+from manor.lithos.databases.commands import Command
+from manor.lithos.databases.servers import data_paths, databases_started_by, path_in_image
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.process_config import ContainerConfig
+
+_FILE_BYTES_MAX: Final = 256 * 1024  # Redis's sample config has over 100 KiB
 
 
 def record_databases(project: Project, release: Release) -> None:
@@ -24,8 +26,8 @@ def record_databases(project: Project, release: Release) -> None:
     for name, daemon, root, config in built_daemons(release):
         if name not in project.spec.services or MOUNTS_KEY not in daemon:
             continue
-        found = data_directories(_command(project, name, config), partial(_read_script, root))
-        directories = {str(directory) for _server, directory in found}
+        found = data_paths(_command(project, name, config), partial(_read_file, root, config))
+        directories = set(map(str, found))
         if not directories:
             continue
         for mount in daemon[MOUNTS_KEY].values():
@@ -70,7 +72,7 @@ def _database_volume(project: Project, release: Release, name: str) -> str | Non
         return None
     config = release.read_config(root, daemon["config"]).value
     command = _command(project, name, config)
-    for database in databases_started_by(command, config.volumes, partial(_read_script, root)):
+    for database in databases_started_by(command, config.volumes, partial(_read_file, root, config)):
         volume = config.volumes[database.mount_point]
         if isinstance(volume, DataVolume):
             return volume.name
@@ -82,12 +84,13 @@ def _command(project: Project, name: str, config: ContainerConfig) -> Command:
     return Command([config.executable, *config.arguments], environ, config.workdir)
 
 
-def _read_script(root: Path, path: str) -> bytes | None:
+def _read_file(root: Path, config: ContainerConfig, path: str) -> bytes | None:
     """Return the start of a file of an image that was built on this computer."""
+    path = path_in_image(config.volumes, PurePosixPath(path))
     for layer in (root, *reversed(shared_layers(root).values())):
         with contextlib.suppress(OSError, ValueError, RuntimeError):
             file = (layer / path.lstrip("/")).resolve()
             if file.is_relative_to(layer.resolve()) and file.is_file():
                 with file.open("rb") as opened:
-                    return opened.read(SCRIPT_BYTES_MAX)
+                    return opened.read(_FILE_BYTES_MAX)
     return None

@@ -101,7 +101,7 @@ def children(pid: int | None = None) -> list[int]:
     tasks = f"/proc/{pid or os.getpid()}/task"
     try:
         threads = os.listdir(tasks)
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):
         return []
     return sorted(child for thread in threads for child in _children_of_thread(f"{tasks}/{thread}"))
 

@@ -139,7 +139,7 @@ class _Change:
                 yield self._hazard(kind, service, volume, consequence, _mount_by_name(volume))
 
     def _compare_databases(self, service: str, successor: str) -> Iterator[VolumeHazard]:
-        """Yield the databases that the server would no longer open, as after a change of PGDATA."""
+        """Yield the databases that the server would no longer open, as with another PGDATA or `appendonly`."""
         old = self.before[service]
         new = self.after[successor]
         if not new.databases:  # its command does not show where it keeps its data
@@ -150,10 +150,10 @@ class _Change:
             if source is None or source in opened or source.parts[0] not in self.existing:
                 continue
             consequence = (
-                f"`{successor}` would start its database in {new.databases[0]} instead of {_describe(source)},"
+                f"`{successor}` would load its database from {new.databases[0]} instead of {_describe(source)},"
                 " which has its current data"
             )
-            remedy = f"keep its data directory at {path}, unless you are about to load a dump into the new one"
+            remedy = f"keep the settings that select {path}, unless you have moved the data or will load a dump"
             yield self._hazard(HazardKind.DIFFERENT, service, source.parts[0], consequence, remedy)
 
     def _unmounted(self, service: str, successor: str | None) -> Iterator[VolumeHazard]:

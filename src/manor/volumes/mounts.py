@@ -37,7 +37,7 @@ class ServiceMounts:
 
     @property
     def databases(self) -> list[str]:
-        """Return the data directories of its database servers, as paths in the container."""
+        """Return the paths in the container from which its database servers load their data."""
         return sorted({path for mount in self.by_path.values() for path in mount.databases})
 
     def source_at(self, path: str) -> PurePosixPath | None:

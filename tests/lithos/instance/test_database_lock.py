@@ -15,6 +15,15 @@ pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
 PSQL = "/usr/lib/postgresql/*/bin/psql -Atq postgres -c"
 UNREADABLE = "exec $(echo /entrypoints/post)gres"  # only a shell can tell what this starts
+REDIS_IN_A_SCRIPT = """
+executable: /bin/sh
+arguments: [-c, "redis-server --dir /data; echo ended"]
+environ: { PATH: "/usr/bin:/bin" }
+kill-if-unhandled: true
+kill-timeout: 100
+readiness: { exec: [/bin/sh, -c, "redis-cli set key kept"], interval: 0.5, timeout: 60, deadline: 300 }
+volumes: { /data: !Volume { name: data } }
+"""
 
 
 def config(script, ready=f"{PSQL} 'select 1'", subpath="main"):
@@ -37,6 +46,9 @@ def images():
         "config/unreadable.yaml": config(UNREADABLE),
         "config/neighbor.yaml": config("exec /entrypoints/postgres", subpath="other"),
         "config/sidecar.yaml": config("exec sleep 900", ready="cp /data/PG_VERSION /archive && touch /data/saved"),
+        "config/script.yaml": REDIS_IN_A_SCRIPT,
+        "config/pid1.yaml": f"{REDIS_IN_A_SCRIPT}pid-1: true",
+        "config/init.yaml": f"{REDIS_IN_A_SCRIPT}pid-1: true\ninit: true",
     }
     unpacked_packages()
     with tempfile.TemporaryDirectory(dir=CACHE) as directory:
@@ -95,6 +107,16 @@ def test_the_successor_waits_also_after_lithos_was_killed(node, kind, successor,
     assert sql(node, f"shop/{successor}.0", "table orders") == ["1", "2"]
     assert node.error(f"shop/{successor}.0") == ""
     assert not node.metric("failures_total")
+
+
+@pytest.mark.parametrize("kind", ["script", "pid1", "init"])
+def test_redis_saves_although_its_script_forwards_no_signal(node, kind):
+    node.processes({"cache": entry(kind)})
+    node.start()
+    wait_until(lambda: node.states().get("shop/cache.0") == "ready", node.describe)
+    assert node.stop() == 0
+    (snapshot,) = node.root.rglob("dump.rdb")
+    assert b"kept" in snapshot.read_bytes()
 
 
 def test_one_replica_gets_a_new_directory_and_clients_and_other_databases_run_beside_it(node):

@@ -9,7 +9,8 @@ from pathlib import PurePosixPath
 from typing import Final
 
 from manor.lithos.databases.commands import Command, ReadScript, commands_run_by
-from manor.lithos.formats.container import DataVolume, Persistent, Volume
+from manor.lithos.databases.redis_settings import loaded_path
+from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Volume
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +26,13 @@ class Server:
     default: str = ""
 
 
+REDIS: Final = Server(
+    name="Redis or Valkey",
+    programs=("redis-server", "valkey-server", "keydb-server"),
+    markers=("dump.rdb", "appendonlydir", "appendonly.aof"),
+    options=("--dir",),
+    default=".",
+)
 SERVERS: Final = (
     Server(
         name="PostgreSQL",
@@ -43,13 +51,7 @@ SERVERS: Final = (
         default="/var/lib/mysql",
     ),
     Server(name="MongoDB", programs=("mongod",), markers=("WiredTiger",), options=("--dbpath",), default="/data/db"),
-    Server(
-        name="Redis or Valkey",
-        programs=("redis-server", "valkey-server", "keydb-server"),
-        markers=("dump.rdb", "appendonlydir", "appendonly.aof"),
-        options=("--dir",),
-        default=".",
-    ),
+    REDIS,
     Server(
         name="RabbitMQ",
         programs=("rabbitmq-server",),
@@ -77,25 +79,52 @@ def is_shared_and_writable(volume: Volume) -> bool:
     return isinstance(volume, Persistent)
 
 
+def path_in_image(volumes: Mapping[str, Volume], path: PurePosixPath) -> str:
+    """Return where the image has a path of the container, which may be in a mounted part of the image."""
+    for mount_point in sorted(filter(path.is_relative_to, volumes), key=len, reverse=True):
+        volume = volumes[mount_point]
+        below = path.relative_to(mount_point)
+        if isinstance(volume, ImagePath):
+            return str(volume.path / below)
+        if isinstance(volume, DataVolume) and volume.ship:
+            return str(PurePosixPath(volume.ship, volume.subpath or "", below))
+    return str(path)
+
+
 def databases_started_by(command: Command, volumes: Mapping[str, Volume], read: ReadScript) -> Iterator[Database]:
     """Yield the databases in shared volumes that a container's command starts, itself or through shell scripts."""
     if not any(map(is_shared_and_writable, volumes.values())):
         return
-    for server, directory in data_directories(command, read):
+    for server, inner in _server_commands(command, read):
+        directory = _absolute(_data_directory(server, inner), inner)
+        if directory is None:
+            continue
         mount_point = max(filter(directory.is_relative_to, volumes), key=len, default=None)
         if mount_point is not None and is_shared_and_writable(volumes[mount_point]):
             yield Database(server, mount_point, str(directory.relative_to(mount_point)))
 
 
-def data_directories(command: Command, read: ReadScript) -> Iterator[tuple[Server, PurePosixPath]]:
-    """Yield the servers that a container's command starts, each with its data directory in the container."""
+def data_paths(command: Command, read: ReadScript) -> Iterator[PurePosixPath]:
+    """Yield the paths in a container from which the servers that its command starts load their data."""
+    for server, inner in _server_commands(command, read):
+        written = loaded_path(inner, read) if server is REDIS else _data_directory(server, inner)
+        path = _absolute(written, inner)
+        if path is not None:
+            yield path
+
+
+def _server_commands(command: Command, read: ReadScript) -> Iterator[tuple[Server, Command]]:
     for inner in commands_run_by(command, read):
         server = _BY_PROGRAM.get(inner.program)
-        if server is None or not _opens_data(inner):
-            continue
-        written = _data_directory(server, inner)
-        if written and "$" not in written:
-            yield server, PurePosixPath(posixpath.normpath(posixpath.join(inner.workdir, written)))
+        if server is not None and _opens_data(inner):
+            yield server, inner
+
+
+def _absolute(written: str | None, command: Command) -> PurePosixPath | None:
+    """Return a command's path in its container, or None if only a shell could compute it."""
+    if not written or "$" in written:
+        return None
+    return PurePosixPath(posixpath.normpath(posixpath.join(command.workdir, written)))
 
 
 def _opens_data(command: Command) -> bool:

@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import os
 import posixpath
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Final
@@ -16,8 +16,15 @@ import msgspec
 from manor.delivery.layers import locate
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, Command
-from manor.lithos.databases.servers import SERVERS, Database, Server, databases_started_by, is_shared_and_writable
-from manor.lithos.formats.container import DataVolume, ImagePath
+from manor.lithos.databases.servers import (
+    SERVERS,
+    Database,
+    Server,
+    databases_started_by,
+    is_shared_and_writable,
+    path_in_image,
+)
+from manor.lithos.formats.container import DataVolume, Volume
 from manor.lithos.instance.live_tree import opened_path
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.validation.results import Instance, PlannedVolume
@@ -51,7 +58,7 @@ def find_claims(instance: Instance, image: Path, command: Command) -> list[Claim
     if not shared:
         return []
     volumes = {mount_point: planned.volume for mount_point, planned in mounts.items()}
-    started = list(databases_started_by(command, volumes, partial(_read_script, instance, image)))
+    started = list(databases_started_by(command, volumes, partial(_read_script, volumes, image)))
     claims = [_claim(database, mounts[database.mount_point], ()) for database in started]
     others = [server for server in SERVERS if all(database.server != server for database in started)]
     for planned in shared:
@@ -81,28 +88,14 @@ def _source(planned: PlannedVolume) -> tuple[str, str]:
     return os.path.realpath(planned.host.base), str(PurePosixPath(planned.host.beneath, subpath or ""))
 
 
-def _read_script(instance: Instance, image: Path, path: str) -> bytes | None:
+def _read_script(volumes: Mapping[str, Volume], image: Path, path: str) -> bytes | None:
     """Return the start of a regular file that the container gets from its image, or None."""
-    inside = _path_in_image(instance, PurePosixPath(path))
+    inside = path_in_image(volumes, PurePosixPath(path))
     with contextlib.suppress(OSError, ValueError), closing_fd(open_inside(*locate(image, inside), os.O_PATH)) as found:
         if os.path.isfile(found):
             with open(f"/proc/self/fd/{found}", "rb") as file:
                 return file.read(SCRIPT_BYTES_MAX)
     return None
-
-
-def _path_in_image(instance: Instance, path: PurePosixPath) -> str:
-    """Return where the image has a path of the container, which may be in a mounted part of the image."""
-    for planned in reversed(instance.volumes):
-        if not path.is_relative_to(planned.mount_point):
-            continue
-        volume = planned.volume
-        below = path.relative_to(planned.mount_point)
-        if isinstance(volume, ImagePath):
-            return str(volume.path / below)
-        if isinstance(volume, DataVolume) and volume.ship:
-            return str(PurePosixPath(volume.ship, volume.subpath or "", below))
-    return str(path)
 
 
 def _stored_databases(planned: PlannedVolume, servers: Collection[Server]) -> Iterator[Database]:

@@ -32,6 +32,7 @@ from manor.lithos.formats.final_exits import FinalExit, read_final_exits, write_
 from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, finished, read_life
+from manor.lithos.instance.database_stop import stop_wrapped_server
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.log_rotation import open_log, write_line
@@ -359,11 +360,7 @@ class Master:
             case e.WriteFinalExits(exits):
                 self._write_final_exits(exits)
             case e.SendSignal(container_id, number, or_kill):
-                record_now = self._supervisor.record_of(container_id)
-                if or_kill and record_now and record_now.main_pid and discards_signal(record_now.main_pid, number):
-                    number = signal.SIGKILL
-                with contextlib.suppress(ProcessLookupError):  # it has already exited
-                    send_signal(self._pidfds[container_id], number)
+                self._send_signal(container_id, number, or_kill=or_kill)
             case e.Remove(record, retired):
                 self._spawn(record.id, self._remove(record, retired=retired))  # first, whatever fails below
                 self._reserve.balance()
@@ -404,6 +401,15 @@ class Master:
         self._records.write(record)
         self._unwritten.discard(record.id)
         self._network.record_changed(record)
+
+    def _send_signal(self, container_id: str, number: int, *, or_kill: bool) -> None:
+        record = self._supervisor.record_of(container_id)
+        if record and record.state == "stopping" and stop_wrapped_server(record, number):
+            return
+        if or_kill and record and record.main_pid and discards_signal(record.main_pid, number):
+            number = signal.SIGKILL
+        with contextlib.suppress(ProcessLookupError):  # it has already exited
+            send_signal(self._pidfds[container_id], number)
 
     def _write_final_exits(self, exits: Mapping[str, FinalExit]) -> None:
         path = self._host.places.final_exits
