@@ -56,10 +56,15 @@ def list_sockets(channel: socket.socket) -> Iterator[TcpSocket]:
         yield from map(_decode, request(channel, _LIST, DUMP, body, "sock_diag"))
 
 
-def reset_connection(channel: socket.socket, connection: TcpSocket) -> None:
-    """Abort both ends. Raises OSError, also on a kernel without CONFIG_INET_DIAG_DESTROY."""
-    body = _REQUEST.pack(connection.family, socket.IPPROTO_TCP, 0, _STATES, connection.id)
-    list(request(channel, _DESTROY, ACK, body, "sock_diag"))
+def reset_if_unchanged(channel: socket.socket, connection: TcpSocket) -> None:
+    """Abort both ends, unless data has passed since it was listed.
+
+    Raises OSError, also on a kernel without CONFIG_INET_DIAG_DESTROY.
+    """
+    body = _REQUEST.pack(connection.family, socket.IPPROTO_TCP, 1 << _INFO - 1, _STATES, connection.id)
+    (current,) = map(_decode, request(channel, _LIST, ACK, body, "sock_diag"))
+    if (current.bytes_received, current.bytes_sent) == (connection.bytes_received, connection.bytes_sent):
+        list(request(channel, _DESTROY, ACK, body, "sock_diag"))
 
 
 def _decode(message: bytes) -> TcpSocket:

@@ -14,12 +14,13 @@ from enum import Enum, auto
 from typing import Final
 
 from manor.kernel import namespaces, process
-from manor.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel, reset_connection
+from manor.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel, reset_if_unchanged
 from manor.lithos.formats.state import Drain, Record
 from manor.lithos.network.draining import open_connections
 
 QUIET_S: Final = 1.5  # a connection that is silent for this long after a response is idle
 RESPONSE_GAP_S: Final = 0.02  # between the parts of one response
+INGRESS_REUSE_S: Final = 3.0  # the ingress sends no request on an older connection
 LONG_POLL_S: Final = 5.0  # how long a request on a persistent connection is awaited
 
 
@@ -41,12 +42,19 @@ def handle_persistent(connection: TcpSocket, draining_s: float, closed_s: float)
     return Handling.AWAIT
 
 
-def handle_recent(connection: TcpSocket, closed_s: float) -> Handling:
+def handle_recent(connection: TcpSocket, closed_s: float, *, is_pooled: bool) -> Handling:
     """Decide on one that was opened during the drain. It gets time to end by itself, as most do."""
     is_reused = connection.received_age_s < closed_s - QUIET_S
-    if is_reused and _is_between_requests(connection):
+    is_spare = is_pooled and _is_quiet(connection)
+    if (is_reused or is_spare) and _is_between_requests(connection):
         return Handling.RESET
     return Handling.IGNORE if _is_quiet(connection) else Handling.AWAIT
+
+
+def handle_http(connection: TcpSocket, closed_s: float) -> Handling:
+    """Decide on a recent one that may be from the ingress. That closes idle ones itself, so silence means work."""
+    is_reused = connection.received_age_s < closed_s - INGRESS_REUSE_S
+    return Handling.RESET if is_reused and _is_between_requests(connection) else Handling.AWAIT
 
 
 def _has_open_request(connection: TcpSocket) -> bool:
@@ -73,6 +81,7 @@ class LastRequests:
         self._record = record
         self._drain = drain
         self._persistent: set[bytes] = set()
+        self._pooled_ports: set[int] = set()  # their clients are known to keep idle connections
         if record.closed_at is None:
             with contextlib.suppress(OSError):
                 self._persistent = {connection.id for _, connection in self._connections()}
@@ -87,7 +96,9 @@ class LastRequests:
                     is_finished = False
                 elif handling is Handling.RESET:
                     with contextlib.suppress(OSError):  # it has ended, or the kernel cannot do this
-                        reset_connection(channel, connection)
+                        reset_if_unchanged(channel, connection)
+                        self._pooled_ports.add(connection.port)
+                        is_finished = False
         except OSError:  # the container has exited, or the kernel has no sock_diag
             return not open_connections(self._record, self._drain)
         return is_finished
@@ -96,8 +107,8 @@ class LastRequests:
         if connection.id in self._persistent:
             return handle_persistent(connection, now - self._drain.since, now - closed_at)
         if connection.port in self._drain.request_ports:
-            return Handling.AWAIT  # the ingress closes its idle connections itself
-        return handle_recent(connection, now - closed_at)
+            return handle_http(connection, now - closed_at)
+        return handle_recent(connection, now - closed_at, is_pooled=connection.port in self._pooled_ports)
 
     def _connections(self) -> Iterator[tuple[socket.socket, TcpSocket]]:
         record = self._record

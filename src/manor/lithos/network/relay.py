@@ -36,6 +36,7 @@ WAITING_MAX: Final = 1_000  # connections for each service
 PRIORITY: Final = 0x4C00_0001  # of its own packets, for nftables. A mark could match another program's routing rule.
 RETRY_S: Final = 0.025
 CONNECT_TIMEOUTS_S: Final = (0.1, 1.0)  # doubled from the first to the last; a full backlog drops the SYN
+LAST_TRIES: Final = 3  # after the pause; a source port can still be tracked as leading to the old instance
 LINGER_S: Final = 1.0
 CHUNK_BYTES: Final = 65_536
 
@@ -114,16 +115,18 @@ class Relay:
     async def _keep_connecting(self, client: socket.socket, destination: Address) -> socket.socket | None:
         """Only the first in the queue tries, so the successor gets its clients in order and at its own pace."""
         timeout_s = CONNECT_TIMEOUTS_S[0]
-        while not _is_abandoned_request(client):
-            is_last_try = self._allowed_wait_s(destination[0]) <= 0
+        tries_left = LAST_TRIES
+        while tries_left and not _is_abandoned_request(client):
+            is_paused = self._allowed_wait_s(destination[0]) > 0
             try:
                 return await _connect(destination, timeout_s)
             except TimeoutError:
                 timeout_s = min(2 * timeout_s, CONNECT_TIMEOUTS_S[1])
             except OSError:
-                if is_last_try:
-                    break
-                await asyncio.sleep(RETRY_S)
+                if is_paused:
+                    await asyncio.sleep(RETRY_S)
+                else:
+                    tries_left -= 1
         return None
 
     def _allowed_wait_s(self, service: str) -> float:
