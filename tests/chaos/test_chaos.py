@@ -13,7 +13,8 @@ import pytest
 from manor.demo.compose_example import PORT as COUNTER_PORT
 from manor.demo.wait import wait_until
 from manor.http.client import Client
-from tests.chaos import faults, invariants, operators, plan
+from manor.verwalter.scheduler.versions import MAX_WAIT_S
+from tests.chaos import faults, invariants, operators, pauses, plan
 from tests.chaos.plan import Episode, Fault
 from tests.chaos.run import describe, start_run
 from tests.chaos.testbed import open_testbed
@@ -168,6 +169,27 @@ def test_a_node_that_only_a_follower_reaches_gets_new_schedules(run, hears_leade
             lambda: book.verwalter(hidden).get("/v1/schedule")["timestamp"] > later_ms,
             within_s=60,
         )
+
+
+def test_a_pause_delays_requests_on_every_node(run):
+    with pauses.paused_store(run.bed):
+        waiting = [pauses.send_waiting_request(node) for node in run.bed.nodes.values()]
+    assert [pauses.read_status(connection) for connection in waiting] == [200] * 3
+
+
+@pytest.mark.parametrize("lost", ["the leader", "the store's node"])
+def test_no_connection_waits_beyond_the_limit_after_a_power_loss_in_a_pause(run, lost):
+    leader, _ = wait_until("a leader", run.bed.book.leader, within_s=60)
+    (store,) = run.observer.sample().hosts("counter/store")
+    victim = run.bed.nodes[leader if lost == "the leader" else store]
+    with pauses.paused_store(run.bed), ThreadPoolExecutor() as pool:
+        waiting = [pauses.send_waiting_request(node) for node in run.bed.nodes.values() if node is not victim]
+        began = time.monotonic()
+        outage = pool.submit(faults.power_loss, run, victim, Fault("power_loss", victim.name, seconds=MAX_WAIT_S))
+        assert [pauses.read_status(connection) for connection in waiting] == [503] * 2
+        assert time.monotonic() - began < MAX_WAIT_S + 3
+        outage.result()
+    assert not run.wait_for_none(invariants.divergence, time.time() + 120)
 
 
 def test_the_network_and_disk_faults_have_their_effect(run):

@@ -1,0 +1,50 @@
+"""Pause the Compose project's store, as a volume command does, and send it requests from the nodes."""
+
+import contextlib
+import select
+import socket
+
+from manor.demo.wait import wait_until
+from manor.kernel import namespaces
+from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.formats.services import read_service_map
+from manor.lithos.network.routing import virtual_ip
+
+LOCK = {"role": "_cluster", "volume": "counter/visits", "id": "chaos"}
+STORE_PORT = 9000
+
+
+def _store(node):
+    return read_service_map(node.path("/var/lib/verwalter/services.json")).services["counter/store"]
+
+
+@contextlib.contextmanager
+def paused_store(bed):
+    def has_stopped():
+        pauses = [_store(node).pause for node in bed.nodes.values()]
+        return all(pause and pause.has_stopped for pause in pauses)
+
+    def unlock():
+        bed.book.act(action="unlock_volume", **LOCK)
+        return True
+
+    bed.book.act(action="lock_volume", **LOCK)
+    try:
+        wait_until("the store is paused", has_stopped, within_s=60)
+        yield
+    finally:
+        wait_until("the volume is unlocked", unlock, within_s=120)
+
+
+def send_waiting_request(node):
+    connection = namespaces.in_network_namespace(f"/proc/{node.pid}/ns/net", socket.socket)
+    connection.settimeout(120)
+    connection.connect((virtual_ip(MasterConfig(), _store(node)), STORE_PORT))
+    connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+    assert not select.select([connection], [], [], 0.2)[0], "the request does not wait"
+    return connection
+
+
+def read_status(connection):
+    with connection, connection.makefile("rb") as response:
+        return int(response.readline().split()[1])
