@@ -356,7 +356,7 @@ def _describe_outcome(name: str, role: RoleInfo, version: str) -> str:
         return f"The rollback to {role.version} still waits for {update.waits_for or 'its instances'}."
     if update is not None and update.to == version:
         reason = ", because this image may have changed the data in its volume" if update.overdue else ""
-        return f"It is not rolled back{reason}; `manor rollback -p {name}` returns to {role.version}."
+        return f"It is not rolled back{reason}; first run `manor rollback -p {name}` to return to {role.version}."
     if role.ready < role.wanted:
         return f"{name} is on {role.version}, but only {role.ready} of {role.wanted} instances are ready."
     return f"{name} stays on {role.version}."

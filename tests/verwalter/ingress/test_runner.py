@@ -18,7 +18,7 @@ from manor.lithos.formats.ingress_ports import read_ingress_ports
 from manor.verwalter.ingress import nginx
 from manor.verwalter.ingress.routes import declared_routes
 from manor.verwalter.ingress.runner import Nginx
-from manor.verwalter.ingress.status import routes_digest
+from manor.verwalter.ingress.status import options_digest, routes_digest
 from tests.lithos.machine import PATIENCE_S, wait_until
 from tests.verwalter.ingress.nginx import Ingress
 
@@ -78,6 +78,11 @@ def test_new_routes_are_reported_only_once_nginx_serves_them(ingress):
     wait_until(lambda: serving()["routes"] == routes_digest(routes))
     assert serving()["is_reloaded"]
     assert [ingress.request(host)[0] for host in ("new.test", "shop.test")] == [200, 404]
+
+    guarded = declared_routes("shop/web", {"routes": [{"domain": "new.test", "port": 8000, "allow": ["192.0.2.7"]}]})
+    ingress.serve(guarded)
+    wait_until(lambda: serving()["options"] == options_digest(guarded))
+    assert ingress.request("new.test")[0] == 403
 
 
 def test_a_repeated_failing_query_is_one_error_and_is_not_stored(ingress):
