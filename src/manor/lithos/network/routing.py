@@ -90,16 +90,16 @@ class Routes:
     host_ports: dict[int, tuple[int, ...]] = field(default_factory=dict)
     service_of: dict[str, Service] = field(default_factory=dict)
     withdrawn: set[str] = field(default_factory=set)
-    closed: dict[str, str | None] = field(default_factory=dict)
-    diverted: set[str] = field(default_factory=set)
-    never_held: set[str] = field(default_factory=set)
-    pause_ends_at: float | None = None
-    relay_port: int | None = None
     generation: int = 0
     confirmed_generation: int = 0
     cluster_map: ServiceMap | None = None
     ingress_ports: list[tuple[str, int]] = field(default_factory=list)
     overlay_error: str = ""
+    closed: dict[str, str | None] = field(default_factory=dict)
+    diverted: set[str] = field(default_factory=set)
+    never_held: set[str] = field(default_factory=set)
+    pause_ends_at: float | None = None
+    relay_port: int | None = None
 
     def is_stale(self, flow: Flow) -> bool:
         """Whether to forget a tracked flow. TCP may finish on a removed instance; UDP would stick to it for ever."""
