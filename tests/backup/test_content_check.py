@@ -124,6 +124,8 @@ def test_redis_must_read_the_kind_of_file_that_has_the_data(machine, node, mode,
             upload(target, ignored)
         with pytest.raises(BackupFailed, match="has its files in '_data'"):
             upload(target, f"_data/{read}")
+        with pytest.raises(BackupFailed, match=f"is '{read}'.* this copy has 'old-{read}'"):
+            upload(target, f"old-{read}")
 
 
 def test_a_deployed_project_must_mount_what_it_is_given():

@@ -59,12 +59,7 @@ def save(target: Target, pid: int) -> None:
     """Have the server write its RDB file, which it replaces atomically. Raises BackupFailed."""
     deadline = time.monotonic() + SAVE_WITHIN_S
     try:
-        with namespaces.in_network_namespace(f"/proc/{pid}/ns/net", lambda: _connect(pid)) as server:
-            passwords = _passwords(target, pid)
-            while _call(server, "PING") != "+PONG":
-                if (password := next(passwords, None)) is None:
-                    raise ManorError("it is loading, or its password is not known")
-                _call(server, "AUTH", password)
+        with _logged_in(target, pid) as server:
             _wait_for_save(server, deadline)  # one that is running lacks the latest writes
             if not (reply := _call(server, "BGSAVE")).startswith("+") and not _is_saving(server):
                 raise ManorError(reply[:200])
@@ -74,6 +69,28 @@ def save(target: Target, pid: int) -> None:
     except (ManorError, OSError, ValueError) as error:
         remedy = "see its log, or start it with `--appendonly yes`"
         raise BackupFailed("method", f"cannot make Redis save its data: {error}; {remedy}") from error
+
+
+def read_setting(target: Target, pid: int, name: str) -> str:
+    """Return a setting of the running server, or nothing if it does not tell."""
+    with contextlib.suppress(ManorError, OSError, ValueError), _logged_in(target, pid) as server:
+        server.sendall(f"CONFIG GET {name}\r\n".encode())
+        with server.makefile("rb") as replies:
+            if replies.readline(BYTES_MAX) == b"*2\r\n":
+                *_, value = (replies.readline(BYTES_MAX) for _ in range(4))  # the name and the value, after their sizes
+                return os.fsdecode(value.removesuffix(b"\r\n"))
+    return ""
+
+
+@contextlib.contextmanager
+def _logged_in(target: Target, pid: int) -> Iterator[socket.socket]:
+    with namespaces.in_network_namespace(f"/proc/{pid}/ns/net", lambda: _connect(pid)) as server:
+        passwords = _passwords(target, pid)
+        while _call(server, "PING") != "+PONG":
+            if (password := next(passwords, None)) is None:
+                raise ManorError("it is loading, or its password is not known")
+            _call(server, "AUTH", password)
+        yield server
 
 
 def _open_files(pid: int) -> Iterator[str]:

@@ -18,19 +18,24 @@ from manor.backup.model import BackupFailed, Target
 class Store(msgspec.Struct, frozen=True):
     directory: bytes  # relative to the volume
     is_append_only: bool
+    name: bytes = b""  # of its file or subdirectory
 
 
 def find_stores(content: Path) -> list[Store]:
     """Return the stores in a copy of a volume. A snapshot that is older than the append-only files does not count."""
-    written_at: dict[Store, float] = {}
+    files: list[tuple[Store, float]] = []
     for directory, _, names, opened in os.fwalk(content):
         has_manifest = any(name.endswith(".aof.manifest") for name in names)  # in a subdirectory, since Redis 7
-        top = os.path.dirname(directory) if has_manifest else directory
         for name in names:
-            if name.endswith((".aof", ".rdb")):
-                store = Store(os.fsencode(os.path.relpath(top, content)), has_manifest or name.endswith(".aof"))
-                written_at[store] = max(written_at.get(store, 0), os.lstat(name, dir_fd=opened).st_mtime)
-    return [store for store, time in written_at.items() if time >= written_at.get(Store(store.directory, True), 0)]
+            if not name.endswith((".aof", ".rdb")):
+                continue
+            top, entry = os.path.split(directory) if has_manifest else (directory, name)
+            is_append_only = has_manifest or name.endswith(".aof")
+            store = Store(os.fsencode(os.path.relpath(top, content)), is_append_only, os.fsencode(entry))
+            files.append((store, os.lstat(name, dir_fd=opened).st_mtime))
+    files.sort(key=lambda file: file[1])
+    appended_at = {store.directory: time for store, time in files if store.is_append_only}
+    return list(dict.fromkeys(store for store, time in files if time >= appended_at.get(store.directory, 0)))
 
 
 def require_read(target: Target, stores: Collection[Store]) -> None:
@@ -40,9 +45,12 @@ def require_read(target: Target, stores: Collection[Store]) -> None:
         return
     directory = _working_directory(target, pid)
     is_append_only = redis.has_append_only_file(pid)
-    if Store(directory, is_append_only) in stores:
+    beside = [store for store in stores if store.directory == directory]
+    names = [os.fsdecode(store.name) for store in beside if store.is_append_only == is_append_only]
+    if names:
+        _require_name(target, pid, ("appendfilename", "appenddirname") if is_append_only else ("dbfilename",), names)
         return
-    if Store(directory, not is_append_only) not in stores:
+    if not beside:
         found = min(store.directory for store in stores)
         cause = f"Redis reads {os.fsdecode(directory)!a}, but this copy has its files in {os.fsdecode(found)!a}"
         raise BackupFailed("method", f"{cause}; use a copy with that layout")
@@ -53,6 +61,15 @@ def require_read(target: Target, stores: Collection[Store]) -> None:
         cause = "Redis reads only its snapshot, but this copy has newer append-only files"
         remedy = "deploy with `--appendonly yes`, and repeat this"
     raise BackupFailed("method", f"{cause}; {remedy}")
+
+
+def _require_name(target: Target, pid: int, settings: Collection[str], names: Collection[str]) -> None:
+    """Raise BackupFailed if none of these settings has one of the names."""
+    values = {setting: redis.read_setting(target, pid, setting) for setting in settings}
+    if any(values.values()) and set(names).isdisjoint(values.values()):
+        told = " and ".join(f"`{setting}` is {value!a}" for setting, value in values.items() if value)
+        cause = f"Redis's {told}, but this copy has {min(names)!a}"
+        raise BackupFailed("method", f"{cause}; deploy with that name, and repeat this")
 
 
 def _working_directory(target: Target, pid: int) -> bytes:
