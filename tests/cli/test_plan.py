@@ -15,6 +15,7 @@ from manor.deployment.project_state import ProjectState
 from manor.deployment.scaling import send_counts
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.vagga.steps.image_config import image_volume_name
+from manor.volumes.pin import VolumePin
 from tests.cli.planned_cluster import PlannedCluster
 
 
@@ -244,6 +245,18 @@ def test_a_rollback_migrates_only_to_a_newer_release_that_has_not_served(target,
     state = ProjectState(name="shop", version="v2", release=release, history=("v9",))
     plan = planner.make_plan(state, Wanted(release=release, rollback_to=target))
     assert ("would run migrate" in plan.describe()) == migrates
+
+
+def test_a_service_whose_volumes_are_on_two_nodes_is_refused():
+    def plan(host):
+        pins = {"shop/a": VolumePin(host="node1", ts=1), "shop/b": VolumePin(host=host, ts=1)}
+        state = ProjectState(name="shop", sandbox="shop", volumes=frozenset("ab"), pins=pins)
+        release = {"daemons": {"app": {"image": "i", "named_volumes": ["a", "b"]}}}
+        return planner.make_plan(state, Wanted(release=release))
+
+    assert plan("node1").services
+    with pytest.raises(planner.DeployFailed, match="first run `manor volumes move shop/b node1`"):
+        plan("node2")
 
 
 def skip_the_plan(context, planned, *_):

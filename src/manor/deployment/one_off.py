@@ -39,6 +39,8 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
     usable = [
         name for name in candidates if name in reachable and name in view.nodes and view.nodes[name].state == "alive"
     ]
+    if required and (required not in view.nodes or view.nodes[required].state == "dead"):
+        raise ManorError(f"`{service}` must run on {required}, which has its volume but is down; see `manor status`")
     if not usable:
         where = f"{required}, which has its volume" if required else "a live node"
         raise ManorError(f"`{service}` must run on {where}; see `manor status`, or name it with --cluster USER@HOST")

@@ -5,6 +5,7 @@ The scheduler carries out the steps, and enforces their order itself. The plan p
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -29,7 +30,7 @@ from manor.deployment.project_state import ProjectState
 from manor.deployment.release import DeployFailed
 from manor.vagga.steps.image_config import is_image_volume
 from manor.verwalter.projects.guarantees import find_guarantees
-from manor.verwalter.scheduler.roles.declaration import Role
+from manor.verwalter.scheduler.roles.declaration import PerNode, Role
 from manor.verwalter.scheduler.roles.forecast import role_without_nodes
 from manor.verwalter.scheduler.roles.one_writer import scaling_refusal
 from manor.verwalter.scheduler.roles.pacing import stops_first
@@ -65,6 +66,7 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
             running = state.release if state.version else {}
             old = _read_contents(running)
             new = _read_contents(wanted.release)
+            _require_volumes_together(state, new)
             services += _daemon_steps(state, old, new)
             services += _job_steps(old, new, migrates=_goes_forward(state, wanted))
             volumes += _volume_steps(state, running, wanted.release)
@@ -105,6 +107,22 @@ def _read_role(declaration: object, processes: Version | Slot) -> Role:
         return declared_role(declaration or {}, processes.daemons, processes.commands)
     except ConfigError:  # a newer manor has deployed it, which must not keep this one from replacing it
         return declared_role({}, processes.daemons, processes.commands)
+
+
+def _require_volumes_together(state: ProjectState, new: _Contents) -> None:
+    """Raise DeployFailed if a service would need volumes that stay on different nodes."""
+    for service, setup in sorted(new.daemons.items()):
+        if isinstance(new.role.daemons[service].instances, PerNode) or not state.declares_itself:
+            continue
+        keys = [f"{state.sandbox}/{volume}" for volume in sorted(_data_volumes(state, setup) & state.volumes)]
+        pins = {key: state.pins[key] for key in keys if key in state.pins}
+        hosts = {key: pin.host for key, pin in pins.items() if not pin.is_movable}
+        for first, second in itertools.pairwise(hosts):
+            if hosts[first] != hosts[second]:
+                raise DeployFailed(
+                    f"{state.name}: `{service}` needs {first} on {hosts[first]} and {second} on {hosts[second]};"
+                    f" first run `manor volumes move {second} {hosts[first]}`"
+                )
 
 
 def _daemon_steps(state: ProjectState, old: _Contents, new: _Contents) -> Iterator[ServiceStep]:
