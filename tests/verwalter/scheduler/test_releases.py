@@ -77,6 +77,23 @@ def test_a_first_deploy_starts_the_database_then_migrates_then_starts_the_rest(p
     assert role(last)["services"] == {"db": {"listen": ["5432/tcp"], "aliases": []}}
 
 
+def test_no_restore_begins_while_a_failed_first_migration_is_retried(play):
+    def fail_jobs(document):
+        for node in document["nodes"].values():
+            for job in node["report"]["jobs"].values():
+                job.update(status="failed", exit=1)
+
+    def restore():
+        operation = {"reason": "a restore", "steps": [{"volume": "site/data", "target": "n2", "generation": 1}]}
+        return str(answer_to(play, role="_cluster", action="start_volume_operation", id="0" * 16, operation=operation))
+
+    edit_input(play, fail_jobs)
+    after(play, 60)
+    assert "run `manor down -p site`" in restore()
+    answer_to(play, role="site", action="remove")
+    assert "a restore has begun" in restore()
+
+
 def test_a_dependency_that_a_release_adds_starts_before_its_migration(play):
     deploy(play, "v1", {}, db=None)
     settle(play)

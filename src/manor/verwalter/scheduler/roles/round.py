@@ -328,7 +328,7 @@ class _Round:
 
     def _apply_to_volume(self, action: Mapping[str, Any]) -> str:
         if action["action"] in volume_operations.ACTIONS:
-            return volume_operations.apply(self._coordinator(), action)
+            return volume_operations.apply(self._coordinator(), action, self.rounds.values())
         if action["action"] not in ("renew_volume_lock", "unlock_volume"):  # an operation waits for an earlier lock
             volume_operations.require_idle([str(action.get("volume"))], self.cluster.volume_operations)
         return self._volume_actions().apply(action)

@@ -12,6 +12,7 @@ import msgspec
 
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
+from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import ClusterState
 from manor.volumes.coordinator import Coordinator
 from manor.volumes.operation import Operation, OperationId, Phase, Progress, Stage, running_on
@@ -63,12 +64,12 @@ def require_idle(volumes: Collection[str], operations: Mapping[str, Operation]) 
         raise ActionRefused(operations[id].busy_message)
 
 
-def apply(coordinator: Coordinator, action: Action) -> str:
-    """Either action may arrive twice. Raises ActionRefused."""
+def apply(coordinator: Coordinator, action: Action, roles: Collection[RoleRound] = ()) -> str:
+    """Start or cancel an operation. Either action may arrive twice. Raises ActionRefused."""
     try:
         id: str = msgspec.convert(action.get("id"), OperationId)
         if action["action"] == "start_volume_operation":
-            return _start(coordinator, id, msgspec.convert(action.get("operation"), Operation))
+            return _start(coordinator, id, msgspec.convert(action.get("operation"), Operation), roles)
     except msgspec.ValidationError as error:
         raise ActionRefused(f"invalid volume operation: {error}") from error
     if id not in coordinator.operations:
@@ -78,13 +79,26 @@ def apply(coordinator: Coordinator, action: Action) -> str:
     return f"{coordinator.operations[id].reason} is cancelled"
 
 
-def _start(coordinator: Coordinator, id: str, operation: Operation) -> str:
+def _start(coordinator: Coordinator, id: str, operation: Operation, roles: Collection[RoleRound]) -> str:
     if not operation.steps or not all(step.target and (step.generation or not step.lost) for step in operation.steps):
         raise ActionRefused("invalid volume operation: it needs steps, each with a target")
     if id not in coordinator.operations:
         require_idle(operation.volumes, coordinator.operations)
+        _require_no_migration(operation, roles)
         coordinator.submit(id, operation)
     return f"{', '.join(operation.volumes)}: {operation.reason} has begun"
+
+
+def _require_no_migration(operation: Operation, roles: Collection[RoleRound]) -> None:
+    """Refuse to replace live data under a first version's migration, which is retried and could damage it again."""
+    replaced = [step.volume for step in operation.steps if step.generation and not (step.source or step.lost)]
+    sandboxes = {volume.partition("/")[0] for volume in replaced}
+    for role in roles:
+        if role.sandbox in sandboxes and role.state.preparing_ts is not None and role.state.preparing_tries:
+            raise ActionRefused(
+                f"the migration of {role.name} is retried until it succeeds, also on the new data;"
+                f" run `manor down -p {role.name}`, repeat this, and then deploy"
+            )
 
 
 def advance(coordinator: Coordinator, wake: Callable[[int], None], say: Callable[[str], None]) -> None:
