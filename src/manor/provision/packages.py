@@ -134,11 +134,13 @@ def install_ingress(remote: Remote, package: Package, display: Display) -> bool:
 
 
 def install_restic(remote: Remote, display: Display) -> bool:
-    """Install restic if it is missing, and return whether it was. Raises RemoteFailed."""
-    if not (architecture := _run_step(remote, PREPARE_RESTIC).strip()):
+    """Install restic and ssh, and return whether either was missing. Raises RemoteFailed."""
+    missing = _run_step(remote, PREPARE_RESTIC).split()
+    if not missing:
         return False
-    display.node(remote.login, "installing restic")
-    _install_by_name(remote, ["restic"], can_download=_can_download_to(architecture))
+    display.node(remote.login, f"installing {', '.join(missing)}")
+    architecture = remote.run("dpkg --print-architecture").strip()
+    _install_by_name(remote, missing, can_download=_can_download_to(architecture))
     return True
 
 
