@@ -48,7 +48,9 @@ class Pebble(contextlib.ExitStack):
         usual["managementListenAddress"] = f"127.0.0.1:{self._api_port}"
         files = {"certificate": str(self.ca), "privateKey": str(self.ca)}
         self._config.write_text(json.dumps({"pebble": usual | files | config}))
-        listen = [f"-dns01=127.0.0.1:{self.dns_port}", f"-management=127.0.0.1:{self.dns_api_port}"]
+        usage = subprocess.run(["pebble-challtestsrv", "-help"], capture_output=True, text=True).stderr.split()
+        dns_option = "-dns01" if "-dns01" in usage else "-dnsserver"  # its name in Pebble 2.10
+        listen = [f"{dns_option}=127.0.0.1:{self.dns_port}", f"-management=127.0.0.1:{self.dns_api_port}"]
         off = ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="]
         self._run(["pebble-challtestsrv", *listen, *off], self.dns_api_port)
         self.start()

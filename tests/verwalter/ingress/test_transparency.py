@@ -152,7 +152,9 @@ def test_early_hints_are_the_documented_exception(site):
         done = site.network.call(subprocess.run, site.command("-w", "%{http_code}", *words), capture_output=True)
         return done.stdout.endswith(b"200")
 
-    assert arrives("http://127.0.0.2:8000/hints") and not arrives("--http2", "https://shop.test/hints")
+    knows_early_hints = b"early_hints" in NGINX.read_bytes()  # a directive of nginx 1.29
+    assert arrives("http://127.0.0.2:8000/hints")
+    assert arrives("--http2", "https://shop.test/hints") == knows_early_hints
 
 
 def test_a_slow_upload_reaches_the_application_as_it_is_sent(site):
