@@ -41,7 +41,10 @@ def _run(context: Context) -> int:
 def _mention_clusters(context: Context) -> None:
     from manor.cli.clusters import kept
 
-    commands = [f"`manor doctor --cluster {name}`" for name in kept()]
+    try:
+        commands = [f"`manor doctor --cluster {name}`" for name in kept()]
+    except OSError:  # HOME may be another user's
+        return
     if commands:
         context.warn(f"only this machine was checked; for a cluster, run {' or '.join(commands)}")
 

@@ -1,0 +1,50 @@
+"""Related commands read the same names and options in the same way."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from manor.cli import backup, exec, run, volumes
+from manor.cli.project import ProjectSelection
+from manor.cli.runner import Context
+from manor.deployment.services import ClusterView
+from manor.verwalter.projects.volumes import Inventory, VolumeInfo
+from tests.cli.test_commands import nodes, schedule
+
+
+@pytest.fixture(autouse=True)
+def outside_a_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(("project", "name"), [(None, "web"), (None, "shop/web"), ("shop", "web")])
+def test_exec_and_run_find_the_same_service(project, name):
+    selection = ProjectSelection(chosen_name=project)
+    context = SimpleNamespace(options=SimpleNamespace(service=name), project=selection)
+    assert run._select_service(context, ClusterView(schedule(), nodes())) == ("shop", "web")
+    assert selection.service(name, schedule()) == ("shop", "web")
+
+
+@pytest.mark.parametrize("command", [exec.main, run.run])
+def test_exec_and_run_leave_later_options_to_the_program(command):
+    options = command.parser().parse_args(["-it", "-u", "app", "web", "id", "-u"])
+    assert (options.user, options.words) == ("app", ["id", "-u"])
+
+
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [(backup, "restore data"), (volumes, "load data x"), (volumes, "promote data a"), (volumes, "remove data")],
+)
+def test_commands_that_replace_data_are_confirmed_alike(command, words):
+    assert command.main.parser().parse_args([*words.split(), "-y"]).yes
+
+
+@pytest.mark.parametrize(("words", "listed"), [([], ["blog/data", "shop/data"]), (["-p", "shop"], ["shop/data"])])
+def test_a_project_narrows_the_list_of_volumes(monkeypatch, capsys, words, listed):
+    inventory = Inventory({key: VolumeInfo(key, "dead") for key in ("blog/data", "shop/data")}, set())
+    monkeypatch.setattr(Context, "cluster", None)
+    monkeypatch.setattr(Context, "agent", SimpleNamespace(get=lambda _: {"data": {}}))
+    monkeypatch.setattr(volumes, "fetch_inventory", lambda _: inventory)
+    assert volumes.main(["--json", *words]) == 0
+    assert [volume["name"] for volume in json.loads(capsys.readouterr().out)] == listed
