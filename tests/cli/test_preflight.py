@@ -25,7 +25,6 @@ def cluster(tmp_path, monkeypatch, capsys):
     cluster.responses |= {
         "/v1/default-sandbox": DefaultSandbox(roles_from_releases=True, public_key="age1"),
         "/v1/delivery/base/shop": {"release": {}, "fingerprint_key": "00", "machine": "x86_64"},
-        "/v1/status": Status(),
         "/v1/placement": {
             "node1": NodeOffer(reported=True, labels={}, capacity={"memory": 2**30, "cpu": 1}),
             "node2": NodeOffer(reported=True, labels={"disk": "ssd"}, capacity={"memory": 2**31, "cpu": 1}),

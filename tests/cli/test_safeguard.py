@@ -19,6 +19,7 @@ from manor.deployment.checkout import read_origin, without_credentials
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.safeguard import OnHazard, Safeguard, choose_reaction
+from manor.verwalter.models import Status
 
 ACME = "https://ci:token@git.example.com/acme/shop.git"
 
@@ -48,6 +49,7 @@ class Cluster:
     def __init__(self, deployed_from, volumes=("data",), on_disk=()):
         self.role = {"version": "v1", "versions": ["v1"], "sandbox": "shop", "volumes": dict.fromkeys(volumes, "node1")}
         self.responses = {
+            "/v1/status": Status(),
             "/v1/roles": {"shop": self.role},
             "/v1/releases/shop": {"v1": read_origin(deployed_from)},
             "/v1/nodes": {"node1": {"report": {"sandboxes": {"shop": {"volumes": [*volumes, *on_disk]}}}}},
