@@ -28,6 +28,8 @@ def retrying(request: Callable[[], T], *, extra_s: float = 0.0) -> T:
 
 
 def _is_temporary(error: ClientError) -> bool:
+    if isinstance(error, Refused) and error.document.get("code") == "unconfirmed":  # the other nodes are slow
+        return True
     if isinstance(error, Refused):  # a node without a cluster key never forwards: it names the address to use
         return error.status == 503 and error.document.get("code") != "no-key" and not error.document.get("address")
     return isinstance(error, NoConnection)
