@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from manor.delivery.errors import NameTaken
-from manor.delivery.releases import Releases, encode_release, read_release
+from manor.delivery.releases import Releases, encode_release, read_release, without_mounts
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, Release
@@ -98,7 +98,7 @@ def test_the_release_names_its_project_and_that_alone_is_no_change(cluster, tmp_
     assert (document["encrypted"], document["daemons"]["pulled"]["hostname"]) == ({}, {})  # as older clients write
     assert ProjectRelease.read(document).daemons["built"].source == ImageSource(build=".")
 
-    earlier = {key: value for key, value in document.items() if key != "project"}
+    earlier = {key: value for key, value in without_mounts(document).items() if key != "project"}
     stored = Releases(tmp_path / "runtime")
     stored.put("shop", "v1", encode_release(document))
     assert stored.holds("shop", "v1", encode_release(earlier))

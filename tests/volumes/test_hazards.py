@@ -5,7 +5,7 @@ import pytest
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release, without_mounts
 from manor.deployment.release import describe_mounts
-from manor.lithos.formats.container import DataVolume
+from manor.lithos.formats.container import DataVolume, ImagePath, Tmpfs
 from manor.volumes.hazards import find_hazards
 
 
@@ -71,6 +71,32 @@ def test_older_releases_are_compared_by_names(case):
     current, wanted, expected = BY_NAME[case]
     assert found(without_mounts(current), wanted) == expected
     assert found(current, without_mounts(wanted)) == expected
+
+
+@pytest.mark.parametrize(
+    ("path", "other", "expected"),
+    [
+        ("/d/uploads", Tmpfs(), ["web a unmounted"]),
+        ("/d/uploads", DataVolume(), ["web a unmounted"]),
+        ("/d/themes", ImagePath(path="/themes"), ["web a unmounted"]),
+        ("/d/config.php", ImagePath(path="/config"), []),
+        ("/dd", Tmpfs(), []),
+    ],
+)
+def test_another_kind_of_mount_may_hide_a_directory(path, other, expected):
+    covered = release(web="a:/d")
+    covered["daemons"]["web"]["volume_mounts"] = describe_mounts({"/d": DataVolume(name="a"), path: other})
+    assert found(release(web="a:/d"), covered) == expected
+    assert found(covered, covered) == []
+
+
+def test_a_volume_on_each_node_is_not_the_one_with_the_data():
+    everywhere = {"role": {"daemons": {"web": {"instances": {"per-node": "1"}}}}}
+    single = release(web="a:/d")
+    assert found(single, single | everywhere) == found(single | everywhere, single) == ["web a different"]
+    assert found(single | everywhere, single | everywhere) == []
+    pinned = release(web="a:/d", worker="a:/d")
+    assert found(pinned, pinned | everywhere) == []
 
 
 def test_an_orphan_does_not_hide_a_rename():

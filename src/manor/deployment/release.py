@@ -24,7 +24,7 @@ from manor.deployment.cached_reads import CachedReads
 from manor.deployment.file_times import image_times
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.http.client import Client, Refused
-from manor.lithos.formats.container import DataVolume
+from manor.lithos.formats.container import DataVolume, ImagePath, SecretFile, Secrets
 from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig, read_container
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import Finding, SourceFile
@@ -182,12 +182,24 @@ def _add_volumes_and_ports(release: Release) -> None:
 
 def describe_mounts(volumes: Mapping[str, object]) -> dict[str, Any]:
     """Return a process's `volume_mounts`, given the volumes of its container config."""
+    covers = sorted(posixpath.normpath(path) for path, volume in volumes.items() if _may_hide_data(path, volume))
     mounts = {}
     for path, volume in volumes.items():
         if isinstance(volume, DataVolume) and volume.name:
-            mount = VolumeMount(volume=volume.name, subpath=volume.subpath or "", read_only=volume.read_only)
+            covered = [inner for inner in covers if inner.startswith(f"{posixpath.normpath(path)}/")]
+            subpath = volume.subpath or ""
+            mount = VolumeMount(volume=volume.name, subpath=subpath, read_only=volume.read_only, covered=covered)
             mounts[posixpath.normpath(path)] = msgspec.to_builtins(mount)
     return mounts
+
+
+def _may_hide_data(path: str, volume: object) -> bool:
+    """Return whether a mount is neither a named volume nor, going by its name, a file of settings."""
+    if isinstance(volume, DataVolume):
+        return not volume.name
+    if isinstance(volume, ImagePath):
+        return "." not in posixpath.basename(path)
+    return not isinstance(volume, SecretFile | Secrets)
 
 
 def read_declaration(file: Path, contents: Version | None = None) -> Any:

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from manor.volumes.mounts import ServiceMounts, read_mounts
+from manor.volumes.mounts import ServiceMounts, per_node_volumes, read_mounts
 
 
 class HazardKind(StrEnum):
@@ -59,7 +59,8 @@ def find_hazards(
     """
     change = _Change(project, read_mounts(current), read_mounts(wanted), frozenset(existing), is_rollback, orphans)
     hazards: dict[tuple[str, str], VolumeHazard] = {}
-    for hazard in change.hazards():
+    spread = change.compare_spread(per_node_volumes(current), per_node_volumes(wanted))
+    for hazard in (*change.hazards(), *spread):
         hazards.setdefault((hazard.service, hazard.volume), hazard)
     return list(hazards.values())
 
@@ -81,6 +82,7 @@ class _Change:
                 yield from self._compare_paths(service, successor)
                 yield from self._compare_names(service, successor)
                 yield from self._compare_databases(service, successor)
+                yield from self._compare_covers(service, successor)
             yield from self._unmounted(service, successor)
         if self.is_rollback:
             yield from self._deleted()
@@ -155,6 +157,31 @@ class _Change:
             )
             remedy = f"keep the settings that select {path}, unless you have moved the data or will load a dump"
             yield self._hazard(HazardKind.DIFFERENT, service, source.parts[0], consequence, remedy)
+
+    def _compare_covers(self, service: str, successor: str) -> Iterator[VolumeHazard]:
+        """Yield the directories of a volume that another kind of mount would hide."""
+        old = self.before[service]
+        was_covered = {path for mount in old.by_path.values() for path in mount.covered}
+        covered = {path for mount in self.after[successor].by_path.values() for path in mount.covered}
+        for path in sorted(covered - was_covered):
+            source = old.source_at(path)
+            if source is None or source.parts[0] not in self.existing or not old.may_write(source.parts[0]):
+                continue
+            consequence = f"the new mount at {path} would hide {_describe(source)} from `{successor}`"
+            remedy = "remove that mount if the directory has data"
+            yield self._hazard(HazardKind.UNMOUNTED, service, source.parts[0], consequence, remedy)
+
+    def compare_spread(self, was_per_node: set[str], per_node: set[str]) -> Iterator[VolumeHazard]:
+        """Yield the volumes that change between one for the cluster and one on each node."""
+        for service, old in sorted(self.before.items()):
+            for volume in sorted(old.volumes & self.existing & (was_per_node ^ per_node)):
+                if volume in per_node:
+                    consequence = f"each node would get a volume `{volume}` of its own, and only one has the data"
+                    remedy = "use `replicas` instead of `mode: global`"
+                else:
+                    consequence = f"each node has a volume `{volume}` of its own, and only one would be mounted"
+                    remedy = "keep `mode: global` if the others have data"
+                yield self._hazard(HazardKind.DIFFERENT, service, volume, consequence, remedy)
 
     def _unmounted(self, service: str, successor: str | None) -> Iterator[VolumeHazard]:
         old = self.before[service]

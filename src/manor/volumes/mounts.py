@@ -20,6 +20,7 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     volume: str
     subpath: str = ""
     read_only: bool = False
+    covered: list[str] = []  # paths below it where something else than a named volume is mounted, such as a tmpfs
     databases: tuple[str, ...] = ()  # where the process's database servers keep their data, below this mount or not
 
     @property
@@ -75,6 +76,21 @@ def _parse_mounts(volume_mounts: object) -> dict[str, VolumeMount]:
         return msgspec.convert(volume_mounts or {}, dict[str, VolumeMount])
     except msgspec.ValidationError:  # release files are free-form, so the key may be a user's own
         return {}
+
+
+def per_node_volumes(release: Mapping[str, Any]) -> set[str]:
+    """Return the volumes of which each node has its own, because all their daemons run on every node."""
+    role = release.get("role")
+    declared = (role.get("daemons") if isinstance(role, Mapping) else None) or {}
+    everywhere: set[str] = set()
+    pinned: set[str] = set()
+    for name, mounts in read_mounts({"daemons": release.get("daemons")}).items():
+        instances = (declared.get(name) or {}).get("instances")
+        if isinstance(instances, Mapping) and "per-node" in instances:
+            everywhere |= mounts.volumes
+        else:
+            pinned |= mounts.volumes
+    return everywhere - pinned
 
 
 def _service_mounts(process: Mapping[str, Any]) -> ServiceMounts:

@@ -87,7 +87,8 @@ def _metadata(this: RoleRound, version: str) -> dict[str, Any]:
         services[name] = {"named_volumes": setup.volumes, "shipped_volumes": setup.shipped_volumes}
         if name in processes:
             services[name][MOUNTS_KEY] = processes[name].volume_mounts
-    return {"daemons": services}
+    commands = {name: services.pop(name) for name in slot.commands.keys() - slot.daemons.keys()}
+    return {"daemons": services, "commands": commands, "role": slot.declaration}
 
 
 def _existing(this: RoleRound) -> set[str]:
