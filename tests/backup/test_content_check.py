@@ -11,13 +11,14 @@ import pytest
 
 from manor.backup import restore, stored, take
 from manor.backup.content_check import check_upload, require_used
+from manor.backup.dumps import by_declared_command
 from manor.backup.model import BackupFailed
 from manor.config.errors import ManorError
 from manor.verwalter.projects.volumes import VolumeInfo, users_of
 from manor.volume_operations.usage import check_mounted
 from manor.volumes.disk.volume import Volume
 from manor.volumes.operation import Step
-from tests.backup.test_dumps import POSTGRES, PSQL, Database
+from tests.backup.test_dumps import POSTGRES, PSQL, Database, declare
 from tests.backup.test_methods import config, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY, make_node
 from tests.lithos.conftest import guest, machine  # noqa: F401
@@ -92,6 +93,21 @@ def test_postgres_must_find_its_files(machine, node, request):  # noqa: F811
     with pytest.raises(BackupFailed, match="has no database files"):
         upload(target, "dump.sql")
     assert upload(target, "pg/global/pg_control") == ""
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_dump_never_stands_for_the_files_beside_its_database(machine, node, request):  # noqa: F811
+    start = POSTGRES.format(options="").replace("/data", "/data/pg")
+    Database(machine, node, request, f"mkdir -p pg; cd pg{start}", PSQL)
+    declare(node, ["pg_dumpall", "-U", "shop"])
+    dump = take.back_up(node, KEY)
+    (node.target(KEY).path / "upload.jpg").write_text("kept")
+
+    assert (dump.method, by_declared_command(node.target(KEY))) == ("command", None)
+    with pytest.raises(BackupFailed, match=r"restoring it would remove 'upload\.jpg'"):
+        restore.stage(node, dump, KEY, "transfer")
 
 
 def test_emptying_a_database_needs_consent(tmp_path):

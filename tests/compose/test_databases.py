@@ -4,10 +4,11 @@ import pytest
 
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.deployment.databases import record_databases, review_databases
+from manor.deployment.databases import record_databases, review_databases, review_dumps
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, Release
 from manor.volumes.hazards import find_hazards
+from tests.volumes.test_hazards import release as with_mounts
 
 COMPOSE = "services:\n  db: {image: x, environment: {PGDATA: /data/pg}}\n  web: {image: x}\n"
 
@@ -66,6 +67,14 @@ def test_a_release_records_the_file_that_redis_loads(tmp_path, arguments, settin
     release.metadata["daemons"]["db"]["volume_mounts"] = {"/data": mount}
     record_databases(project, release)
     assert mount.get("databases") == loaded
+
+
+@pytest.mark.parametrize(("subpath", "warnings"), [("uploads", 1), ("db", 0)])
+def test_a_dump_of_a_part_of_a_volume_is_announced(tmp_path, subpath, warnings):
+    _, release = build(tmp_path, {})
+    release.metadata |= with_mounts(db="all/db:/data", web=f"all/{subpath}:/files")
+    release.metadata["role"]["backups"] = {"all": {"command": ["pg_dumpall"]}}
+    assert len(list(review_dumps(release))) == warnings
 
 
 def test_only_the_database_loses_start_first(tmp_path):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -28,11 +28,16 @@ LOOPBACK_ADDRESSES: Final = ("0100007F", "00000000000000000000000001000000")  # 
 
 
 def by_declared_command(target: Target) -> Capture | None:
-    """None if the volume has no `command`, or if its service is stopped or does not mount the volume."""
+    """Return the capture by the volume's `command`.
+
+    None if it has none, if its service is stopped or does not mount the volume, or if a dump would leave out files.
+    """
     if (job := target.declared("backup_commands")) is None:
         return None
     daemons = (target.declared("backup_restores") or {}).get("daemons")  # an older leader leaves it out
     if daemons and daemons[0] not in target.daemons():
+        return None
+    if any(_files_left_out(target)):
         return None
     name = f"{target.sandbox}/{job['instance']}"
     running = (record for record in inside.containers_using(target) if record.state == "running")
@@ -63,14 +68,37 @@ def by_own_program(target: Target, servers: Mapping[str, Server], reason: Backup
 
 
 def file_beside(volume: Path, data_directory: str) -> str | None:
-    """A file outside a database's directory. The volume may be its user's home, so dotfiles at the top do not count."""
+    """Return a file outside a database's directory, if there is one."""
+    return next(_files_beside(volume, [data_directory]), None)
+
+
+def _files_beside(volume: Path, data_directories: Collection[str]) -> Iterator[str]:
+    """Yield the files outside them. The volume may be its user's home, so dotfiles at the top do not count."""
     for directory, subdirectories, names, _ in os.fwalk(volume):
         relative = os.path.relpath(directory, volume)
-        if relative == data_directory:
+        if relative in data_directories:
             subdirectories.clear()
-        elif names := [name for name in names if relative != "." or not name.startswith(".")]:
-            return str(Path(relative, min(names)))
-    return None
+            continue
+        for name in sorted(names):
+            if relative != "." or not name.startswith("."):
+                yield str(Path(relative, name))
+
+
+def _files_left_out(target: Target) -> Iterator[str]:
+    """Yield the volume's files that its database's client cannot bring back. A `restore` command answers for all."""
+    if (target.declared("backup_restores") or {}).get("command"):
+        return
+    servers = find_servers(target.path)
+    if servers:
+        yield from _files_beside(target.path, servers)
+
+
+def require_other_files(target: Target, loaded: Path) -> None:
+    """Raise BackupFailed if a loaded dump would replace files that are no part of the database."""
+    for path in _files_left_out(target):
+        if not os.path.lexists(loaded / path):
+            cause = f"the dump has only the database, so restoring it would remove {path!r}"
+            raise BackupFailed("method", f"{cause}; move such files to another volume, or choose another backup")
 
 
 def _daemon_of(target: Target, container: Record) -> str:

@@ -32,7 +32,7 @@ from manor.delivery.progress import Display
 from manor.delivery.project_section import MountRecord, ProjectSection
 from manor.deployment import architectures
 from manor.deployment.cached_reads import CachedReads
-from manor.deployment.databases import record_databases, review_databases
+from manor.deployment.databases import record_databases, review_databases, review_dumps
 from manor.deployment.directory_lock import make_directories
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import describe_new_behavior, require_current_nodes
@@ -250,7 +250,7 @@ class ComposeDeployment:
                 display.say(notice)
         architectures.record_if_rebuilt(release.metadata, facts.current, self._node_architectures)
         record_databases(self.project, release)
-        for warning in review_databases(self.project, release):
+        for warning in (*review_databases(self.project, release), *review_dumps(release)):
             display.say(warning)
         extend_up_timeout(release)
         limit_patience(release)

@@ -17,6 +17,7 @@ from manor.lithos.databases.commands import Command
 from manor.lithos.databases.servers import data_paths, databases_started_by, path_in_image
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.process_config import ContainerConfig
+from manor.volumes.mounts import read_mounts
 
 _FILE_BYTES_MAX: Final = 256 * 1024  # Redis's sample config has over 100 KiB
 
@@ -55,6 +56,20 @@ def review_databases(project: Project, release: Release) -> Iterator[str]:
             f"{at}: warning: `{name}` stops before its successor starts, because two database servers would corrupt"
             f" the volume `{volume}`; remove `order: start-first` from it"
         )
+
+
+def review_dumps(release: Release) -> Iterator[str]:
+    """Yield a warning for each volume whose backup command cannot see all that is written to it."""
+    services = read_mounts(release.metadata)
+    for volume, backup in (release.metadata["role"].get("backups") or {}).items():
+        mounts = [mount for service in services.values() for mount in service.by_path.values()]
+        written = {mount.subpath for mount in mounts if mount.volume == volume and not mount.read_only}
+        writers = [name for name, service in services.items() if service.may_write(volume)]
+        if backup.get("command") and len(written) > 1 and len(writers) > 1:
+            yield (
+                f"{release.name}: warning: {' and '.join(writers)} write to different parts of the volume `{volume}`,"
+                " but its backup command runs in only one; give each a volume of its own"
+            )
 
 
 def _most_instances(instances: Any) -> int:
