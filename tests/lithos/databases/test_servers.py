@@ -43,6 +43,9 @@ def directories(line):
     ("line", "directory"),
     [
         ("postgres", "pg"),
+        ("sh /start -c max_connections=5", "main"),
+        ("bash --norc -euo pipefail /start", "main"),
+        ("bash -o pipefail -c -e postgres", "pg"),
         ("/usr/lib/postgresql/17/bin/postgres -D/data/other", "other"),
         ("docker-entrypoint.sh postgres -c max_connections=5", "pg"),
         ("docker-entrypoint.sh -c max_connections=5", "pg"),

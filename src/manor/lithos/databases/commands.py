@@ -96,11 +96,11 @@ def _commands_inside(command: Command, read: ReadScript) -> Iterator[Command]:
     """Yield the commands of a shell script, or of the text after `sh -c`."""
     arguments = command.words[1:]
     if command.program in _SHELLS:
-        for index, word in enumerate(arguments[:-1]):
-            if re.fullmatch("-[a-z]+", word) and "c" in word:
-                yield from _script_commands(arguments[index + 1], arguments[index + 3 :], command)
-                return
-        file, *arguments = _after_options(arguments) or [""]
+        letters, operands = _shell_options(arguments)
+        file, *arguments = operands or [""]
+        if "c" in letters:
+            yield from _script_commands(file, arguments[1:], command)
+            return
         script = read(posixpath.join(command.workdir, file))
     else:
         script = next(filter(None, map(read, command.paths_of(command.words[0]))), None)
@@ -110,6 +110,16 @@ def _commands_inside(command: Command, read: ReadScript) -> Iterator[Command]:
         yield from _script_commands(script.decode(errors="replace"), arguments, command)
     elif "entrypoint" in command.program:
         yield replace(command, words=arguments)
+
+
+def _shell_options(arguments: Sequence[str]) -> tuple[str, Sequence[str]]:
+    """Return the letters of a shell's own options, and the words after them."""
+    letters = ""
+    while arguments and arguments[0].startswith("-"):
+        option = "" if arguments[0].startswith("--") else arguments[0][1:]
+        letters += option
+        arguments = arguments[1 + option.count("o") :]  # as in `-o pipefail`
+    return letters, arguments
 
 
 def _script_commands(text: str, arguments: Sequence[str], shell: Command) -> Iterator[Command]:
