@@ -10,6 +10,7 @@ import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from manor.backup.volume_mount import mount_privately
@@ -38,6 +39,7 @@ class Nodes(Transfer):
         super().__init__(None, SimpleNamespace(send_action=self.send_action, get=self.get), print)
         self.directory, self.rows, self.steps_left = directory, 0, float("inf")
         self.names = names
+        self.commands = {}
         self.play = simulate(site(1, f"volumes: [{', '.join(names)}]"))
         for host in self.play.machines:
             (directory / host / "sandboxes").mkdir(parents=True)
@@ -71,11 +73,12 @@ class Nodes(Transfer):
         self.step()
         return answer_to(self.play, **action)
 
-    def get(self, path, _type=None):
+    def get(self, path, into=dict):
         if path == "/v1/nodes?brief=1":  # none is known to be too old to spool an archive
             return {}
         if path == "/v1/nodes":  # too old for operations
-            return {"n1": {"report": {"id": "n1", "hostname": "n1", "at": 0}}}
+            report = {"id": "n1", "hostname": "n1", "at": 0, "commands": self.commands}
+            return msgspec.convert({"n1": {"report": report}}, into)
         return {"data": self.play.round().outcome.data}
 
     def on_node(self, node, operation, key, **streams):
@@ -98,6 +101,15 @@ class Nodes(Transfer):
 def test_saving_into_a_missing_directory_names_it(tmp_path):
     with pytest.raises(ManorError, match=r"directory \S+/typo: No such"), _new_file(tmp_path / "typo/data.tgz"):
         pass
+
+
+def test_the_service_runs_on_while_a_job_uses_its_volume(tmp_path, monkeypatch):
+    nodes = Nodes(tmp_path)
+    nodes.commands["site/cmd.web.7"] = {"since": 0, "job": "site.web.1"}
+    monkeypatch.setattr("manor.volume_operations.runs.JOB_ENDS_WITHIN_S", 0)
+    with pytest.raises(ManorError, match=r"the job web-run-\w+ uses the data"), nodes.stopped([KEY], "a backup"):
+        pass
+    assert running(nodes.play)
 
 
 def add_odd_files(data):

@@ -51,8 +51,8 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
     return OneOff(node, ["--image", setup.image, setup.config, sandbox, service])
 
 
-def runs_on_volumes(view: ClusterView, volumes: Collection[str]) -> list[str]:
-    """The containers of `manor run` that mount one of these SANDBOX/NAME, as PROJECT/NAME."""
+def runs_on_volumes(view: ClusterView, volumes: Collection[str], *, with_jobs: bool = False) -> list[str]:
+    """Return the containers of `manor run` that mount one of these SANDBOX/NAME, as PROJECT/NAME."""
     found = []
     for project, role in view.projects.items():
         if not any(volume.startswith(f"{role.sandbox}/") for volume in volumes):
@@ -61,7 +61,8 @@ def runs_on_volumes(view: ClusterView, volumes: Collection[str]) -> list[str]:
             setup = deployed_setup(view, project, run.service)
             report = view.nodes[run.node].report
             is_by_hand = report and report.commands and report.commands[run.instance].label and not run.is_job
-            mounted = (*setup.volumes, *setup.shipped_volumes) if setup and is_by_hand else ()
+            counts = is_by_hand or (with_jobs and run.is_job)
+            mounted = (*setup.volumes, *setup.shipped_volumes) if setup and counts else ()
             if any(f"{role.sandbox}/{name}" in volumes for name in mounted):
                 found.append(f"{project}/{run.name}")
     return found

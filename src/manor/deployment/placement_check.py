@@ -27,7 +27,9 @@ def find_obstacle(
     rules = daemon.placement.require
     matching = [node for host, node in candidates.items() if all(holds(rule, host, node.labels) for rule in rules)]
     if not matching:
-        remedy = "move the volume with `manor volumes move`" if volume_hosts else "label or add a node"
+        remedy = "label or add a node"
+        if volume_hosts:  # a deployed constraint would refuse the move
+            remedy = "deploy without constraints, run `manor volumes move`, and add them again"
         return Obstacle("placement", f"no node{where} has `{'` and `'.join(rules)}`; change that, or {remedy}")
     per_node = daemon.placement.max_per_node
     if per_node is not None and per_node * len(matching) < count:

@@ -22,6 +22,7 @@ from manor.provision.clusters import Cluster, act
 from manor.provision.new_members import learn_logins
 from manor.provision.remote import Remote
 from manor.volume_operations.node_streams import Watch, run_on
+from manor.volume_operations.runs import await_runs
 from manor.volume_operations.submission import Operations
 from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.request import FileOperation, VolumeRequest
@@ -130,6 +131,7 @@ class VolumeAccess:
                 with contextlib.suppress(ManorError):  # the last renewal, below, reports it
                     renew()
 
+        await_runs(self.agent, keys, self.say)
         try:
             self.say(f"stopping the users of {', '.join(keys)}")
             for key in keys:

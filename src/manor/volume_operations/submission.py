@@ -13,8 +13,6 @@ import msgspec
 from manor.backup.model import STORED
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
-from manor.deployment.one_off import runs_on_volumes
-from manor.deployment.services import ClusterView
 from manor.features import Feature
 from manor.http.client import Client, ClientError
 from manor.provision.calls import Call
@@ -23,13 +21,13 @@ from manor.provision.remote import Remote
 from manor.transfer.order import Content, Order, Peer
 from manor.trust.keys import KEY_BYTES
 from manor.verwalter.models import NodeInfo
+from manor.volume_operations.runs import await_runs
 from manor.volumes.operation import Operation, Phase, read_operations, running_on
 
 _START: Final[Call[Order, str]] = Call(
     name="start-transfer", response=str, needs=Feature.TRANSFERS, older=lambda _: ["manor.transfer.launcher", "start"]
 )
 _POLL_S: Final = 0.25
-_RUN_REPORTED_WITHIN_S: Final = 10.0
 _VISIBLE_WITHIN_S: Final = 60.0
 _ACTIVITIES: Final[dict[int, str]] = {
     Phase.PREPARING: "copying the data",
@@ -106,18 +104,8 @@ class Operations:
         if (id := running_on(volumes, operations)) is not None:
             raise ManorError(operations[id].busy_message)
 
-    def _require_no_runs(self, operation: Operation) -> None:
-        """The operation would stop the services, and then fail. A run that has just ended is still reported."""
-        deadline = time.monotonic() + _RUN_REPORTED_WITHIN_S
-        while runs := runs_on_volumes(ClusterView.fetch(self.agent), operation.volumes):
-            if time.monotonic() > deadline:
-                project, _, name = runs[0].partition("/")
-                remedy = f"wait for it, or run `manor stop -p {project} {name}`"
-                raise ManorError(f"the one-off container {name} uses the data, so nothing was changed; {remedy}")
-            time.sleep(_POLL_S)
-
     def run(self, operation: Operation, contents: Mapping[str, Content]) -> Operation:
-        self._require_no_runs(operation)
+        await_runs(self.agent, operation.volumes, self.say)
         id = secrets.token_hex(8)
         key = secrets.token_bytes(KEY_BYTES)
         snapshots = filter(None, (content.snapshot for content in contents.values()))

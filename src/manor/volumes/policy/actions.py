@@ -170,7 +170,8 @@ class PinActions:
         if pin is not None and pin.lock is not None:
             raise VolumeActionRefused(f"{key} is locked for {pin.lock.reason}")
         if pin is not None and pin.state is State.PRESENT and not status_of(key, pin, self.nodes).is_lost:
-            raise VolumeActionRefused(f"the live copy of {key} is on {pin.host}, which is not dead")
+            remedy = f"to replace it, run `manor volumes load {key} {host}:/var/lib/manor/volumes/{key}`"
+            raise VolumeActionRefused(f"the live copy of {key} is on {pin.host}, which is not dead; {remedy}")
         self.pins[key] = begin_generation(pin or self._create(key, host), Event.ADOPTED, host, self.now)
         return f"the copy of {key} on {host} is live"
 
