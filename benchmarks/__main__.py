@@ -1,4 +1,4 @@
-"""python -m benchmarks [--small] [NAME...]"""
+"""python -m benchmarks [--small] [NAME[:PART]...]"""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import argparse
 import importlib
 import platform
 import sys
+from collections.abc import Iterable
 from dataclasses import replace
 
-from benchmarks.measure import PeerMissing, Size
+from benchmarks.measure import PeerMissing, Row, Size
 
 BENCHMARKS = (
     "vagga_warm_start",
@@ -45,20 +46,37 @@ BENCHMARKS = (
 )
 
 
+def _known_names(name: str) -> list[str]:
+    """Return the valid names that this one may mean: a benchmark's parts if it asks for one, else all benchmarks."""
+    benchmark, colon, _ = name.partition(":")
+    if not colon or benchmark not in BENCHMARKS:
+        return list(BENCHMARKS)
+    parts = getattr(importlib.import_module(f"benchmarks.{benchmark}"), "PARTS", ())
+    return [benchmark, *(f"{benchmark}:{part}" for part in parts)]
+
+
+def _run(name: str, size: Size) -> Iterable[Row]:
+    benchmark, _, part = name.partition(":")
+    module = importlib.import_module(f"benchmarks.{benchmark}")
+    return module.run(size, [part]) if part else module.run(size)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--small", action="store_true", help="small input: shows that it works, not how fast")
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(BENCHMARKS)}; default all")
     options = parser.parse_args()
-    if unknown := set(options.names) - set(BENCHMARKS):
-        parser.error(f"unknown: {', '.join(sorted(unknown))}; known are {', '.join(BENCHMARKS)}")
+    for name in options.names:
+        known = _known_names(name)
+        if name not in known:
+            parser.error(f"unknown: {name}; known are {', '.join(known)}")
     size = Size.SMALL if options.small else Size.FULL
     print(f"{platform.machine()}, Linux {platform.release()}, Python {platform.python_version()}, {size.value} input")
     failed = False
     for name in options.names or BENCHMARKS:
         print(f"\n{name}", flush=True)
         try:
-            for row in importlib.import_module(f"benchmarks.{name}").run(size):
+            for row in _run(name, size):
                 judged = row if size is Size.FULL else replace(row, at_most=None)
                 print(f"  {judged}", flush=True)
                 failed |= judged.is_too_much

@@ -2,6 +2,8 @@
 
 Docker builds on its node. manor builds on this machine and delivers the image. Both are reached over SSH.
 manor builds with buildah, except in the rows that name a Docker engine. That one shares no cache with the peer.
+
+`against_docker:PROJECT` runs one of PARTS. `orders` is examples/orders on stand-in images; the others are generated.
 """
 
 from __future__ import annotations
@@ -17,20 +19,26 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from benchmarks.measure import Row, Size, in_turn, seconds
 from benchmarks.sample_project import STATEFUL_PORT, WEB_PORT, Shape, project_files, write_images
 from manor.demo.cluster import Cluster
+from manor.demo.wait import wait_until
+from tests.compose.applications import orders
+from tests.compose.applications.images import ORDERS_IMAGES, stand_ins, write_image
 from tests.compose.deployment import Deployer
 from tests.demo import docker
 from tests.demo.machines import machines
 
 PEER = "Docker Compose"
+PARTS = ("small", "large", "staged", "orders")
+ORDERS_REQUESTS_PER_S = 20
+TRAFFIC_MARGIN_S = 3.0  # before and after each change
 REQUEST_EVERY_S = 0.02
 ANSWER_WITHIN_S = 300.0
 WATCHED_S = 3.0  # the default `min-age`
@@ -69,18 +77,24 @@ class Docker:
 
     def load(self, project: Path) -> None:
         for name in ("base", "runtime"):
-            archive = project / f"images/{name}.tar"
-            copy = ["skopeo", "copy", "--quiet", f"oci:{project}/images/{name}", f"docker-archive:{archive}:{name}"]
-            subprocess.run(copy, check=True)
-            docker.run(self.cluster, "docker load", archive.read_bytes())
-            archive.unlink()
+            self.load_image(project / "images" / name, name)
+
+    def load_image(self, layout: Path, reference: str) -> None:
+        archive = layout.with_suffix(".tar")
+        subprocess.run(
+            ["skopeo", "copy", "--quiet", f"oci:{layout}", f"docker-archive:{archive}:{reference}"], check=True
+        )
+        docker.run(self.cluster, "docker load", archive.read_bytes())
+        archive.unlink()
 
     def directory(self, _project: Path) -> Path:
         return self.cluster.file(self.cluster.names[0], "/root/app")
 
     def deploy(self, _project: Path) -> dict[str, float]:
         command = [*self.cluster.ssh, self.cluster.names[0], "cd app && docker compose up --detach --build"]
-        subprocess.run(command, check=True, capture_output=True)
+        result = subprocess.run(command, capture_output=True, text=True)
+        if result.returncode:
+            raise RuntimeError(f"{PEER} failed: {result.stdout[-2000:]}{result.stderr[-2000:]}")
         return {}
 
     def remove(self, _project: Path) -> None:
@@ -129,41 +143,115 @@ class Manor:
         self._user.manor(project, "down", "--yes")
 
 
-def run(size: Size) -> Iterable[Row]:
+def run(size: Size, parts: Collection[str] = ()) -> Iterable[Row]:
+    is_full = size is Size.FULL
+    parts = parts or [part for part in PARTS if is_full or part != "staged"]
+    runs = 5 if is_full else 1
     with contextlib.ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="manor-bench-", dir="/var/tmp")))
         sides = Manor(stack.enter_context(machines(1)), home), Docker(stack.enter_context(docker.docker_node()))
-        runs = 5 if size is Size.FULL else 1
-        with _deployed(sides, home, SMALL) as project:
-            yield from _small_rows(project, runs)
-            if size is Size.FULL:
-                engine = Docker(stack.enter_context(docker.docker_node()))
-                yield _engine_row(project, engine, "classic", runs)
-                yield _engine_row(project, engine, "containerd", runs, at_most=1.5)
-        answered, delivered, by_engine = {}, {}, {}
-        for shape in (TENTH, SINGLE, FULL) if size is Size.FULL else (TENTH,):
-            with _deployed(sides, home, shape) as project:
-                ours, peers = project.measure(runs, code=True)
-                answered[shape], delivered[shape] = ours.answered_s, ours.stages["transfer"]
-                what = f"{shape.built} of {shape.built + shape.pulled} services, {shape.megabytes} MB"
-                yield Row(f"one line, {what}", ours.answered_s, "s", PEER, peers.answered_s, note=_profile(ours))
-                if shape.is_stateful:
-                    figures = ours.stateful_downtime_s, "s", PEER, peers.stateful_downtime_s
-                    yield Row("  downtime of the service with a volume", *figures, at_most=1.2)
-                    yield from _setting_rows(project, runs)
-                if shape.is_stateful and size is Size.FULL:
-                    yield (row := _engine_row(project, engine, "containerd", runs))
-                    by_engine[shape] = row.ours
-        if size is Size.FULL:
-            figures = delivered[FULL], "s", "one", delivered[SINGLE]
-            yield Row("four services from one Dockerfile, built and delivered", *figures, at_most=1.2)
-            yield Row("  until the new code answers", answered[FULL], "s", "one", answered[SINGLE])
-            yield Row("ten times the image size", answered[FULL], "s", "a tenth", answered[TENTH], at_most=2)
-            yield Row(
-                "  built by Docker, containerd store", by_engine[FULL], "s", "a tenth", by_engine[TENTH], at_most=2
-            )
+
+        @cache
+        def engine() -> Docker:
+            return Docker(stack.enter_context(docker.docker_node()))
+
+        if "small" in parts:
+            with _deployed(sides, home, SMALL) as project:
+                yield from _small_rows(project, runs)
+                if is_full:
+                    yield _engine_row(project, engine(), "classic", runs)
+                    yield _engine_row(project, engine(), "containerd", runs, at_most=1.5)
+        if "large" in parts:
+            yield from _large_rows(sides, home, engine, size, runs)
+        if "staged" in parts:
             with _deployed(sides, home, STAGED) as project:
-                yield from _staged_rows(project, engine, runs)
+                yield from _staged_rows(project, engine(), runs)
+        if "orders" in parts:
+            with stand_ins(home):
+                yield from _orders_rows(sides, home / "orders", changes=10 if is_full else 2)
+
+
+def _large_rows(
+    sides: tuple[Manor, Docker], home: Path, engine: Callable[[], Docker], size: Size, runs: int
+) -> Iterator[Row]:
+    answered, delivered, by_engine = {}, {}, {}
+    for shape in (TENTH, SINGLE, FULL) if size is Size.FULL else (TENTH,):
+        with _deployed(sides, home, shape) as project:
+            ours, peers = project.measure(runs, code=True)
+            answered[shape], delivered[shape] = ours.answered_s, ours.stages["transfer"]
+            what = f"{shape.built} of {shape.built + shape.pulled} services, {shape.megabytes} MB"
+            yield Row(f"one line, {what}", ours.answered_s, "s", PEER, peers.answered_s, note=_profile(ours))
+            if shape.is_stateful:
+                figures = ours.stateful_downtime_s, "s", PEER, peers.stateful_downtime_s
+                yield Row("  downtime of the service with a volume", *figures, at_most=1.2)
+                yield from _setting_rows(project, runs)
+            if shape.is_stateful and size is Size.FULL:
+                yield (row := _engine_row(project, engine(), "containerd", runs))
+                by_engine[shape] = row.ours
+    if size is Size.FULL:
+        figures = delivered[FULL], "s", "one", delivered[SINGLE]
+        yield Row("four services from one Dockerfile, built and delivered", *figures, at_most=1.2)
+        yield Row("  until the new code answers", answered[FULL], "s", "one", answered[SINGLE])
+        yield Row("ten times the image size", answered[FULL], "s", "a tenth", answered[TENTH], at_most=2)
+        yield Row("  built by Docker, containerd store", by_engine[FULL], "s", "a tenth", by_engine[TENTH], at_most=2)
+
+
+def _orders_rows(sides: tuple[Manor, Docker], project: Path, changes: int) -> Iterator[Row]:
+    for number, reference in enumerate(ORDERS_IMAGES):
+        layout = project.with_name(f"image{number}")
+        write_image(layout, reference)
+        sides[1].load_image(layout, reference)
+    for side in sides:
+        orders.checkout(side.directory(project))
+        _deploy_orders(side, project, version=1)
+    rounds = [[_requests_during_change(side, project, 2 + change) for side in sides] for change in range(changes)]
+    ours, peers = zip(*rounds, strict=True)
+
+    waits = [max(request.wait_s for request in requests) for requests in ours]
+    outages = [_outage_s(requests) for requests in peers]
+    peer = f"{PEER}'s outage"
+    yield Row(f"orders, {changes} one-line changes: the longest wait", max(waits), "s", peer, max(outages), at_most=1.5)
+    yield Row("  in the median change", statistics.median(waits), "s", peer, statistics.median(outages), at_most=1.5)
+
+    our_requests = list(itertools.chain(*ours))
+    peer_requests = list(itertools.chain(*peers))
+    peer_faults = _count_faults(sides[1], peer_requests)
+    for fault, count in _count_faults(sides[0], our_requests).items():
+        note = f"of {len(our_requests)}; {PEER}: {peer_faults[fault]} of {len(peer_requests)}"
+        yield Row(f"  {fault}", count, "requests", at_most=0, note=note)
+
+
+def _orders_site(side: Manor | Docker) -> orders.Site:
+    return orders.Site(side.cluster.address(side.cluster.names[0]))
+
+
+def _deploy_orders(side: Manor | Docker, project: Path, version: int) -> None:
+    orders.set_version(side.directory(project), version)
+    side.deploy(project)
+    wait_until(f"version {version}", lambda: _orders_site(side).version() == version, within_s=ANSWER_WITHIN_S)
+
+
+def _requests_during_change(side: Manor | Docker, project: Path, version: int) -> list[orders.Request]:
+    with orders.traffic([_orders_site(side)], f"v{version}", ORDERS_REQUESTS_PER_S) as requests:
+        time.sleep(TRAFFIC_MARGIN_S)
+        _deploy_orders(side, project, version)
+        time.sleep(TRAFFIC_MARGIN_S)
+    return requests
+
+
+def _outage_s(requests: list[orders.Request]) -> float:
+    """Return the longest time between two successful responses."""
+    answered = sorted(request.due + request.wait_s for request in requests if not request.error)
+    return max(later - earlier for earlier, later in itertools.pairwise(answered))
+
+
+def _count_faults(side: Manor | Docker, requests: list[orders.Request]) -> dict[str, int]:
+    site = _orders_site(side)
+    return {
+        "failed": sum(request.error is not None for request in requests),
+        "handled twice": len(orders.handled_twice(site)),
+        "confirmed, but the row or upload is missing": len(orders.lost(site, requests)),
+    }
 
 
 def _staged_rows(project: Project, engine: Docker, runs: int) -> Iterator[Row]:

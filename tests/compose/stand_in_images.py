@@ -66,7 +66,7 @@ def write_postgres(place, *more_layers):
     names = ("bin/postgres", "bin/initdb", "bin/pg_isready", "bin/psql", "lib/plpgsql.so", "lib/dict_snowball.so")
     data = ("usr/share/postgresql", "usr/share/zoneinfo/UTC")
     files = files_layer(tree, *(f"{home}/{name}" for name in names), *data, "usr/sbin/gosu")
-    entrypoint = layer(("usr/local/bin/docker-entrypoint.sh", POSTGRES_ENTRYPOINT, 0o755, 0))
+    entrypoint = layer(("usr/local/bin/docker-entrypoint.sh", POSTGRES_ENTRYPOINT, 0o755, 0), ("tmp/", b"", 0o1777, 0))
     write_layout(
         place,
         [busybox_layer(), files, entrypoint, *more_layers],

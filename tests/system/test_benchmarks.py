@@ -11,14 +11,17 @@ from pathlib import Path
 import pytest
 
 import benchmarks.__main__
-from benchmarks import lithos_many, measure
+from benchmarks import against_docker, lithos_many, measure
 
 ROOT = Path(__file__).parents[2]
 NAMES = sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py") if "def run(size" in path.read_text())
 
 
 MARKS = {
-    "against_docker": pytest.mark.skipif(not os.environ.get("MANOR_TARGETS"), reason="boots Docker: MANOR_TARGETS=1"),
+    "against_docker": (
+        pytest.mark.skipif(not os.environ.get("MANOR_TARGETS"), reason="boots Docker: MANOR_TARGETS=1"),
+        pytest.mark.timeout(1200),
+    ),
     "bad_release": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "replicated_volume": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "compose_deploy": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
@@ -47,6 +50,18 @@ def test_a_figure_above_what_may_be_is_a_failure(
     monkeypatch.setattr(sys, "argv", ["benchmarks", "lithos_many"])
     assert benchmarks.__main__.main() == status
     assert ("TOO MUCH: at most 0.5 x" in capsys.readouterr().out) == bool(status)
+
+
+def test_a_part_is_chosen_by_name(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(against_docker, "run", lambda size, parts: [measure.Row(f"ran {parts}", 1, "s")])
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "against_docker:orders"])
+    assert benchmarks.__main__.main() == 0
+    assert "ran ['orders']" in capsys.readouterr().out
+
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "against_docker:order"])
+    with pytest.raises(SystemExit):
+        benchmarks.__main__.main()
+    assert "against_docker:orders" in capsys.readouterr().err
 
 
 def test_every_benchmark_is_run_by_default() -> None:
