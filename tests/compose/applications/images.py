@@ -52,7 +52,8 @@ NGINX_CONFIG = """
 user nginx;
 error_log /var/log/nginx/error.log;
 pid /run/nginx.pid;
-events {}
+worker_processes 2;
+events { worker_connections 1024; }
 http {
     include /etc/nginx/mime.types;
     access_log /var/log/nginx/access.log;
