@@ -108,6 +108,16 @@ def test_a_rolled_back_update_names_the_failed_process_and_what_still_runs():
     assert trouble.remedy.startswith("shop stays on v1.")
 
 
+def test_a_rollback_names_the_services_that_were_down():
+    rollout = Rollout({"shop": "v2"}, 0)
+    role = {"version": "v1", "update": UPDATE}
+    failing = [instance(process, "v2", "failing") for process in ("db-b", "web-b", "added-b")]
+    observe(rollout, 1, role, [instance("web-a", "v1"), *failing])
+    role = {"version": "v1", "failed_versions": {"v2": {"reason": "it crashes"}}}
+    trouble = observe(rollout, 2, role, [instance("web-a", "v1"), instance("db-a", "v1")])[-1]
+    assert trouble.remedy.startswith("shop is back on v1, after an outage of db.")
+
+
 def test_a_failing_health_check_is_shown_when_it_lasts_and_explains_the_rollback():
     def unready(process, error):
         return msgspec.structs.replace(instance(process, "v2", "starting"), error=error)

@@ -74,6 +74,8 @@ class _Followed:
     failed_at: float | None = None  # when its rollback was first seen
     earlier_runs: set[str] | None = None  # of jobs, which had ended before the rollout was followed
     old_processes: set[str] = field(default_factory=set)
+    old_services: set[str] = field(default_factory=set)
+    down_services: set[str] = field(default_factory=set)  # seen with a new instance, and with none that serves
     old_counts: dict[str, int] = field(default_factory=dict)
     errors: dict[str, str] = field(default_factory=dict)  # service -> why a new instance is not ready
     unready: dict[str, tuple[float, str | None]] = field(default_factory=dict)  # since when, and the error shown
@@ -132,6 +134,7 @@ class Rollout:
             self._progressed_at = seen.now
         problems = [one for one in seen.problems if one.role == name]
         state = summarize(role, followed.version, problems, project=name)
+        _note_outages(followed, [instance for instance in seen.instances or () if instance.role == name])
         overtaken = None
         if _destination(role) == followed.version:
             followed.has_begun = True
@@ -344,21 +347,33 @@ def _failure(name: str, role: RoleInfo, followed: _Followed, cause: str) -> Trou
         return Trouble(name, cause, is_final=True)
     unsaid = {service: error for service, error in followed.errors.items() if error not in cause}
     cause += "".join(f"\n    {service}: {error}" for service, error in sorted(unsaid.items()))
-    outcome = _describe_outcome(name, role, followed.version)
+    outcome = _describe_outcome(name, role, followed)
     remedy = f"{outcome} Fix the cause and deploy again; `{_logs_command(name)}` shows more."
     return Trouble(name, cause, (failed and failed.entries) or [""], remedy, is_final=True)
 
 
-def _describe_outcome(name: str, role: RoleInfo, version: str) -> str:
-    """Return what was last observed of a role whose update to `version` has failed."""
+def _note_outages(followed: _Followed, instances: Sequence[InstanceInfo]) -> None:
+    serving = {instance.daemon for instance in instances if instance.is_up or instance.state == "unknown"}
+    for instance in instances:
+        if instance.version != followed.version:
+            followed.old_services.add(instance.daemon)
+        elif instance.daemon not in serving:
+            followed.down_services.add(instance.daemon)
+
+
+def _describe_outcome(name: str, role: RoleInfo, followed: _Followed) -> str:
+    """Return what was observed of a role whose update has failed."""
     update = role.update
     if update is not None and update.direction == "backward":
         return f"The rollback to {role.version} still waits for {update.waits_for or 'its instances'}."
-    if update is not None and update.to == version:
+    if update is not None and update.to == followed.version:
         reason = ", because this image may have changed the data in its volume" if update.overdue else ""
         return f"It is not rolled back{reason}; first run `manor rollback -p {name}` to return to {role.version}."
     if role.ready < role.wanted:
         return f"{name} is on {role.version}, but only {role.ready} of {role.wanted} instances are ready."
+    interrupted = sorted(followed.down_services & followed.old_services)
+    if interrupted:
+        return f"{name} is back on {role.version}, after an outage of {', '.join(interrupted)}."
     return f"{name} stays on {role.version}."
 
 

@@ -129,7 +129,20 @@ def describe_roles(
         for name in roles.keys() & node.report.orphaned_roles:
             roles[name].orphaned.append(host)
     _add_job_runs(roles, nodes)
+    for name in first_versions:
+        installed_at = found_at(schedule, "state", name, "version_ts")
+        if isinstance(installed_at, int):
+            _drop_earlier_failures(roles[name], installed_at)
     return roles
+
+
+def _drop_earlier_failures(role: RoleInfo, installed_at: int) -> None:
+    """Leave out the failed migrations of the release that this one has replaced. One may end long after that."""
+    for job in role.jobs.values():
+        if job.schedule is None and job.last is not None and job.last.status != "done":
+            match = _JOB_ID.fullmatch(job.last.id)
+            if match is not None and int(match[2]) < installed_at // 1000:  # both by the leader's clock
+                job.last = None
 
 
 def _count_instance(

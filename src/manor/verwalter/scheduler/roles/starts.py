@@ -42,6 +42,8 @@ def describe_patience(role: RoleRound, daemon: str) -> str:
     """Return what an update waits for while `daemon` is initializing."""
     update = role.state.update
     assert update is not None
+    if update.rollback:
+        return f"{daemon} of {role.incoming_version} to become ready"
     if _is_restarting(role, update, daemon):
         reason = "that would only start it again"
     elif daemon in role.state.databases:
