@@ -101,6 +101,11 @@ def test_all_ports_are_reachable_within_a_network_and_nowhere_else(lan):
     for client in (proxy, db, native, a):
         assert {client.fetch(app) for _ in range(50)} == {"shop/app_1.0", "shop/app_2.0"}
         assert client.fetch(app, 81) == "refused"
+    for move in ({"old": 82, "new": 80}, {"old": 80, "new": 83}):  # they listen on 80
+        services["app"]["moved_ports"] = [move]
+        lan.publish()
+        for port in move.values():
+            assert {a.fetch(app, port) for _ in range(50)} == {"shop/app_1.0", "shop/app_2.0"}
     assert proxy.fetch(app_2.address) == "shop/app_2.0"
     assert " 0% packet loss" in app_1.run("busybox", "ping", "-c1", "-W60", app_1.resolve("db"))
     with app_1.socket(socket.SOCK_DGRAM) as client, db.socket(socket.SOCK_DGRAM) as server:

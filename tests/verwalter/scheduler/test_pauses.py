@@ -9,6 +9,7 @@ from tests.verwalter.scheduler.test_services import DB, derive, node
 ROLES = {"shop": DB["shop"] | {"allowed_pauses": {"db": {"max_wait_s": 30}}}}
 READY = ("a", node(a="ready"))
 WITHDRAWN = ("", node(a="ready"))
+STARTING = ("a", node(a="starting"))
 CRASHED = node(b="starting")
 CRASHED["report"]["instances"]["shop/db-b.0"]["restarts"] = 1
 OLD_ORIGIN = {"deployer": "ann", "deployed_at": 1}
@@ -23,6 +24,9 @@ ORIGIN = OLD_ORIGIN | {"holds_connections": True}
         pytest.param([WITHDRAWN, ("", node() | {"report": None})], "PP", id="new leader"),
         pytest.param([WITHDRAWN, *[("b", node(b="starting"))] * 4], "PPP--", id="limit"),
         pytest.param([WITHDRAWN, ("b", CRASHED), ("", CRASHED)], "P--", id="successor crashes"),
+        pytest.param([WITHDRAWN, ("b", CRASHED), ("", CRASHED), STARTING, STARTING, READY], "P--PP-", id="rollback"),
+        pytest.param([WITHDRAWN, *[("b", node(b="starting"))] * 3, *[STARTING] * 4], "PPP-PP--", id="slow rollback"),
+        pytest.param([WITHDRAWN, ("b", CRASHED), READY, STARTING, ("b", node())], "P----", id="later crash"),
         pytest.param([WITHDRAWN, ("", node("dead"))], "P-", id="node dies"),
         pytest.param([("a", node(a="waiting")), ("", node(a="waiting"))], "--", id="crash"),
         pytest.param([("b", node(a="ready", b="ready"))], "-", id="overlap"),

@@ -5,7 +5,7 @@ import pytest
 
 from manor.lithos import process_config as lithos
 from manor.verwalter.ingress.routes import scheduled_routes
-from manor.verwalter.scheduler.services import DRAINING_MS, service_map
+from manor.verwalter.scheduler.services import DRAINING_MS, MOVED_PORT_MS, service_map
 
 DB = {"shop": {"services": {"db": {"listen": [5432, "5432/tcp", "53/udp"]}}}}
 
@@ -146,3 +146,17 @@ def test_compress_is_stored_where_an_older_node_does_not_stumble_over_it():
     assert "compress" not in str(network["extended_ingress"])
     found = {route.domain: route.options.compress for route in scheduled_routes({"network": network})}
     assert found == {"a.test": False, "b.test": True}
+
+
+def test_a_moved_port_outlasts_its_update_while_the_ingress_reloads():
+    network = derive(
+        {"shop": {"services": {"db": {"listen": [], "moved_ports": [{"old": 1, "new": 2}], "publish": ["80:1"]}}}}
+    )
+    node_ports = network["services"]["shop/db"]["ports"]
+    updated = {"shop": {"services": {"db": {"listen": [], "publish": ["80:2"]}}}}
+    for elapsed_ms, ports in ((0, [1, 2]), (MOVED_PORT_MS - 1, [1, 2]), (MOVED_PORT_MS, [2])):
+        network = derive(updated, parents=[network], now=100_000 + elapsed_ms)
+        service = network["services"]["shop/db"]
+        assert service["ports"] == {f"{port}/tcp": node_ports[f"{port}/tcp"] for port in ports}
+        assert service["request_ports"] == ports
+        assert ("moved_ports" in service) == (1 in ports)

@@ -287,6 +287,43 @@ def test_a_deliberate_or_harmless_change_of_ports_is_deployed(play, ports, optio
     assert role(settle(play))["version"] == "v3"
 
 
+@pytest.mark.parametrize(
+    ("before", "publish", "moves"),
+    [
+        pytest.param(["80:1", "81:1", "82:3"], ["80:2", "81:2", "82:3"], [{"old": 1, "new": 2}], id="moved"),
+        pytest.param(["80:1", "81:1"], ["80:2", "81:3"], None, id="split"),
+        pytest.param(["80:1", "81:2"], ["80:2"], None, id="merged"),
+        pytest.param(["80:1", "81:2"], ["80:2", "81:1"], None, id="swapped"),
+        pytest.param(["81:1/udp"], ["81:2/udp"], None, id="UDP"),
+    ],
+)
+def test_only_a_target_port_with_one_replacement_has_moved(play, before, publish, moves):
+    deploy_api(play, "v2", [1, 2, 3], publish=before)
+    settle(play)
+    deploy_api(play, "v3", [1, 2, 3], publish=publish, state="starting")
+    assert play.schedule["network"]["services"]["site/api"].get("moved_ports") == moves
+
+
+def test_a_rollback_does_not_call_its_image_new(play, states):
+    for version in ("v2", "v3"):
+        update(play, version, app={"image": f"app{version}", "named_volumes": ["data"], "patient": True})
+        settle(play)
+    states["appv2"] = "starting"
+    answer_to(play, role="site", action="rollback")
+    assert role(after(play, 2))["update"]["waits_for"] == "app of v2 to become ready"
+
+
+@pytest.mark.parametrize(("started_s", "is_shown"), [(1_799_999_999, False), (1_800_000_000, True)])
+def test_a_first_release_is_not_blamed_for_the_migration_of_the_one_it_replaced(play, started_s, is_shown):
+    schedule = play.round().outcome.data
+    schedule["state"]["site"].update(unproven=True, version_ts=1_800_000_000_500)
+    reported = play._input()["nodes"]
+    run = {"status": "failed", "exit": 1, "started": started_s * 1000, "ended": 1_800_000_030_000}
+    reported["n1"]["report"]["jobs"] = {f"site.migrate.{started_s}": run}
+    jobs = describe_roles(schedule, describe_nodes(reported, schedule), [])["site"].jobs
+    assert (jobs["migrate"].last is not None) == is_shown
+
+
 @pytest.mark.parametrize(("ports", "start_ms"), [([], 0), ([9090], 0), ([7000], 80_000)])
 def test_a_slow_start_is_no_wrong_port(play, ports, start_ms):
     deploy_api(play, "v2", [8000, 9090], start_ms=start_ms)

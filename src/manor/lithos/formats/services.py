@@ -31,6 +31,7 @@ _Address = Annotated[str, msgspec.Meta(pattern=rf"\A({_OCTET}\.){{3}}{_OCTET}\Z"
 _HostName = Annotated[str, msgspec.Meta(pattern=rf"\A{HOST_NAME}\Z")]
 _ServiceName = Annotated[str, msgspec.Meta(pattern=rf"\A{HOST_NAME}/{HOST_NAME}\Z")]
 _SandboxName = Annotated[str, msgspec.Meta(pattern=rf"\A{PLAIN_NAME.pattern}\Z")]
+_Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 _NodePort = Annotated[int, msgspec.Meta(ge=NODE_PORTS.start, lt=NODE_PORTS.stop)]
 
 
@@ -93,6 +94,18 @@ class Pause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     since: int = 0
 
 
+class MovedPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A TCP port that an update replaces. An instance that listens on only one of the two gets the traffic of both.
+
+    Attributes:
+        ended_at: when the update ended; in ms since 1970, by the leader's clock.
+    """
+
+    old: _Port
+    new: _Port
+    ended_at: int | None = None
+
+
 class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A daemon that is reachable by name.
 
@@ -105,6 +118,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         request_ports: those that the ingress sends HTTP requests to.
         expected_ports: during an update, the entry of the new instances -> where they must listen to be ready.
         never_ready: no instance has ever been ready, so starting ones get all traffic. They may show a setup page.
+        pause_failed: its last pause ended without a ready instance, and it has had none since.
     """
 
     sandbox: _SandboxName
@@ -118,6 +132,8 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     never_ready: bool = False
     expected_ports: dict[str, ExpectedPorts] = {}
     pause: Pause | None = None
+    pause_failed: bool = False
+    moved_ports: tuple[MovedPort, ...] = ()
 
     def __post_init__(self) -> None:
         for port in self.ports:

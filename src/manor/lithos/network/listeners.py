@@ -15,7 +15,7 @@ from manor.kernel.tcp_sockets import listening_sockets
 from manor.kernel.tcp_sockets import tcp_tables as tcp_tables
 from manor.lithos.formats.expected_ports import ExpectedPorts, ListeningPorts
 from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.services import Backend, ServiceMap
+from manor.lithos.formats.services import Backend, MovedPort, ServiceMap
 from manor.lithos.formats.state import Record
 
 LISTEN_WITHIN_S: Final = 60.0  # the new version may have become a worker
@@ -67,6 +67,24 @@ def expectations_of(services: ServiceMap) -> dict[str, ExpectedPorts]:
         for service in services.services.values()
         for entry, expected in service.expected_ports.items()
     }
+
+
+def find_substitute_ports(services: ServiceMap, records: Iterable[Record]) -> dict[tuple[str, int], int]:
+    """Return (container id, a moved port that it has closed) -> the port on which it listens instead."""
+    moves: dict[str, tuple[MovedPort, ...]] = {}
+    for service in services.services.values():
+        if service.moved_ports:
+            here = service.backends.get(services.node, Backend())
+            moves |= {f"{service.sandbox}/{entry}": service.moved_ports for entry in (*here.entries, *here.draining)}
+    substitutes = {}
+    for record in records if moves else ():
+        moved_ports = moves.get(InstanceName.parse(record.name).entry, ())
+        open_ports = read_ports(record).reachable if moved_ports else ()
+        for move in moved_ports:
+            for port, substitute in ((move.old, move.new), (move.new, move.old)):
+                if port not in open_ports and substitute in open_ports:
+                    substitutes[record.id, port] = substitute
+    return substitutes
 
 
 def has_own_ports(record: Record) -> bool:

@@ -38,7 +38,13 @@ from manor.lithos.network import host_firewall, links, nftables
 from manor.lithos.network.access import Access, container_zone
 from manor.lithos.network.dns import Zone
 from manor.lithos.network.hosts_file import forward_hosts, prepare_hosts, update_hosts
-from manor.lithos.network.listeners import Listeners, expectations_of, find_listeners, has_own_ports
+from manor.lithos.network.listeners import (
+    Listeners,
+    expectations_of,
+    find_listeners,
+    find_substitute_ports,
+    has_own_ports,
+)
 from manor.lithos.network.name_service import NameService, installed_version, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
 from manor.lithos.network.pauses import Hold, divert_paused, track_pauses
@@ -274,7 +280,8 @@ class Router:
     def _plan(self, services: ServiceMap, stamp: str, records: list[Record], old: _Applied) -> tuple[_Applied, Routes]:
         joined = self._joined_networks(services)
         listeners = find_listeners(services, records, old.listening, process.boottime())
-        routes = plan_routes(self._config, services, [_unless_held_back(record, listeners) for record in records])
+        candidates = [_unless_held_back(record, listeners) for record in records]
+        routes = plan_routes(self._config, services, candidates, find_substitute_ports(services, records))
         routes.listening = {record.name for record in records if record.id in listeners.listening}
         routes.held_back = {record.name for record in records if record.id in listeners.held_back}
         routes.expected = listeners.expected

@@ -130,10 +130,16 @@ def node_subnet(config: MasterConfig, number: int) -> ipaddress.IPv4Network:
     return ipaddress.IPv4Network((first, SUBNET_PREFIX))
 
 
-def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Record]) -> Routes:
+def plan_routes(
+    config: MasterConfig,
+    services: ServiceMap,
+    records: Iterable[Record],
+    substitutes: Mapping[tuple[str, int], int] = {},
+) -> Routes:
     """Choose all endpoints: ready instances, else draining ones, else nodes that may have one by now.
 
     Starting instances come before those nodes if the service has never been ready.
+    `substitutes` is the result of `find_substitute_ports`.
     """
     nodes = {name: node.address for name, node in services.nodes.items() if node.address and not node.dead}
     members = {node.address for node in services.nodes.values() if node.address}
@@ -161,8 +167,9 @@ def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Re
         routes.withdrawn -= _still_used(service, here, current, local)
         for text, node_port in service.ports.items():
             port, protocol = parse_service_port(text)
-            ready = _endpoints((one for one in current if one.state == "running"), protocol, port, host_address)
-            inbound = ready or _endpoints(local or starting, protocol, port, host_address)
+            running = (record for record in current if record.state == "running")
+            ready = _endpoints(running, protocol, port, host_address, substitutes)
+            inbound = ready or _endpoints(local or starting, protocol, port, host_address, substitutes)
             routes.frontends[Frontend(virtual_ip(config, service), protocol, port)] = (
                 ready + [(address, node_port) for address, one in remote for _ in range(one.ready)]
                 or inbound + [(address, node_port) for address, one in remote if one.draining]
@@ -246,14 +253,17 @@ def _is_serving(record: Record) -> bool:
     return is_up and record.ready_at is not None and record.stop_reason is None
 
 
-def _endpoints(records: Iterable[Record], protocol: str, port: int, host_address: str) -> list[Endpoint]:
+def _endpoints(
+    records: Iterable[Record], protocol: str, port: int, host_address: str, substitutes: Mapping[tuple[str, int], int]
+) -> list[Endpoint]:
     found = []
     for record in records:
         sockets = record.ports if protocol == "tcp" else ()
         if f"0.0.0.0:{port}" in sockets or f"{host_address}:{port}" in sockets or record.address is None:
             found.append((host_address, port))  # a socket that lithos holds for it, or the host's network
         elif record.link_group is not None:
-            found.append((record.address, port))
+            target = substitutes.get((record.id, port), port) if protocol == "tcp" else port
+            found.append((record.address, target))
     return found
 
 

@@ -2,6 +2,7 @@
 
 One rule covers updates, restarts, rollbacks and volume commands: a service is paused when the schedule takes away its
 last ready instance although it still wants one. A crash takes nothing out of the schedule, and a stop wants nothing.
+If the successor fails, so does the pause. It begins again when a rollback or another release schedules the next one.
 """
 
 from __future__ import annotations
@@ -24,19 +25,29 @@ def with_pause(
     """Return the service with the pause that begins or continues. `allowed` has the role's settings for one."""
     if allowed is None or previous is None or _is_ready(service):
         return service
-    if not previous.backends.keys() <= reports.keys() or any(map(_has_failed, _successors(service, reports))):
+    if not previous.backends.keys() <= reports.keys():
         return service
+    unpaused = replace(service, pause_failed=previous.pause_failed or previous.pause is not None)
+    if any(map(_has_failed, _successors(service, reports))):
+        return unpaused
+    listens = service.listens or previous.listens
     is_draining = any(backend.draining for backend in service.backends.values())
     pause = previous.pause
     if pause is None:
-        if not _is_withdrawn(service, previous) or not (previous.ports or previous.listens):
-            return service
+        if previous.pause_failed and _entries(service) - _entries(previous):
+            listens = listens or not service.ports  # or it would not have been paused
+        elif not _is_withdrawn(service, previous) or not (previous.ports or previous.listens):
+            return unpaused
         pause = replace(allowed, since=now)
     if not pause.has_stopped and not is_draining:
         pause = replace(pause, since=now, has_stopped=True)
     if pause.has_stopped and now - pause.since > pause.max_wait_s * 1000:
-        return service
-    return replace(service, pause=pause, listens=service.listens or previous.listens)
+        return unpaused
+    return replace(service, pause=pause, listens=listens)
+
+
+def _entries(service: lithos.Service) -> set[str]:
+    return {entry for backend in service.backends.values() for entry in backend.entries}
 
 
 def _is_ready(service: lithos.Service) -> bool:

@@ -22,6 +22,7 @@ import msgspec
 from manor.config.units import Check, Pattern
 from manor.lithos import process_config as lithos
 from manor.lithos.formats.expected_ports import ExpectedPorts
+from manor.lithos.formats.services import MovedPort
 from manor.verwalter.allowed_domains import read_allowed_domains
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
 from manor.verwalter.schedule import count_of, entries, found_at
@@ -32,6 +33,7 @@ T = TypeVar("T")
 
 PORTS_PER_ROLE_MAX: Final = 256  # so that one role cannot use up the node ports
 DRAINING_MS: Final = 60_000  # how long a removed entry stays a backend of last resort
+MOVED_PORT_MS: Final = 15_000  # how long both ports work after the update, while each ingress reloads
 TUNNEL: Final = "tunnel"  # its name among the node ports
 
 
@@ -55,6 +57,7 @@ class _Declared(msgspec.Struct, frozen=True):
     networks: tuple[str, ...]
     standby_routes: frozenset[str]  # another service has them for now; their target ports stay reachable
     expected_ports: dict[str, ExpectedPorts]
+    moved_ports: tuple[MovedPort, ...]
 
 
 class _Host(msgspec.Struct, frozen=True):
@@ -91,6 +94,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         return {}
     parents = _previous_maps(document.get("parents") or ())
     previous = _first_wins(parent.services for parent in parents)
+    declared = {name: _with_moves(service, previous.get(name), document["now"]) for name, service in declared.items()}
     has_overlay = any(one.networks for one in declared.values())
     numbers = allocate(declared, {name: one.number for name, one in previous.items()}, lithos.SERVICE_NUMBERS)
     node_ports = allocate(
@@ -129,7 +133,8 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
                 backends=backends,
                 networks=one.networks,
                 listens=bool(one.networks) and _listens(one.sandbox, backends, hosts, previous.get(name)),
-                request_ports=tuple(sorted({route.target for route in one.routes if route.is_http})),
+                request_ports=_request_ports(one),
+                moved_ports=one.moved_ports,
                 expected_ports=one.expected_ports,
                 never_ready=bool(one.networks) and _was_never_ready(backends, previous.get(name)),
             )
@@ -160,6 +165,27 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     compressed = [index for index, route in enumerate(extended) if (route.get("options") or {}).pop("compress", False)]
     extra = {"ingress": plain, "extended_ingress": extended, "compressed_ingress": compressed, "errors": errors}
     return {**msgspec.json.decode(msgspec.json.encode(result)), **{key: one for key, one in extra.items() if one}}
+
+
+def _with_moves(service: _Declared, previous: lithos.Service | None, now: int) -> _Declared:
+    """Return the service with the moves of an update that has just ended too, and with both ports of each move."""
+    moves = list(service.moved_ports)
+    for move in previous.moved_ports if previous else ():
+        ended_at = now if move.ended_at is None else move.ended_at
+        if move not in service.moved_ports and now - ended_at < MOVED_PORT_MS:
+            moves.append(msgspec.structs.replace(move, ended_at=ended_at))
+    if not moves:
+        return service
+    ports = {f"{port}/tcp" for move in moves for port in (move.old, move.new)}
+    return msgspec.structs.replace(service, ports=sorted(ports.union(service.ports)), moved_ports=tuple(moves))
+
+
+def _request_ports(service: _Declared) -> tuple[int, ...]:
+    ports = {route.target for route in service.routes if route.is_http}
+    for move in service.moved_ports:
+        if move.old in ports or move.new in ports:
+            ports |= {move.old, move.new}
+    return tuple(sorted(ports))
 
 
 def _allowed_pause(data: Mapping[str, Any], service: str) -> lithos.Pause | None:
@@ -204,7 +230,8 @@ def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _
             aliases = _host_names(service.get("aliases") or ())
             standby = msgspec.convert(service.get("standby_routes") or (), frozenset[str])
             expected = msgspec.convert(service.get("expected_ports") or {}, dict[str, ExpectedPorts])
-            found[name] = _Declared(sandbox, ports, aliases, routes, networks, standby, expected)
+            moves = msgspec.convert(service.get("moved_ports") or (), tuple[MovedPort, ...])
+            found[name] = _Declared(sandbox, ports, aliases, routes, networks, standby, expected, moves)
     if (count := sum(len(one.ports) for one in found.values())) > PORTS_PER_ROLE_MAX:
         raise ValueError(f"{count} `listen` ports; a role may have at most {PORTS_PER_ROLE_MAX}")
     return found

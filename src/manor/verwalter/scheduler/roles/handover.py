@@ -1,4 +1,4 @@
-"""Domains and published ports that an update moves to another daemon, as when a service is renamed.
+"""Domains and published ports that an update moves to another target port, or to another daemon, as in a rename.
 
 The route moves once the new daemon is ready. The old daemon runs until every node reports that nginx has reloaded.
 A node that cannot report that gets ten seconds, and one that is late a minute.
@@ -6,11 +6,13 @@ A node that cannot report that gets ten seconds, and one that is late a minute.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from manor.verwalter.ingress.routes import long_route, parse_domain, parse_published, scheduled_routes
+from manor.verwalter.ingress.routes import Route, long_route, parse_domain, parse_published, scheduled_routes
 from manor.verwalter.ingress.status import routes_digest
+from manor.verwalter.scheduler.roles.declaration import Daemon
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
 
@@ -63,6 +65,35 @@ def standby_routes(this: RoleRound) -> dict[str, list[str]]:
     return standby
 
 
+def moved_ports(role: RoleRound, daemon: str) -> list[tuple[int, int]]:
+    """Return the old and the new number of each TCP target port that the update replaces.
+
+    Ports that are split, merged or swapped are left out: a request could reach what another route protects.
+    """
+    update = role.state.update
+    if update is None:
+        return []
+    before = _tcp_targets(role, daemon, update.source)
+    after = _tcp_targets(role, daemon, update.target)
+    pairs = {(before[route], after[route]) for route in before.keys() & after.keys()}
+    uses = Counter(port for pair in pairs for port in pair)
+    kept = set(before.values()) & set(after.values())
+    return sorted(pair for pair in pairs if all(uses[port] == 1 and port not in kept for port in pair))
+
+
+def _tcp_targets(role: RoleRound, daemon: str, slot: str) -> dict[str, int]:
+    declared = role.role_of(role.state.slots[slot]).daemons.get(daemon)
+    if declared is None:
+        return {}
+    forwarded = (route for route in _routes(daemon, declared) if not (route.options and route.options.redirect))
+    return {str(route): route.target for route in forwarded if not route.udp}
+
+
+def _routes(name: str, daemon: Daemon) -> list[Route]:
+    routes = [*map(parse_domain, daemon.domains), *map(parse_published, daemon.publish)]
+    return routes + [long_route(name, route, daemon.listen or ()) for route in daemon.routes]
+
+
 def _has_taken_over(this: RoleRound, daemon: str) -> bool:
     """Whether every ingress sends the requests of the moved routes to their new daemon."""
     routes = scheduled_routes(this.previous_schedule)
@@ -103,9 +134,7 @@ def _owners(this: RoleRound, slot: str) -> dict[str, str]:
     """Route -> daemon."""
     owners = {}
     for name, daemon in this.role_of(this.state.slots[slot]).daemons.items():
-        routes = [*map(parse_domain, daemon.domains), *map(parse_published, daemon.publish)]
-        routes += [long_route(name, route) for route in daemon.routes]
-        owners.update({str(route): name for route in routes})
+        owners.update({str(route): name for route in _routes(name, daemon)})
     return owners
 
 

@@ -14,7 +14,7 @@ from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.roles import backups, pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
-from manor.verwalter.scheduler.roles.handover import is_predecessor, standby_routes
+from manor.verwalter.scheduler.roles.handover import is_predecessor, moved_ports, standby_routes
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.port_evidence import expected_ports
@@ -199,6 +199,9 @@ def _services(this: RoleRound) -> dict[str, dict[str, Any]]:
     for key, standby in standby_routes(this).items():
         found[key]["standby_routes"] = standby
     for key, service in found.items():
+        moves = moved_ports(this, key)
+        if moves:
+            service["moved_ports"] = [{"old": old, "new": new} for old, new in moves]
         expected = expected_ports(this, key)
         if expected is not None and this.state.update is not None:
             entry = this.entry(key, this.state.update.target)
