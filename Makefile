@@ -5,7 +5,7 @@ SEEDS ?= full
 # Without byte code, every pytest process would compile the source and the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo deb test test-quick test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage chaos-storage test-benchmarks test-examples test-soaks nightly nightly-status simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
+.PHONY: setup demo deb test test-quick test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage test-future chaos-storage test-benchmarks test-examples test-soaks nightly nightly-status simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
 setup:
 	@scripts/setup demo
 
@@ -47,7 +47,7 @@ test-benchmarks:
 	.venv/bin/python -m pytest -m benchmark $(ARGS)
 
 # What takes too long for .ci/run. Every target runs, also after a failure, unless it has passed on this source.
-NIGHTLY = test-chaos test-soaks test-examples test-benchmarks simulate fuzz test-install test-targets test-backups test-storage test-machines sequences chaos chaos-storage
+NIGHTLY = test-chaos test-soaks test-examples test-benchmarks simulate fuzz test-install test-targets test-backups test-storage test-future test-machines sequences chaos chaos-storage
 nightly:
 	@scripts/run-stages --resume .nightly $(NIGHTLY:%="make %")
 
@@ -92,6 +92,13 @@ test-storage:
 chaos-storage:
 	@scripts/setup demo test
 	.venv/bin/python -m tests.storage $(SEED:%=--seed %) $(FAULTS:%=--faults %)
+
+# Nodes of Debian unstable, and a client on conda-forge's newest Python
+FUTURE = /var/cache/manor-tests/future
+test-future:
+	@scripts/setup demo test slow
+	@scripts/install-newest-client $(FUTURE)
+	MANOR_FUTURE_CLIENT=$(FUTURE)/client/bin/manor .venv/bin/python -m pytest -v -rP tests/future $(ARGS)
 
 # Random faults on real nodes: SEED=, MINUTES=, or REPLAY=FILE. See docs/internals/chaos.md.
 chaos:

@@ -15,7 +15,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: ${{ fromJSON(github.event_name == 'schedule' && '["nightly"]' || '["lint", "test", "test-slow", "test-demo", "test-machines-quick"]') }}
+        # At night, each of the Makefile's NIGHTLY stages has its own runner, disk and time limit.
+        target: >-
+          ${{ fromJSON(github.event_name == 'schedule'
+          && '["test-chaos", "test-soaks", "test-examples", "test-benchmarks", "simulate", "fuzz", "test-install", "test-targets",
+          "test-backups", "test-storage", "test-future", "test-machines", "sequences", "chaos", "chaos-storage"]'
+          || '["lint", "test", "test-slow", "test-demo", "test-machines-quick"]') }}
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:
@@ -31,4 +36,16 @@ jobs:
           fetch-depth: 0 # the upgrade tests build earlier releases
           persist-credentials: false
       - run: git config --system --add safe.directory '*'
+      - if: github.event_name == 'schedule'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - name: Install Ubuntu's Python versions
+        if: matrix.target == 'test-targets'
+        run: |
+          for version in 3.12 3.14; do
+            micromamba create --quiet --yes --prefix "/opt/python$version" --override-channels --channel conda-forge "python=$version"
+            ln -s "/opt/python$version/bin/python$version" /usr/local/bin/
+          done
       - run: make ${{ matrix.target }}

@@ -40,8 +40,8 @@ def set_version(project, number):
 
 
 @contextlib.contextmanager
-def bare_nodes(directory, count, base=None):
-    with machines(count, base=base) as cluster, _pebble(cluster, directory) as root:
+def bare_nodes(directory, count, base=None, prepare=None):
+    with machines(count, base=base, prepare=prepare) as cluster, _pebble(cluster, directory) as root:
         yield Deployer(cluster, directory, ssl.create_default_context(cadata=root))
 
 
@@ -86,6 +86,8 @@ def _https_get(trust, address, host, path):
 
 
 class Deployer:
+    program = Path(sys.executable).with_name("manor")
+
     def __init__(self, cluster, directory, trust):
         self.cluster, self.directory, self._trust = cluster, directory, trust
 
@@ -95,7 +97,7 @@ class Deployer:
 
     def manor(self, project, *words, status=0):
         """Run a command and return its output, or its errors if it is meant to fail. `status=None` accepts any."""
-        command, environ = [Path(sys.executable).with_name("manor"), *words], os.environ | self.environ
+        command, environ = [self.program, *words], os.environ | self.environ
         done = subprocess.run(command, cwd=project, env=environ, input="", capture_output=True, text=True)
         assert status in (None, done.returncode), done.stdout + done.stderr
         return done.stderr if status else done.stdout
@@ -103,7 +105,7 @@ class Deployer:
     def get_through_tunnel(self, target, path):
         """Return the body of an HTTP response from `PROJECT/SERVICE:PORT`."""
         port = free_port()
-        command = [Path(sys.executable).with_name("manor"), "tunnel", target, f"--port={port}"]
+        command = [self.program, "tunnel", target, f"--port={port}"]
         with contextlib.ExitStack() as stack:
             tunnel = subprocess.Popen(command, env=os.environ | self.environ, stdout=subprocess.PIPE, text=True)
             stack.callback(stack.enter_context(tunnel).terminate)
