@@ -108,6 +108,16 @@ def test_a_rolled_back_update_names_the_failed_process_and_what_still_runs():
     assert trouble.remedy.startswith("shop stays on v1.")
 
 
+@pytest.mark.parametrize(("ready_at", "is_told"), [(20, False), (48, True)])
+def test_a_pause_beyond_the_default_limit_is_told(ready_at, is_told):
+    rollout = Rollout({"shop": "v2"}, 0)
+    role = {"version": "v1", "update": UPDATE}
+    observe(rollout, 1, role, [instance("web-a", "v1")])
+    observe(rollout, 2, role, [instance("web-b", "v2", "starting")])
+    rows = observe(rollout, ready_at, role, [instance("web-b", "v2")])
+    assert (f"web did not serve for over {ready_at - 2} s" in str(rows)) == is_told
+
+
 def test_a_rollback_names_the_services_that_were_down():
     rollout = Rollout({"shop": "v2"}, 0)
     role = {"version": "v1", "update": UPDATE}

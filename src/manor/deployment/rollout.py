@@ -13,6 +13,7 @@ from manor.verwalter.health.snapshot import name_nodes
 from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo
 
 FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress
+_LONG_PAUSE_S: Final = 30.0  # the default `max-wait`
 LEADER_WITHIN_S: Final = 180.0
 ROLLED_BACK_WITHIN_S: Final = 180.0
 WAIT_SHOWN_AFTER_S: Final = 15.0  # shorter waits are the ordinary steps of an update
@@ -76,6 +77,7 @@ class _Followed:
     old_processes: set[str] = field(default_factory=set)
     old_services: set[str] = field(default_factory=set)
     down_services: set[str] = field(default_factory=set)  # seen with a new instance, and with none that serves
+    down_since: dict[str, float] = field(default_factory=dict)  # of those that still are
     old_counts: dict[str, int] = field(default_factory=dict)
     errors: dict[str, str] = field(default_factory=dict)  # service -> why a new instance is not ready
     unready: dict[str, tuple[float, str | None]] = field(default_factory=dict)  # since when, and the error shown
@@ -134,7 +136,11 @@ class Rollout:
             self._progressed_at = seen.now
         problems = [one for one in seen.problems if one.role == name]
         state = summarize(role, followed.version, problems, project=name)
-        _note_outages(followed, [instance for instance in seen.instances or () if instance.role == name])
+        instances = [instance for instance in seen.instances or () if instance.role == name]
+        for service, down_s in _note_outages(followed, instances, seen.now).items():
+            if down_s > _LONG_PAUSE_S:
+                advice = "connections fail after `update.max-wait`, so raise that if it is shorter"
+                yield Row(name, f"{service} did not serve for over {down_s:.0f} s; {advice}")
         overtaken = None
         if _destination(role) == followed.version:
             followed.has_begun = True
@@ -352,13 +358,18 @@ def _failure(name: str, role: RoleInfo, followed: _Followed, cause: str) -> Trou
     return Trouble(name, cause, (failed and failed.entries) or [""], remedy, is_final=True)
 
 
-def _note_outages(followed: _Followed, instances: Sequence[InstanceInfo]) -> None:
+def _note_outages(followed: _Followed, instances: Sequence[InstanceInfo], now: float) -> dict[str, float]:
+    """Record which services are down, and return for how long those were whose new instance now serves."""
     serving = {instance.daemon for instance in instances if instance.is_up or instance.state == "unknown"}
     for instance in instances:
         if instance.version != followed.version:
             followed.old_services.add(instance.daemon)
         elif instance.daemon not in serving:
             followed.down_services.add(instance.daemon)
+            followed.down_since.setdefault(instance.daemon, now)
+    updated = {instance.daemon for instance in instances if instance.is_up and instance.version == followed.version}
+    resumed = updated & followed.old_services & followed.down_since.keys()
+    return {service: now - followed.down_since.pop(service) for service in sorted(resumed)}
 
 
 def _describe_outcome(name: str, role: RoleInfo, followed: _Followed) -> str:

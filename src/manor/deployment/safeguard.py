@@ -53,7 +53,9 @@ def confirm_hazards(found: list[str], reaction: OnHazard, say: Callable[[str], N
     verb = "deploy" if is_deployment else "continue"
     refusal = "nothing was deployed" if is_deployment else "nothing was changed"
     if reaction is OnHazard.REFUSE:
-        raise DeployFailed(f"{refusal}, because of --strict; leave it out to {verb} anyway")
+        raise DeployFailed(
+            f"{refusal}, because of --strict; leave it out to {verb} anyway, after --dry-run shows all warnings"
+        )
     with contextlib.suppress(EOFError):
         if is_confirmed(say, question=f"{verb.capitalize()} anyway?"):
             return
