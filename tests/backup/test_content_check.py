@@ -11,6 +11,7 @@ import pytest
 
 from manor.backup import restore, stored, take
 from manor.backup.content_check import check_upload, require_used
+from manor.backup.dump_coverage import has_more_than_a_database, require_covered
 from manor.backup.dumps import by_declared_command
 from manor.backup.model import BackupFailed
 from manor.config.errors import ManorError
@@ -82,7 +83,10 @@ def test_postgres_must_find_its_files(machine, node, request):  # noqa: F811
         archive.add(target.path, "_data")
     [too_deep] = stored.list_stored(node)
 
-    restore.stage(node, too_deep, KEY, "transfer")  # no server runs, as after the loss of a node
+    with pytest.raises(BackupFailed, match="belongs at 'pg'"):  # although the server is stopped
+        restore.stage(node, too_deep, KEY, "transfer")
+    shutil.rmtree(target.path / "pg")  # as after the loss of a node
+    restore.stage(node, too_deep, KEY, "transfer")
     Volume(target.path).activate("transfer")
     database.start()
     with pytest.raises(BackupFailed, match="created an empty database"):
@@ -98,16 +102,31 @@ def test_postgres_must_find_its_files(machine, node, request):  # noqa: F811
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_dump_never_stands_for_the_files_beside_its_database(machine, node, request):  # noqa: F811
+def test_a_dump_never_stands_for_what_is_beside_its_database(machine, node, request):  # noqa: F811
     start = POSTGRES.format(options="").replace("/data", "/data/pg")
-    Database(machine, node, request, f"mkdir -p pg; cd pg{start}", PSQL)
-    declare(node, ["pg_dumpall", "-U", "shop"])
+    database = Database(machine, node, request, f"mkdir -p pg; cd pg{start}", PSQL)
+    declare(node, ["pg_dump", "-U", "shop"])
     dump = take.back_up(node, KEY)
+    database.query("create database billing")
+    with pytest.raises(BackupFailed, match="would remove 1 more of this server"):
+        restore.stage(node, dump, KEY, "transfer")
+
     (node.target(KEY).path / "upload.jpg").write_text("kept")
 
     assert (dump.method, by_declared_command(node.target(KEY))) == ("command", None)
     with pytest.raises(BackupFailed, match=r"restoring it would remove 'upload\.jpg'"):
         restore.stage(node, dump, KEY, "transfer")
+
+
+def test_a_dump_does_not_cover_a_second_server(tmp_path):
+    target = make_node(tmp_path).target(KEY)
+    loaded = tmp_path / "loaded"
+    for directory in (target.path / "main", target.path / "reports", loaded / "main"):
+        (directory / "global").mkdir(parents=True)
+        (directory / "global/pg_control").touch()
+    assert has_more_than_a_database(target)
+    with pytest.raises(BackupFailed, match="would remove 'reports/global/pg_control'"):
+        require_covered(target, loaded, tmp_path / "dump")
 
 
 def test_emptying_a_database_needs_consent(tmp_path):

@@ -15,11 +15,16 @@ import msgspec
 from manor.backup import redis
 from manor.backup.databases import find_servers
 from manor.backup.inside import containers_using
+from manor.backup.isolated import services_writing
 from manor.backup.model import BackupFailed, Target
 from manor.backup.paused_copy import find_sqlite_files
 from manor.backup.redis_stores import Store, find_stores, require_read
 from manor.backup.split_databases import running_servers
 from manor.kernel.files import remove_tree, write_whole
+from manor.lithos.databases.commands import Command
+from manor.lithos.instance.database_claims import find_claims
+from manor.lithos.validation.resolve import has_secrets
+from manor.lithos.validation.secrets import sandbox_keys, secret_variables
 from manor.volumes.disk.volume import Volume
 
 
@@ -32,7 +37,7 @@ class _Staged(msgspec.Struct, frozen=True, kw_only=True):
 def check_staged(target: Target) -> set[str]:
     """Record and return the staged content's databases.
 
-    If the running server would not find its files there, delete that content and raise BackupFailed.
+    If the server would not find its files there, delete that content and raise BackupFailed.
     """
     staged = _staging(target) / "data"
     record = _staging(target) / "databases.json"
@@ -54,7 +59,7 @@ def check_staged(target: Target) -> set[str]:
 
 
 def _require_served_directory(target: Target, databases: Collection[str]) -> None:
-    served = _served_directories(target)
+    served = _served_directories(target) or _configured_directories(target)
     if served and served.isdisjoint(databases):
         remedy = "use a copy with that layout, or first deploy the data directory that this one needs"
         raise BackupFailed("method", f"{_describe_mismatch(served, databases)}; {remedy}")
@@ -114,6 +119,23 @@ def _find_databases(directory: Path) -> set[str]:
 def _served_directories(target: Target) -> set[str]:
     servers = find_servers(target.path)
     return running_servers(target.path, servers, containers_using(target)) if servers else set()
+
+
+def _configured_directories(target: Target) -> set[str]:
+    """Return the volume's data directories on which its stopped services will start a server."""
+    present = find_servers(target.path)
+    if not present:
+        return set()
+    claimed = set()
+    for instance in services_writing(target):
+        config = instance.container
+        environ = dict(instance.environ)
+        if has_secrets(config):
+            environ |= secret_variables(config, sandbox_keys(instance.limits, target.sandbox))
+        command = Command((config.executable, *instance.arguments), environ, config.workdir)
+        claims = find_claims(instance, instance.image.resolve(), command)
+        claimed |= {os.path.realpath(claim.directory) for claim in claims if claim.is_certain}
+    return {directory for directory in present if os.path.realpath(target.path / directory) in claimed}
 
 
 def _differ_in_depth(path: str, other: str) -> bool:

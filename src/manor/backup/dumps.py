@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import IO, Final
 
 from manor.backup import databases, inside, isolated
 from manor.backup.databases import Server, find_servers, shell
+from manor.backup.dump_coverage import files_beside, has_more_than_a_database, require_covered
 from manor.backup.dump_files import require_complete
 from manor.backup.loader import Loader
 from manor.backup.model import BackupFailed, Capture, Restored, ServiceNotDeployed, Target
@@ -37,7 +37,7 @@ def by_declared_command(target: Target) -> Capture | None:
     daemons = (target.declared("backup_restores") or {}).get("daemons")  # an older leader leaves it out
     if daemons and daemons[0] not in target.daemons():
         return None
-    if any(_files_left_out(target)):
+    if has_more_than_a_database(target):
         return None
     name = f"{target.sandbox}/{job['instance']}"
     running = (record for record in inside.containers_using(target) if record.state == "running")
@@ -69,36 +69,7 @@ def by_own_program(target: Target, servers: Mapping[str, Server], reason: Backup
 
 def file_beside(volume: Path, data_directory: str) -> str | None:
     """Return a file outside a database's directory, if there is one."""
-    return next(_files_beside(volume, [data_directory]), None)
-
-
-def _files_beside(volume: Path, data_directories: Collection[str]) -> Iterator[str]:
-    """Yield the files outside them. The volume may be its user's home, so dotfiles at the top do not count."""
-    for directory, subdirectories, names, _ in os.fwalk(volume):
-        relative = os.path.relpath(directory, volume)
-        if relative in data_directories:
-            subdirectories.clear()
-            continue
-        for name in sorted(names):
-            if relative != "." or not name.startswith("."):
-                yield str(Path(relative, name))
-
-
-def _files_left_out(target: Target) -> Iterator[str]:
-    """Yield the volume's files that its database's client cannot bring back. A `restore` command answers for all."""
-    if (target.declared("backup_restores") or {}).get("command"):
-        return
-    servers = find_servers(target.path)
-    if servers:
-        yield from _files_beside(target.path, servers)
-
-
-def require_other_files(target: Target, loaded: Path) -> None:
-    """Raise BackupFailed if a loaded dump would replace files that are no part of the database."""
-    for path in _files_left_out(target):
-        if not os.path.lexists(loaded / path):
-            cause = f"the dump has only the database, so restoring it would remove {path!r}"
-            raise BackupFailed("method", f"{cause}; move such files to another volume, or choose another backup")
+    return next(files_beside(volume, [data_directory]), None)
 
 
 def _daemon_of(target: Target, container: Record) -> str:
@@ -142,6 +113,7 @@ def feed(target: Target, restored: Restored) -> None:
         lines = log.read_text(errors="replace").strip().splitlines() if log.exists() else []
         output = f" (its last line: {lines[-1][:200]})" if lines else ""
         raise BackupFailed("method", f"cannot load the dump into {service.name.process}: {failure}{output}")
+    require_covered(target, volume, dump)
     volume.rename(restored.data)
 
 

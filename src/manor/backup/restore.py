@@ -110,7 +110,6 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer:
                     node.update_status(key, load_failure=None)
                     raise DumpDeferred
                 dumps.feed(target, restored)
-                dumps.require_other_files(target, restored.data)
             if scratch == on_disk:
                 data.mkdir()
                 Volume(restored.data).copy_to(data, final=True)
