@@ -1,8 +1,10 @@
 """Real applications run on three nodes from Compose files written for Docker, and keep their data over an update."""
 
+import contextlib
 import json
 import shutil
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -18,6 +20,8 @@ from tests.demo.snapshot import installed_machines
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(1500)]
 
 WAIT_S = 300
+REQUESTS_PER_S = 5  # more would overload the site on a busy machine
+DOMAIN = "orders.test"
 BLOG_IMAGES = ("mariadb:1", "mariadb:2", "wordpress:1", "wordpress:2")
 NEWER_IMAGES = {"nginx:1.28.0": "nginx:1.28.1", "postgres:17.5": "postgres:17.6", "rabbitmq:4.1.0": "rabbitmq:4.1.1"}
 
@@ -105,6 +109,59 @@ def test_wordpress_keeps_its_posts_and_uploads(user, tmp_path):
     assert {url: request(url) for url in uploads} == uploads
 
 
+@contextlib.contextmanager
+def every_request_served_once(sites, label):
+    """Send traffic from before the block until after it, and require that no request fails, repeats or is lost."""
+    with orders.traffic(sites, label, REQUESTS_PER_S) as requests:
+        time.sleep(1)
+        yield
+        time.sleep(3)  # old instances may stop after the command
+    slowest = max(requests, key=lambda request: request.wait_s)
+    started = requests[0].due
+    print(f"{label}: {len(requests)} requests; the one at {slowest.due - started:.1f} s took {slowest.wait_s:.1f} s")
+    failures = [f"at {request.due - started:.1f} s: {request}" for request in requests if request.error]
+    assert not failures, "\n".join([label, *failures])
+    assert orders.handled_twice(sites[0]) == []
+    assert orders.lost(sites[0], requests) == []
+
+
+@pytest.mark.soak
+def test_django_behind_nginx_serves_every_request_through_changes(user, tmp_path, request):
+    project = orders.checkout(tmp_path / "orders")
+    edit(project / "compose.yaml", "    ports:", f"    x-manor: {{ domains: [{DOMAIN}] }}\n    ports:")
+    manor = partial(user.manor, project)
+    addresses = [user.cluster.address(node) for node in user.cluster.names]
+    sites = [orders.Site(address, port, DOMAIN) for address in addresses for port in (80, orders.PORT)]
+    manor("deploy")
+    request.addfinalizer(partial(manor, "down", "--volumes", "--yes"))
+
+    with every_request_served_once(sites, "comment"):
+        edit(project / "nginx/default.conf", "upstream", "# gunicorn\nupstream")
+        manor("deploy")
+    assert manor("exec", "nginx", "cat", "/etc/nginx/conf.d/default.conf").startswith("# gunicorn")
+
+    with every_request_served_once(sites, "update"):
+        orders.set_version(project, 2)
+        manor("deploy")
+        assert {site.version() for site in sites} == {2}
+
+    with every_request_served_once(sites, "rollback"):
+        manor("rollback")
+        assert {site.version() for site in sites} == {1}
+
+    starts = manor("logs", "web").count("Starting gunicorn")
+    with every_request_served_once(sites, "restart"):
+        manor("restart", "nginx", "web", "worker")
+    assert manor("logs", "web").count("Starting gunicorn") == starts + 1
+    wait_until("the worker", lambda: all(order["shipped_by"] for order in sites[0].orders()), within_s=WAIT_S)
+
+    orders.set_version(project, 1)
+    edit(project / "compose.yaml", "0.0.0.0:8000", "0.0.0.0:8001")
+    error = manor("deploy", status=1)
+    assert "8000" in error and "8001" in error
+    wait_until("the old release", lambda: {site.version() for site in sites} == {1}, within_s=WAIT_S)
+
+
 def test_django_with_celery_keeps_its_rows_uploads_and_queued_messages(user, tmp_path):
     project = orders.checkout(tmp_path / "orders")
     manor = partial(user.manor, project)
@@ -142,5 +199,5 @@ def test_django_with_celery_keeps_its_rows_uploads_and_queued_messages(user, tmp
     assert site.request("/media/lamp") == orders.attachment_of("lamp")
     site.order("chair")
     wait_until_shipped(lamp=1, desk=2, chair=2)
-    assert manor("logs", "migrate").count("Applying orders.0001_initial") == 1
+    assert "No migrations to apply" in manor("logs", "migrate").rpartition("Applying orders.0001_initial")[2]
     assert "nothing has changed" in manor("deploy")
