@@ -22,7 +22,6 @@ import msgspec
 from manor.config.units import Check, Pattern
 from manor.lithos import process_config as lithos
 from manor.lithos.formats.expected_ports import ExpectedPorts
-from manor.lithos.formats.services import MovedPort
 from manor.verwalter.allowed_domains import read_allowed_domains
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
 from manor.verwalter.schedule import count_of, entries, found_at
@@ -57,7 +56,7 @@ class _Declared(msgspec.Struct, frozen=True):
     networks: tuple[str, ...]
     standby_routes: frozenset[str]  # another service has them for now; their target ports stay reachable
     expected_ports: dict[str, ExpectedPorts]
-    moved_ports: tuple[MovedPort, ...]
+    moved_ports: tuple[lithos.MovedPort, ...]
 
 
 class _Host(msgspec.Struct, frozen=True):
@@ -230,7 +229,7 @@ def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _
             aliases = _host_names(service.get("aliases") or ())
             standby = msgspec.convert(service.get("standby_routes") or (), frozenset[str])
             expected = msgspec.convert(service.get("expected_ports") or {}, dict[str, ExpectedPorts])
-            moves = msgspec.convert(service.get("moved_ports") or (), tuple[MovedPort, ...])
+            moves = msgspec.convert(service.get("moved_ports") or (), tuple[lithos.MovedPort, ...])
             found[name] = _Declared(sandbox, ports, aliases, routes, networks, standby, expected, moves)
     if (count := sum(len(one.ports) for one in found.values())) > PORTS_PER_ROLE_MAX:
         raise ValueError(f"{count} `listen` ports; a role may have at most {PORTS_PER_ROLE_MAX}")
