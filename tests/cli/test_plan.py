@@ -259,6 +259,13 @@ def test_a_service_whose_volumes_are_on_two_nodes_is_refused():
         plan("node2")
 
 
+@pytest.mark.parametrize(("left", "is_hazard"), [("old", True), ("new", False), ("db.network", False)])
+def test_a_service_that_returns_on_another_volume_is_a_hazard(left, is_hazard):
+    state = ProjectState(name="shop", version="v2", release={"daemons": {}}, volumes=frozenset({left}))
+    plan = planner.make_plan(state, Wanted(release={"daemons": {"db": {"image": "i", "named_volumes": ["new"]}}}))
+    assert [(hazard.service, hazard.volume) for hazard in plan.hazards] == [("db", "old")] * is_hazard
+
+
 def skip_the_plan(context, planned, *_):
     send_counts(context.agent, "shop", planned.wanted.counts)
 

@@ -14,7 +14,9 @@ import msgspec
 
 from manor.config.errors import ConfigError
 from manor.deployment.guarantees import facts_of
+from manor.deployment.hazards import name_volumes
 from manor.deployment.lacking_files import find_lacking_files
+from manor.deployment.mount_records import mounted_volumes
 from manor.deployment.plan import (
     Action,
     Hazard,
@@ -39,7 +41,7 @@ from manor.verwalter.scheduler.roles.role import daemon_setup
 from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot
 from manor.verwalter.scheduler.versions import Process, Version, read_versions, version_key
 from manor.volumes.hazards import find_hazards
-from manor.volumes.mounts import read_mounts
+from manor.volumes.mounts import NETWORK_ANCHOR_SUFFIX, read_mounts
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,8 +283,25 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
         state.sandbox, state.release, wanted.release, state.volumes, is_rollback=is_rollback, orphans=wanted.orphans
     ):
         yield Hazard(hazard.message, hazard.service, hazard.volume)
+    if state.declares_itself and not is_rollback:
+        yield from _idle_volume_hazards(state, wanted.release)
     if state.version and not is_rollback:
         yield from find_lacking_files(state.release, wanted.release, state.volumes)
+
+
+def _idle_volume_hazards(state: ProjectState, release: Mapping[str, Any]) -> Iterator[Hazard]:
+    """Yield a hazard for each added service that starts empty beside data that an earlier release has left behind."""
+    mounted = mounted_volumes(state.release) | mounted_volumes(release)
+    idle = [volume for volume in state.volumes - mounted if not volume.endswith(NETWORK_ANCHOR_SUFFIX)]
+    if not idle:
+        return
+    known = read_mounts(state.release)
+    for service, mounts in sorted(read_mounts(release).items()):
+        created = mounts.volumes - mounts.shipped - state.volumes
+        if created and service not in known:
+            consequence = f"`{service}` would start on the empty volume `{min(created)}`"
+            remedy = "if its data is there, mount that by name; otherwise see `manor volumes remove`"
+            yield Hazard(f"{consequence}, while nothing mounts {name_volumes(idle)}; {remedy}", service, min(idle))
 
 
 def _sharing_hazards(state: ProjectState, counts: Mapping[str, int | None]) -> Iterator[Hazard]:

@@ -11,7 +11,7 @@ import msgspec
 
 from manor.delivery.releases import MOUNTS_KEY
 
-_NETWORK_ANCHOR_SUFFIX: Final = ".network"  # of the empty volume that keeps a sidecar on its service's node
+NETWORK_ANCHOR_SUFFIX: Final = ".network"  # of the empty volume that keeps a sidecar on its service's node
 
 
 class VolumeMount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -98,5 +98,5 @@ def _service_mounts(process: Mapping[str, Any]) -> ServiceMounts:
     shipped = frozenset(process.get("shipped_volumes") or ())
     names = shipped.union(process.get("named_volumes") or ())
     written = {mount.volume for mount in by_path.values() if not mount.read_only}
-    volumes = frozenset(name for name in names if name in written or not name.endswith(_NETWORK_ANCHOR_SUFFIX))
+    volumes = frozenset(name for name in names if name in written or not name.endswith(NETWORK_ANCHOR_SUFFIX))
     return ServiceMounts(volumes, shipped, {path: mount for path, mount in by_path.items() if mount.volume in volumes})
