@@ -17,12 +17,14 @@ from manor.backup.model import BackupFailed
 from manor.config.errors import ManorError
 from manor.verwalter.projects.volumes import VolumeInfo, users_of
 from manor.volume_operations.usage import check_mounted
+from manor.volumes.disk.unopened import mark_opened
 from manor.volumes.disk.volume import Volume
 from manor.volumes.operation import Step
 from tests.backup.test_dumps import POSTGRES, PSQL, Database, declare
 from tests.backup.test_methods import config, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY, make_node
 from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 from tests.verwalter.scheduler.simulated_cluster import settle, simulate, site
 
@@ -88,6 +90,12 @@ def test_postgres_must_find_its_files(machine, node, request):  # noqa: F811
     shutil.rmtree(target.path / "pg")  # as after the loss of a node
     restore.stage(node, too_deep, KEY, "transfer")
     Volume(target.path).activate("transfer")
+    machine.start()
+    wait_until(lambda: "whose restored database is in '_data/pg'" in machine.error("shop/app.0"), machine.describe)
+    machine.stop()
+    assert not (target.path / "pg").exists()
+
+    mark_opened(target.path)  # as for a server that lithos does not recognise
     database.start()
     with pytest.raises(BackupFailed, match="created an empty database"):
         require_used(target)

@@ -25,6 +25,7 @@ from manor.lithos.databases.commands import Command
 from manor.lithos.instance.database_claims import find_claims
 from manor.lithos.validation.resolve import has_secrets
 from manor.lithos.validation.secrets import sandbox_keys, secret_variables
+from manor.volumes.disk.unopened import mark_unopened
 from manor.volumes.disk.volume import Volume
 
 
@@ -55,6 +56,8 @@ def check_staged(target: Target) -> set[str]:
         raise
     facts = _Staged(inode=staged.stat().st_ino, databases=sorted(map(os.fsencode, databases)), redis_stores=stores)
     write_whole(record, msgspec.json.encode(facts))
+    if databases:
+        mark_unopened(target.path, staged)
     return databases
 
 

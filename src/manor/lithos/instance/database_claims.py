@@ -7,6 +7,7 @@ import itertools
 import os
 import posixpath
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Final
@@ -17,6 +18,7 @@ from manor.delivery.layers import locate
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, Command
 from manor.lithos.databases.servers import (
+    REDIS,
     SERVERS,
     Database,
     Server,
@@ -24,10 +26,12 @@ from manor.lithos.databases.servers import (
     is_shared_and_writable,
     path_in_image,
 )
+from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import DataVolume, Volume
 from manor.lithos.instance.live_tree import opened_path
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.validation.results import Instance, PlannedVolume
+from manor.volumes.disk.unopened import is_unopened, mark_opened
 
 _DEPTH_MAX: Final = 3  # of a data directory in its volume, as in postgres/18/docker
 _DIRECTORIES_MAX: Final = 200  # searched in a volume, which may hold millions of uploads
@@ -67,6 +71,29 @@ def find_claims(instance: Instance, image: Path, command: Command) -> list[Claim
             if programs:
                 claims.append(_claim(database, planned, programs))
     return list(dict.fromkeys(claims))
+
+
+def require_restored_database(instance: Instance, claims: Collection[Claim]) -> None:
+    """Raise StartRefused if a server would create an empty database beside the one that was just restored or loaded."""
+    certain = [claim for claim in claims if claim.is_certain and claim.server != REDIS.name]  # its config may differ
+    for planned in instance.volumes:
+        if not isinstance(planned.volume, DataVolume) or planned.host is None:
+            continue
+        own = [claim for claim in certain if claim.volume == planned.volume.name]
+        base = os.path.realpath(planned.host.base)
+        top = Path(base, planned.host.beneath)
+        if not own or not is_unopened(top.resolve()):
+            continue
+        whole = replace(planned, volume=DataVolume(name=planned.volume.name))
+        servers = [server for server in SERVERS if server.name == own[0].server]
+        stored = {database.below for database in _stored_databases(whole, servers)}
+        wanted = {os.path.relpath(claim.directory, top) for claim in own}
+        if stored and stored.isdisjoint(wanted):
+            raise StartRefused(
+                f"{own[0].server} would start empty in {min(wanted)!a} of the volume `{own[0].volume}`, whose restored"
+                f" database is in {min(stored)!a}; deploy with that data directory, or move it with `manor run`"
+            )
+        mark_opened(top.resolve())
 
 
 def _claim(database: Database, planned: PlannedVolume, programs: tuple[str, ...]) -> Claim:

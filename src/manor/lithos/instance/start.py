@@ -35,7 +35,7 @@ from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore
 from manor.lithos.instance.anonymous_volumes import adopt_volumes, follow_adoptions
-from manor.lithos.instance.database_claims import find_claims
+from manor.lithos.instance.database_claims import find_claims, require_restored_database
 from manor.lithos.instance.database_lock import lock_databases
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
 from manor.lithos.instance.hostname import hostname_of, write_hostname
@@ -184,6 +184,7 @@ def _lock_databases(
     environ = {**dict(instance.environ), **prepared.secrets}
     command = Command(reveal_arguments(prepared.files, words), environ, instance.container.workdir)
     claims = find_claims(instance, prepared.image, command)
+    require_restored_database(instance, claims)
     programs = lock_databases(claims, record, life, host)
     database = next((claim.volume for claim in claims if claim.is_certain), None)
     return msgspec.structs.replace(record, database=database), replace(prepared, covered=(*prepared.covered, *programs))
