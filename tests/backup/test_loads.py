@@ -11,6 +11,7 @@ from manor.backup.model import BackupFailed
 from manor.backup.postgres_roles import RoleFinder
 from manor.config.errors import ManorError
 from manor.volume_operations.archives import check_archive
+from manor.volumes.disk.unopened import is_unopened
 from tests.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database, declare, on_demand, store
 from tests.backup.test_methods import SERVERS, node  # noqa: F401
 from tests.backup.test_node import KEY
@@ -60,6 +61,7 @@ def test_postgres_gets_every_row_back_or_the_restore_fails(machine, node, reques
     database = Database(machine, node, request, postgres_with(TEMPLATES), PSQL)
     database.query(ROWS)
     round_trip(database, "pg_dumpall -U shop", "psql -U shop")
+    assert not is_unopened(node.target(KEY).path)
     round_trip(database, "pg_dumpall -U shop")
     assert database.query("select datname, datistemplate from pg_database order by 1") == [
         "postgres|f", "shop|f", "template0|t", "template1|t", "template_postgis|t",
@@ -72,6 +74,7 @@ def test_postgres_gets_every_row_back_or_the_restore_fails(machine, node, reques
     round_trip(database, "pg_dump -U shop")
     assert database.query(RIGHTS) == ["clerk|t|f"]
     round_trip(database, "pg_dump -U shop -Ft")
+    round_trip(database, "pg_dump -U shop -Ft -n public")
     assert database.query(RIGHTS) == ["clerk|t|f"]
     with pytest.raises(ManorError, match="is a PostgreSQL dump"):
         check_archive(node.target("shop/wal").path / "dump")

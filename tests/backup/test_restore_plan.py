@@ -149,6 +149,13 @@ def test_a_migration_does_not_miss_the_final_backup_of_the_old_cluster(rehearsed
     assert steps(facts(snapshots, {DATA: pin("b", 6)}))[DATA][0] == "b7"
 
 
+@pytest.mark.parametrize("method", ["command", "paused"])
+def test_the_plan_says_that_a_dump_replaces_more_than_it_may_have(method):
+    cluster = facts([replace(taken(45), method=method)], {DATA: pin()})
+    text = describe_step(plan(cluster).steps[0], cluster, None)
+    assert ("that the backup command leaves out" in text) == (method == "command")
+
+
 def test_the_plan_says_what_is_given_up_and_whose_passwords_apply():
     cluster = facts([taken(45)], {DATA: pin(), "staging/data": pin("b")})
     text = describe_step(plan(cluster).steps[0], cluster, Space(needed=3 << 20, available=9 << 20))

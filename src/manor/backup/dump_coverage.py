@@ -49,8 +49,12 @@ def require_covered(target: Target, loaded: Path, dump: Path) -> None:
             continue
         lacking = _count_databases(target.path / directory) - _count_databases(loaded / directory)
         if lacking > 0:
-            cause = f"the dump has one database, so restoring it would remove {lacking} more of this server"
-            raise BackupFailed("method", f"{cause}; back up with `pg_dumpall`, or first save and drop the others")
+            raise BackupFailed(
+                "method",
+                f"the dump is loaded into the database that POSTGRES_DB names, and would remove {lacking} more of this"
+                " server; deploy with POSTGRES_DB set to the dumped one, and if there are others, use `pg_dumpall`"
+                " or save and drop them",
+            )
 
 
 def _has_restore_command(target: Target) -> bool:

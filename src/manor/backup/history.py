@@ -106,7 +106,7 @@ def avoid_rejected(newest: Snapshot, snapshots: Sequence[Snapshot], point: Resto
     preferred = next((snapshot for snapshot in snapshots if snapshot.time == point.backup_ts), None)
     if preferred is None or point.is_replaced:
         cause = "got other data since" if point.is_replaced else "the backup that it got is not available"
-        raise UnclearChoice(f"{rejection}, and {cause}; see `manor backup list`, and choose with --snapshot or --at")
+        raise UnclearChoice(f"{rejection}, and {cause}; see `manor backup list`, and choose with --snapshot")
     return Choice(preferred, [f"{rejection}, so that backup is passed over; `--snapshot {short_id(newest)}` uses it"])
 
 

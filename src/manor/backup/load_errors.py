@@ -21,8 +21,10 @@ _CLIENT_ERROR: Final = re.compile(
 )
 _POSTGRES_CLIENT_LINE: Final = re.compile(r"(?:psql:\S* |pg_restore: .*?)?(ERROR|STATEMENT|Command was): +(.*)")
 _POSTGRES_LOG_LINE: Final = re.compile(r"(?!\t).*?\b([A-Z]+):  (.*)")
-# On a new server, `--clean` has nothing to drop, and the image has created some roles and databases.
-_HARMLESS_STATEMENT: Final = re.compile(r"CREATE ROLE |DROP |ALTER TABLE .* DROP (CONSTRAINT|DEFAULT)")
+# On a new server, `--clean` has nothing to drop, and the image has created some roles, databases and `public`.
+_HARMLESS_STATEMENT: Final = re.compile(
+    r'CREATE ROLE |CREATE SCHEMA "?public"?;|DROP |ALTER TABLE .* DROP (CONSTRAINT|DEFAULT)'
+)
 # Only at the start, after an optional SQLSTATE: other errors quote the user's data.
 _HARMLESS_MESSAGE: Final = re.compile(
     r'(?:\w{5}: )?(?:(role|database) ".*" already exists|current user cannot be dropped)'

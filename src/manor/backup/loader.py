@@ -57,7 +57,10 @@ class Loader:
                 self._empty_databases(drop="all" if self._is_of_whole_server() else "ordinary", create="none")
             else:
                 self._empty_databases(drop="default", create="default")
-            self._create_roles()
+            finder = self._scan_dump()
+            self._create_roles(finder)
+            if form == "archive" and finder.creates_public_schema:  # pg_restore would stop, since that exists
+                form = "archive-as-sql"
         self._feed(shell(self.server.load, form), f"the client of {self.server.name}")
 
     def _load_with_command(self, command: Sequence[str]) -> None:
@@ -72,11 +75,11 @@ class Loader:
             except BackupFailed:
                 if not self._empty_databases(drop="all", create="all"):
                     raise
-            self._create_roles()  # only now, because the command may create them itself
+            self._create_roles(self._scan_dump())  # only now, because the command may create them itself
         return self._feed(command, "`restore`")
 
-    def _create_roles(self) -> None:
-        """Create the missing roles that the dump names. If that is not possible, the load fails and names one."""
+    def _scan_dump(self) -> RoleFinder:
+        """Return a finder that has read all of the dump's statements."""
         finder = RoleFinder()
         if dump_form(dump_files.read_head(self.dump)) == "archive":
             with dump_files.unpacked_copy(self.dump) as archive:
@@ -85,6 +88,10 @@ class Loader:
         else:
             for block in dump_files.read_blocks(self.dump):
                 finder.write(block)
+        return finder
+
+    def _create_roles(self, finder: RoleFinder) -> None:
+        """Create the missing roles that the dump names. If that is not possible, the load fails and names one."""
         if roles := finder.needed_roles():
             self._run_script(shell_script("postgres_roles"), finder.encoding, *roles)
 

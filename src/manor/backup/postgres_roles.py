@@ -29,6 +29,7 @@ class RoleFinder:
 
     def __init__(self) -> None:
         self.encoding = "UTF8"
+        self.creates_public_schema = False
         self._named: set[str] = set()
         self._created: set[str] = set()
         self._statement: list[str] = []
@@ -72,6 +73,8 @@ class RoleFinder:
                 self._skip_past = _END_OF_ROWS
             case ["SET", "client_encoding", "=", encoding]:
                 self.encoding = _unquote(encoding)
+            case ["CREATE", "SCHEMA", "public" | '"public"']:
+                self.creates_public_schema = True
             case ["CREATE", "ROLE", role, *_]:
                 self._created.add(_unquote(role))
             case _:
