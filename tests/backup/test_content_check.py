@@ -1,6 +1,7 @@
 """A restore or load fails if the services do not use its data."""
 
 import contextlib
+import os
 import shutil
 import sqlite3
 import tarfile
@@ -135,6 +136,30 @@ def test_a_dump_does_not_cover_a_second_server(tmp_path):
     assert has_more_than_a_database(target)
     with pytest.raises(BackupFailed, match="would remove 'reports/global/pg_control'"):
         require_covered(target, loaded, tmp_path / "dump")
+
+
+def test_an_own_restore_command_must_bring_back_the_uploads_of_its_time(tmp_path):
+    bare_node = make_node(tmp_path)
+    declare(bare_node, ["dump"], ["load"])
+    target = bare_node.target(KEY)
+    loaded = tmp_path / "loaded"
+    for file in (loaded / "app.db", *(target.path / name for name in ("app.db", "app.db-wal", "a.png"))):
+        create(file)
+        os.utime(file, (100, 100))
+    require_covered(target, loaded, tmp_path / "dump", 99_000)
+    with pytest.raises(BackupFailed, match=r"would remove 'a\.png'"):
+        require_covered(target, loaded, tmp_path / "dump", 101_000)
+    create(loaded / "a.png")
+    require_covered(target, loaded, tmp_path / "dump", 101_000)
+
+
+@pytest.mark.system
+def test_a_stopped_service_must_find_its_subpath(machine, node):  # noqa: F811
+    machine.image("shop/v1", {"app": config("true", "true").replace("name: data", "name: data, subpath: site")})
+    declare(node)
+    assert upload(node.target(KEY), "site/app.db") == ""
+    with pytest.raises(BackupFailed, match="mount 'site' of the volume, which the new content lacks"):
+        upload(node.target(KEY), "app.db")
 
 
 def test_emptying_a_database_needs_consent(tmp_path):

@@ -22,6 +22,7 @@ from manor.backup.redis_stores import Store, find_stores, require_read
 from manor.backup.split_databases import running_servers
 from manor.kernel.files import remove_tree, write_whole
 from manor.lithos.databases.commands import Command
+from manor.lithos.formats.container import DataVolume
 from manor.lithos.instance.database_claims import find_claims
 from manor.lithos.validation.resolve import has_secrets
 from manor.lithos.validation.secrets import sandbox_keys, secret_variables
@@ -49,6 +50,7 @@ def check_staged(target: Target) -> set[str]:
     stores = find_stores(staged)
     try:
         _require_served_directory(target, databases)
+        _require_mounted_part(target, staged)
         require_read(target, stores)
     except BackupFailed:
         (_staging(target) / "complete").unlink(missing_ok=True)
@@ -66,6 +68,15 @@ def _require_served_directory(target: Target, databases: Collection[str]) -> Non
     if served and served.isdisjoint(databases):
         remedy = "use a copy with that layout, or first deploy the data directory that this one needs"
         raise BackupFailed("method", f"{_describe_mismatch(served, databases)}; {remedy}")
+
+
+def _require_mounted_part(target: Target, staged: Path) -> None:
+    """Raise BackupFailed if the services mount only directories of the volume that the content lacks."""
+    mounts = [mount for instance in services_writing(target) for mount in instance.container.volumes.values()]
+    parts = {mount.subpath or "." for mount in mounts if isinstance(mount, DataVolume) and mount.name == target.name}
+    if parts and not any(os.path.lexists(staged / part) for part in parts):
+        cause = f"the services mount {min(parts)!a} of the volume, which the new content lacks"
+        raise BackupFailed("method", f"{cause}; use a copy with that layout, or first deploy without that `subpath`")
 
 
 def check_upload(target: Target) -> str:

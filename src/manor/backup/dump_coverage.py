@@ -1,10 +1,8 @@
-"""Find what a volume has that a dump of it lacks. A restore replaces the whole volume, and so would remove that.
-
-A volume's own `restore` command answers for its files.
-"""
+"""Find what a volume has that a dump of it lacks. A restore replaces the whole volume, and so would remove that."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -12,6 +10,7 @@ from pathlib import Path
 from manor.backup.databases import POSTGRES, dump_form, find_servers
 from manor.backup.dump_files import read_head
 from manor.backup.model import BackupFailed, Target
+from manor.backup.paused_copy import find_sqlite_files
 
 
 def files_beside(volume: Path, data_directories: Collection[str]) -> Iterator[str]:
@@ -34,16 +33,18 @@ def has_more_than_a_database(target: Target) -> bool:
     return any(files_beside(target.path, servers[:1]))
 
 
-def require_covered(target: Target, loaded: Path, dump: Path) -> None:
+def require_covered(target: Target, loaded: Path, dump: Path, taken_at_ms: int = 0) -> None:
     """Raise BackupFailed if the volume has files or databases that `loaded` lacks because no such dump has them."""
     servers = find_servers(target.path)
-    if not servers or _has_restore_command(target):
+    if _has_restore_command(target):
+        _require_some_files(target, servers, loaded, taken_at_ms)
+        return
+    if not servers:
         return
     replaced = servers.keys() & find_servers(loaded).keys()
     for path in files_beside(target.path, replaced or servers):
         if not os.path.lexists(loaded / path):
-            cause = f"the dump has only the database, so restoring it would remove {path!r}"
-            raise BackupFailed("method", f"{cause}; move such files to another volume, or choose another backup")
+            raise _removal_of(path)
     for directory in replaced:
         if servers[directory] is not POSTGRES or dump_form(read_head(dump)) == "cluster":
             continue
@@ -55,6 +56,32 @@ def require_covered(target: Target, loaded: Path, dump: Path) -> None:
                 " server; deploy with POSTGRES_DB set to the dumped one, and if there are others, use `pg_dumpall`"
                 " or save and drop them",
             )
+
+
+def _require_some_files(target: Target, servers: Collection[str], loaded: Path, taken_at_ms: int) -> None:
+    """Raise BackupFailed if `restore` has brought back none of the files that were beside the database.
+
+    One that brings back some has left out the others on purpose.
+    """
+    sqlite_files = tuple(find_sqlite_files(target.path)) if target.path.exists() else ()
+    if not servers and not sqlite_files:
+        return
+    lacking = None
+    for path in files_beside(target.path, servers):
+        if path.startswith(sqlite_files):  # with their journals
+            continue
+        if os.path.lexists(loaded / path):
+            return
+        with contextlib.suppress(FileNotFoundError):
+            if (target.path / path).lstat().st_mtime * 1000 < taken_at_ms:
+                lacking = path
+    if lacking is not None:
+        raise _removal_of(lacking)
+
+
+def _removal_of(path: str) -> BackupFailed:
+    cause = f"the dump has only the database, so restoring it would remove {path!r}"
+    return BackupFailed("method", f"{cause}; move such files to another volume, or choose another backup")
 
 
 def _has_restore_command(target: Target) -> bool:

@@ -113,7 +113,7 @@ def feed(target: Target, restored: Restored) -> None:
         lines = log.read_text(errors="replace").strip().splitlines() if log.exists() else []
         output = f" (its last line: {lines[-1][:200]})" if lines else ""
         raise BackupFailed("method", f"cannot load the dump into {service.name.process}: {failure}{output}")
-    require_covered(target, volume, dump)
+    require_covered(target, volume, dump, restored.time)
     volume.rename(restored.data)
 
 

@@ -127,6 +127,7 @@ class Restored:
     dump: Path | None
     method: str
     service: str
+    time: int = 0  # of the backup, in ms
 
 
 def choose_snapshot(snapshots: Sequence[Snapshot], cluster: str, at: int, now: int) -> Snapshot | None:

@@ -33,7 +33,7 @@ def fetch(node: Node, snapshot: Snapshot, scratch: Path) -> Restored:
         data.mkdir()
     _move_copies(scratch / "copies", data)
     snapshot.apply_owner(data)
-    return Restored(data, dump if dump.exists() else None, snapshot.method, snapshot.service)
+    return Restored(data, dump if dump.exists() else None, snapshot.method, snapshot.service, snapshot.time)
 
 
 def _move_copies(copies: Path, data: Path) -> None:

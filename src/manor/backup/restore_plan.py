@@ -312,7 +312,7 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     fit = "unknown" if space is None else f"needs {format_size(space.needed)}, {format_size(space.available)} available"
     is_declared_dump = snapshot.method == "command" or (snapshot.method == STORED and snapshot.id.endswith(".dump"))
     if is_declared_dump and step.replaces != "new":
-        replaces += ",\n            and so is every database, schema or table that the backup command leaves out"
+        replaces += ",\n            and so is all that the backup command leaves out: files, tables, roles or settings"
     return (
         f"{step.volume} on {step.node}\n"
         f"  from:     {short_id(snapshot)} of {snapshot.volume}, {format_time(snapshot.time)} ({place})\n"

@@ -80,4 +80,4 @@ def fetch(node: Node, snapshot: Snapshot, target: Target, scratch: Path) -> Rest
             return Restored(data, None, STORED, "")
         with dump.open("wb") as copy:  # the container gets this file
             shutil.copyfileobj(file, copy)
-    return Restored(data, dump, STORED, "")
+    return Restored(data, dump, STORED, "", snapshot.time)
