@@ -83,12 +83,14 @@ def test_the_control_file_is_read_back(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("machine", "python"), [("aarch64", "3.15"), ("aarch64", "3.14"), ("x86_64", "3.11")])
-def test_the_locked_dependencies_have_macos_wheels(machine, python, monkeypatch):
+def test_the_dependencies_have_macos_wheels(machine, python, monkeypatch):
     monkeypatch.setenv("MACOSX_DEPLOYMENT_TARGET", "14.0")
     command = [
         Path(sys.executable).with_name("uv"), "pip", "compile", "--quiet", "pyproject.toml", "--only-binary=:all:",
-        "--constraint=requirements.lock", f"--python-platform={machine}-apple-darwin", f"--python-version={python}",
+        f"--python-platform={machine}-apple-darwin", f"--python-version={python}",
     ]  # fmt: skip
+    if python != "3.15":  # the locked numpy, which is for 3.11, has no wheel there; an installation takes a newer one
+        command.append("--constraint=requirements.lock")
     result = subprocess.run(command, cwd=sources.SHARE, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert "msgspec==" in result.stdout and "josepy==" not in result.stdout
