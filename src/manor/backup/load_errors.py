@@ -24,6 +24,7 @@ _POSTGRES_LOG_LINE: Final = re.compile(r"(?!\t).*?\b([A-Z]+):  (.*)")
 # On a new server, `--clean` has nothing to drop, and the image has created some roles, databases and `public`.
 _HARMLESS_STATEMENT: Final = re.compile(
     r'CREATE ROLE |CREATE SCHEMA "?public"?;|DROP |ALTER TABLE .* DROP (CONSTRAINT|DEFAULT)'
+    r"|SELECT pg_catalog\.lo_unlink\("
 )
 # Only at the start, after an optional SQLSTATE: other errors quote the user's data.
 _HARMLESS_MESSAGE: Final = re.compile(
