@@ -142,6 +142,7 @@ def test_django_behind_nginx_serves_every_request_through_changes(user, tmp_path
 
     with every_request_served_once(sites, "update"):
         orders.set_version(project, 2)
+        edit(project / "nginx/default.conf", "# gunicorn", "# the proxy is replaced during the same update")
         manor("deploy")
         assert {site.version() for site in sites} == {2}
 
