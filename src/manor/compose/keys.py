@@ -56,7 +56,7 @@ _SUPPORTED: Final = {
         "those of the container's own network and IPC: `net.*` except `net.netfilter`, `fs.mqueue.*`, `kernel.shm*`, "
         "`kernel.msg*` and `kernel.sem`"
     ),
-    "healthcheck": "readiness and liveness, with Docker's timing; see [Processes](#processes)",
+    "healthcheck": "readiness and liveness, with Docker's timing; see [Readiness](#readiness)",
     "depends_on": (
         "order of the first start; `service_healthy` also holds after a reboot. A service awaited with "
         "`service_completed_successfully` runs once per deployment, before anything is replaced."

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from manor.compose import support
 from manor.compose.parser.loader import Selection, load_project
@@ -35,7 +36,7 @@ from tests.vagga.oci_images import write_layout
 
 # ruff: noqa: F811
 
-DIFFERENCES = ROOT / "docs/reference/docker-differences.md"
+DIFFERENCES = yaml.safe_load(Path(__file__).with_name("differences.yaml").read_text())
 CRON_JOB = "echo $(id -un) became $(sudo id -un)"
 NOT_OBSERVABLE = {
     "env_file",  # resolved by the parser
@@ -98,10 +99,8 @@ class ManorUp:
 
 
 def intended_differences(heading):
-    """The patterns in the last column of the table under a heading."""
-    section = DIFFERENCES.read_text().partition(f"### {heading}\n")[2].partition("\n#")[0]
-    cells = (row.rsplit("|", 2)[1] for row in section.splitlines() if row.startswith("|"))
-    return [pattern for cell in cells for pattern in re.findall("`(.+?)`", cell)]
+    """Return the patterns of the observations that may differ under a heading of the manual."""
+    return [pattern for patterns in DIFFERENCES[heading].values() for pattern in patterns]
 
 
 def compare(observed, *headings, recorded=None):
@@ -203,3 +202,14 @@ def test_the_project_uses_every_supported_key(tmp_path):
     services = project.data["services"].values()
     unused = {key for key in support.SUPPORTED if all(lookup(service, key) is None for service in services)}
     assert unused == NOT_OBSERVABLE
+
+
+def test_the_manual_lists_exactly_the_accepted_differences():
+    page = (ROOT / "docs/reference/docker-differences.md").read_text().partition("## Inside a container")[2]
+    sections = dict(section.split("\n", 1) for section in page.split("\n### ")[1:])
+    assert list(sections) == list(DIFFERENCES)
+    for heading, accepted in DIFFERENCES.items():
+        items = re.findall(r"(?m)^- (.*)", sections[heading])
+        for item, (first_words, patterns) in zip(items, accepted.items(), strict=True):
+            assert item.startswith(first_words)
+            assert patterns, f"no observation shows this difference: {item}"

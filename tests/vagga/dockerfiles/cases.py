@@ -12,7 +12,7 @@ RECORDING = Path(__file__).with_name("cases.json")
 START = "ARG BASE\nFROM $BASE AS first\nWORKDIR /out\n"
 FAILS = "fails"
 MAY_BE_REFUSED = ("add-checksum", "cache-from-stage", "escape-directive", "network-none")
-# Where buildah may differ, because the result depends on the image's files. docs/reference/vagga.md lists these.
+# Where buildah may differ, because the result depends on the image's files. docker-differences.md lists these.
 MAY_DIFFER = {
     "copy-onto-symlink": {"out/file", "out/link"},
     "mount-points": {"out/a/", "out/c/", "out/e/", "out/g/"},
