@@ -68,7 +68,7 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
         return self.missing(needed) == Allowances()
 
     def options(self) -> list[tuple[str, str]]:
-        """The options of `manor sandbox allow` that grant this. A flag's value is empty."""
+        """Return the options of `manor sandbox allow` that grant this. A flag's value is empty."""
         return [
             *(("--port", format_ports(span)) for span in self.ports),
             *(("--capability", name) for name in self.capabilities),
@@ -100,7 +100,7 @@ def format_ports(span: tuple[int, int]) -> str:
 
 
 def format_memory(size: int) -> str:
-    """An exact size, in the largest unit that divides it."""
+    """Format a size exactly, in the largest unit that divides it."""
     units = (("Gi", 2**30), ("Mi", 2**20), ("Ki", 2**10), ("", 1))
     return next(f"{size // factor}{unit}" for unit, factor in units if size % factor == 0)
 

@@ -28,7 +28,7 @@ def read_volume_id(backup: Path) -> str:
 
 
 def expire_files(newest: Path, keep: int) -> None:
-    """Keep `keep` backups, and the last one of each earlier volume of this name."""
+    """Delete old backups, keeping `keep` of them and the last one of each earlier volume of this name."""
     older = sorted(set(newest.parent.glob("[0-9]*")) - {newest}, reverse=True)
     covered = {read_volume_id(newest)}
     for count, backup in enumerate(older, start=2):

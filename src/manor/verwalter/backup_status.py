@@ -35,7 +35,7 @@ class RepositoryDamage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LoadFailure(msgspec.Struct, frozen=True, kw_only=True):
-    """Of a dump that was restored before its service was deployed."""
+    """A failure to load a dump that was restored before its service was deployed."""
 
     time: int
     setup: str  # a hash of the service's configuration; another one is tried at once
@@ -85,7 +85,7 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupReport:
-    """`volumes` are those that the node has now."""
+    """Summarise for the leader the backups of `volumes`, which are those that the node has now."""
     newest = {
         key: OffSiteBackup(
             ts=status.last_good,
@@ -100,7 +100,7 @@ def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupRepo
 
 
 def read_backup_status(path: Path = STATUS_FILE) -> NodeBackups:
-    """Empty if the file is missing or corrupt: the repository has all that a restore needs."""
+    """Read the status file. A missing or corrupt one counts as empty: the repository has all that a restore needs."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=NodeBackups)
     except (FileNotFoundError, msgspec.MsgspecError):

@@ -41,7 +41,7 @@ class BackupStore:
 
     @contextlib.asynccontextmanager
     async def creating(self, sandbox: str, job: BackupJob) -> AsyncIterator[BinaryIO]:
-        """A new backup's file; it is dropped if the block raises. Raises OSError, ManorError."""
+        """Yield the file of a new backup, and store it unless the block raises. Raises OSError, ManorError."""
         path = self._path(sandbox, job.volume, job.file)
         self._directory.mkdir(mode=0o700, exist_ok=True)
         path.parent.mkdir(parents=True, exist_ok=True)

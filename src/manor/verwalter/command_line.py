@@ -40,7 +40,7 @@ LOG_LEVELS: Final = {
 
 
 class Insecure(ManorError):
-    """listening on 0.0.0.0 needs a cluster key and tokens; …"""
+    """The daemon would listen on the network without a cluster key or tokens."""
 
     exit_status = 6
 
@@ -113,7 +113,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 def read_options(arguments: argparse.Namespace) -> Options:
-    """Flags over the settings file. Raises ConfigError, BadMachineId, StartupError."""
+    """Read the settings file and apply the flags over it. Raises ConfigError, BadMachineId, StartupError."""
     file = arguments.config or arguments.config_dir / "verwalter.yaml"
     settings = with_flags(read_settings(file, must_exist=arguments.config is not None), arguments)
     if not 0 < settings.port < 65536:
@@ -144,7 +144,7 @@ def read_options(arguments: argparse.Namespace) -> Options:
 
 
 def with_flags(settings: Settings, arguments: argparse.Namespace) -> Settings:
-    """The settings with every flag that was given."""
+    """Return the settings with every flag that was given."""
     given = {
         name: getattr(arguments, name)
         for name in ("host", "port", "hostname", "name", "cluster")
@@ -183,7 +183,7 @@ def _only_this_machine(host: str) -> bool:
 
 
 def configure_logging(arguments: argparse.Namespace) -> None:
-    """The flag, then MANOR_LOG, then `warn`."""
+    """Set up logging. The level comes from the flag, else from MANOR_LOG, else it is `warn`."""
     name = arguments.log_level or os.environ.get("MANOR_LOG", "")
     text = "%(asctime)s %(levelname)s %(name)s %(message)s"
     if arguments.log_format == "json":

@@ -49,8 +49,8 @@ def find_problems(config_dir: Path, settings_file: Path | None = None) -> Iterat
     for directory in schedulers:
         yield from scheduler_problems(directory, settings)
     for name in ("runtime", "machine"):
-        for trouble in read_tree(config_dir / name).troubles:
-            yield f"{config_dir / name / trouble.path}:1:1: {trouble.message}"
+        for problem in read_tree(config_dir / name).troubles:
+            yield f"{config_dir / name / problem.path}:1:1: {problem.message}"
     yield from template_problems(config_dir / "templates")
 
 

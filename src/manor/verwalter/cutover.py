@@ -23,7 +23,7 @@ _INSTANCE: Final = re.compile(rf"(?P<sandbox>[^/]+)/(?P<daemon>.+){ENTRY_SUFFIX}
 def find_cutovers(
     schedule: Mapping[str, Any], nodes: Mapping[str, NodeInfo], scheduled: Container[tuple[str, str]]
 ) -> dict[str, Cutover]:
-    """By role. `scheduled` has the node and name of each instance in the schedule."""
+    """Return the unfinished cutovers, by role. `scheduled` has the node and name of each instance in the schedule."""
     generation = found_at(schedule, "network", "generation")
     if not isinstance(generation, int):
         return {}
@@ -68,7 +68,7 @@ def _is_worker(schedule: Mapping[str, Any], role: str, daemon: str) -> bool:
 def _reported_retired(
     reports: Mapping[str, NodeReport | None], scheduled: Container[tuple[str, str]], *, with_drained: bool = False
 ) -> Iterator[tuple[str, str]]:
-    """The sandbox and daemon of each instance that has left the schedule and, by default, has not drained."""
+    """Yield the sandbox and daemon of each instance that has left the schedule and, by default, has not drained."""
     for host, report in reports.items():
         if report is None or not report.instances:
             continue
@@ -81,7 +81,7 @@ def _reported_retired(
 def _unreported_retired(
     schedule: Mapping[str, Any], reports: Mapping[str, NodeReport | None]
 ) -> Iterator[tuple[str, str]]:
-    """Likewise from the service map, for the nodes that have not reported to a new leader yet."""
+    """Yield the sandbox and daemon of the draining backends on nodes that have not reported to a new leader yet."""
     for host in (host for host, report in reports.items() if report is None):
         for name, service in schedule["network"].get("services", {}).items():
             if found_at(service, "backends", host, "draining"):
@@ -89,10 +89,13 @@ def _unreported_retired(
 
 
 def _is_behind(report: NodeReport | None, generation: int) -> bool:
-    """A node without lithos routes nothing."""
+    """Return whether a node may still route by an older generation. A node without lithos routes nothing."""
     return report is None or (report.instances is not None and report.routes_generation < generation)
 
 
 def _reports_generations(report: NodeReport) -> bool:
-    """Zero is also the first generation. Every lithos that prepares images reports them."""
+    """Return whether the node's lithos reports the generation of its routes.
+
+    Zero is also the first generation. Every lithos that prepares images reports them.
+    """
     return report.routes_generation > 0 or report.prepared_images is not None

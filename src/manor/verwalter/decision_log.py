@@ -57,7 +57,7 @@ class DecisionLog:
     def record(self, envelope: Envelope, leader: str) -> None:
         """Note a schedule that this node has adopted."""
         before, self._last = self._last or envelope, envelope
-        old, new = (one.data.get("nodes") or {} for one in (before, envelope))
+        old, new = (schedule.data.get("nodes") or {} for schedule in (before, envelope))
         nodes = sorted(
             host
             for host in old.keys() | new.keys()
@@ -81,15 +81,20 @@ class DecisionLog:
 
     def search(self, search: Search, count: int) -> list[Decision]:
         """Return the newest `count` matches. Blocks."""
-        adopted = {one.at: one for one in self._read(ADOPTED, search.since)}
+        adopted = {decision.at: decision for decision in self._read(ADOPTED, search.since)}
 
         def own_rounds() -> Iterator[Decision]:
-            for one in self._read(INDEX, search.since):
-                one.leader, one.nodes = self._hostname, adopted[one.at].nodes if one.at in adopted else []
-                yield one
+            for decision in self._read(INDEX, search.since):
+                decision.leader, decision.nodes = (
+                    self._hostname,
+                    adopted[decision.at].nodes if decision.at in adopted else [],
+                )
+                yield decision
 
         sources = (own_rounds(), adopted.values())
-        return merge(one for source in sources for one in islice(filter(search.matches, source), count))[:count]
+        return merge(decision for source in sources for decision in islice(filter(search.matches, source), count))[
+            :count
+        ]
 
     def _read(self, name: str, since: int) -> Iterator[Decision]:
         try:
@@ -106,6 +111,9 @@ class DecisionLog:
 
 def merge(decisions: Iterable[Decision]) -> list[Decision]:
     """Sort newest first, without duplicates. A leader's own record replaces the notes of its followers."""
-    unique = {one.id: one for one in decisions}.values()
-    detailed = {one.at for one in unique if one.has_details}
-    return sorted((one for one in unique if one.has_details or one.at not in detailed), key=lambda one: -one.at)
+    unique = {decision.id: decision for decision in decisions}.values()
+    detailed = {decision.at for decision in unique if decision.has_details}
+    return sorted(
+        (decision for decision in unique if decision.has_details or decision.at not in detailed),
+        key=lambda decision: -decision.at,
+    )

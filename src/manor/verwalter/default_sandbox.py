@@ -31,21 +31,24 @@ class DefaultSandbox(msgspec.Struct, frozen=True, kw_only=True):
     set_id: bool = False  # `config` leaves out `allow-set-id`, which an older client would reject
 
     def parse_config(self) -> lithos.SandboxConfig | None:
-        """Raises ConfigError."""
+        """Return the parsed sandbox, or None if there is none. Raises ConfigError."""
         if self.config is None:
             return None
         sandbox = load(self.config.encode(), "default-sandbox.yaml", lithos.SandboxConfig, LITHOS).value
         return msgspec.structs.replace(sandbox, allow_set_id=True) if self.set_id else sandbox
 
     def allowances_of(self, role: str) -> Allowances | None:
-        """What a role's sandbox allows; None if it has none, or the node does not say. Raises ConfigError."""
+        """Return what a role's sandbox allows; None if it has none, or the node does not say. Raises ConfigError."""
         if role in self.own_sandboxes or (sandbox := self.parse_config()) is None:
             return self.allowances.get(role)
         return Allowances.of(sandbox)
 
 
 def describe_default_sandbox(settings: Settings) -> DefaultSandbox:
-    """Raises ConfigError or OSError if lithos' configuration exists but cannot be read."""
+    """Read this node's sandboxes and describe them for a deployer.
+
+    Raises ConfigError or OSError if lithos' configuration exists but cannot be read.
+    """
     master = Path(settings.lithos.master)
     if not master.exists():
         return DefaultSandbox(roles_from_releases=settings.roles_from_releases)

@@ -35,7 +35,7 @@ class ScheduleSyncer:
         self._changed.set()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Sync each newly adopted schedule to disk, retrying failures, until cancelled."""
         while await self._changed.wait():
             self._changed.clear()
             envelope = self._wanted
@@ -50,7 +50,10 @@ class ScheduleSyncer:
 
 
 async def wait_for_majority(node: Node, reports: Reports) -> bool:
-    """Whether a majority stores the leader's current schedule, or a later one, in time and while it leads."""
+    """Wait until a majority stores the leader's current schedule, or a later one.
+
+    Return False on timeout, or if this node stops leading.
+    """
     if node.settings.allow_minority_cluster:
         return True
     deadline, term = time.monotonic() + MAJORITY_WITHIN_S, node.leads_since

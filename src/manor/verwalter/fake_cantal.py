@@ -29,7 +29,7 @@ ID_PREFIX: Final = "77985419c732412ea38b94db"
 
 
 class BadPeers(ManorError):
-    """`be ta` is not a peer name; expected NAME or NAME@IP"""
+    """A peer is not given as NAME or NAME@IP."""
 
     exit_status = 2
 
@@ -42,12 +42,12 @@ class FakePeer:
 
 
 def fake_id(place: int) -> str:
-    """The machine id of the n-th peer, from 1."""
+    """Return the machine id of the n-th peer, from 1."""
     return f"{ID_PREFIX}{place:08d}"
 
 
 def parse_peers(words: Sequence[str], count: int = 0) -> tuple[FakePeer, ...]:
-    """`alpha beta gamma@10.0.0.3`, or `count` peers named n1, n2 and so on. Raises BadPeers."""
+    """Parse words such as `alpha gamma@10.0.0.3`, or make `count` peers named n1, n2 and so on. Raises BadPeers."""
     words = words or [f"n{place}" for place in range(1, count + 1)]
     peers = []
     for place, word in enumerate(words, 1):
@@ -62,7 +62,7 @@ def service(peers: Sequence[FakePeer], state_file: Path | None = None) -> Servic
     def list_peers(_request: Request) -> dict[str, Any]:
         states = read_states(state_file)
         shown = [_peer(peer, str(states.get(peer.name, "alive"))) for peer in peers]
-        return {"peers": [one for one in shown if one["state"] != "gone"], "requested": int(1000 * time.time())}
+        return {"peers": [peer for peer in shown if peer["state"] != "gone"], "requested": int(1000 * time.time())}
 
     def query(request: Request) -> dict[str, Any]:
         form = dict(parse_qsl(request.body.decode(errors="replace"))) | dict(request.query)
@@ -72,15 +72,15 @@ def service(peers: Sequence[FakePeer], state_file: Path | None = None) -> Servic
         answer = states.get(text, [])
         samples = answer if isinstance(answer, list) else [{"labels": {}, "value": answer}]
         now = time.time()
-        result = [{"metric": one.get("labels", {}), "value": [now, str(one["value"])]} for one in samples]
+        result = [{"metric": sample.get("labels", {}), "value": [now, str(sample["value"])]} for sample in samples]
         return {"status": "success", "data": {"resultType": "vector", "result": result}}
 
-    found = Service(name="fake-cantal", version=VERSION, manners=FORGIVING)
+    agent = Service(name="fake-cantal", version=VERSION, manners=FORGIVING)
     for path in ("/all_peers", "/v1/peers"):
-        found.get(path, list_peers)
-    found.get("/api/v1/query", query)
-    found.post("/api/v1/query", query, changes=False)
-    return found
+        agent.get(path, list_peers)
+    agent.get("/api/v1/query", query)
+    agent.post("/api/v1/query", query, changes=False)
+    return agent
 
 
 def _peer(peer: FakePeer, state: str) -> dict[str, Any]:
@@ -97,7 +97,10 @@ def _peer(peer: FakePeer, state: str) -> dict[str, Any]:
 
 
 def read_states(file: Path | None) -> dict[str, Any]:
-    """Raises ConfigError for a file that cannot be read."""
+    """Return the content of the state file, empty if there is none.
+
+    Raises ConfigError for a file that cannot be read.
+    """
     states = load_data(file.read_bytes(), str(file)) if file is not None and file.exists() else None
     return states if isinstance(states, dict) else {}
 

@@ -67,7 +67,10 @@ class _Reading:
 
 
 def read_tree(root: Path, earlier: Tree | None = None) -> Tree:
-    """All files below `root`; a missing directory is an empty tree. Those of an `earlier` one are not parsed again."""
+    """Read all files below `root`; a missing directory is an empty tree.
+
+    Unchanged files of an `earlier` tree are not parsed again.
+    """
     reading = _Reading(root, known={} if earlier is None else earlier.parsed)
     return Tree(_read_directory(root, reading, depth=0), tuple(reading.troubles), reading.parsed)
 
@@ -157,7 +160,7 @@ async def watch(directory: Path, act: Callable[[], Awaitable[None]], *, only: Co
 
 
 def open_watches() -> Watches | None:
-    """An inotify instance, or None if this user has none left; the caller then polls."""
+    """Return an inotify instance, or None if this user has none left; the caller then polls."""
     try:
         return Watches()
     except OSError as error:
@@ -181,7 +184,7 @@ def _watch_below(watches: Watches, directory: Path, only: Collection[str]) -> bo
 
 
 async def _changes(watches: Watches, within_s: float) -> bool:
-    """Whether something has changed within this time; returns when it has."""
+    """Wait up to `within_s` for a change, and return whether there was one."""
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(watches.fd, readable.set)
     try:
@@ -199,7 +202,7 @@ def _entries(directory: str | Path, only: Collection[str]) -> list[os.DirEntry[s
 
 
 def signature(directory: Path, only: Collection[str] = ()) -> bytes:
-    """A fingerprint of the tree's names, sizes, times and symlink targets."""
+    """Return a fingerprint of the tree's names, sizes, times and symlink targets."""
     digest = hashlib.blake2b(digest_size=16)
     _add(digest, str(directory), depth=0, only=only)
     return digest.digest()

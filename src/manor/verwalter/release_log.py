@@ -54,7 +54,7 @@ class ReleaseLog:
         self._lines = len(lines)
 
     def events(self, role: str) -> list[ReleaseEvent]:
-        """Oldest first."""
+        """Return a role's events, oldest first."""
         return self._events.get(role, [])
 
     def entries(self) -> list[Entry]:
@@ -129,5 +129,5 @@ class ReleaseLog:
 
 
 def _encode(entries: Iterable[Entry]) -> bytes:
-    """The newline comes first: it ends a line that a crash cut."""
+    """Encode entries as JSON lines. The newline comes first: it ends a line that a crash cut."""
     return b"".join(b"\n" + msgspec.json.encode(entry) for entry in entries)

@@ -38,7 +38,7 @@ _MAPPING: Final = (dict, Mapping)  # checking for dict first is several times fa
 
 
 class BadSchedule(ManorError):
-    """schedule from beta: its hash is 6f0c… but its data hashes to 91ab…"""
+    """A schedule is malformed or too large, or does not match its hash."""
 
 
 class Stamp(msgspec.Struct, frozen=True):
@@ -89,7 +89,7 @@ class BackupJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def canonical(data: Any) -> bytes:
-    """Canonical JSON. Raises BadSchedule for NaN, infinity, lone surrogates and non-JSON types."""
+    """Encode data as canonical JSON. Raises BadSchedule for NaN, infinity, lone surrogates and non-JSON types."""
     try:
         text = json.dumps(data, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
         return text.encode()
@@ -98,7 +98,7 @@ def canonical(data: Any) -> bytes:
 
 
 def canonical_of_decoded(data: dict[str, Any]) -> bytes:
-    """Like `canonical` but faster, for data that was decoded from JSON and so needs no validation."""
+    """Encode like `canonical`, but faster, data that was decoded from JSON and so needs no validation."""
     text = msgspec.json.encode(data, order="sorted")
     # The two encoders differ only in very large and very small floats.
     return canonical(data) if b"0.0000" in text or _EXPONENT.search(text) else text
@@ -113,7 +113,7 @@ def encode(envelope: Envelope) -> bytes:
 
 
 def as_patch(envelope: Envelope, base: Envelope) -> dict[str, Any]:
-    """The envelope with a `patch` from `base` in place of `data`, and `nulls`: the paths that it cannot set.
+    """Return the envelope with a `patch` from `base` in place of `data`, and `nulls`: the paths that it cannot set.
 
     An older receiver ignores `nulls`, finds that the hash differs, and downloads the whole schedule.
     """
@@ -166,7 +166,10 @@ def decode(text: bytes, *, source: str, bytes_max: int, base: Envelope | None = 
 
 
 def patch_between(old: Any, new: Any) -> Any:
-    """A JSON merge patch (RFC 7396) from `old` to `new`. It cannot set null, so the receiver verifies the hash."""
+    """Return a JSON merge patch (RFC 7396) from `old` to `new`.
+
+    It cannot set null, so the receiver verifies the hash.
+    """
     if not isinstance(old, dict) or not isinstance(new, dict):
         return new
     patch = dict.fromkeys(old.keys() - new.keys())
@@ -204,7 +207,10 @@ def share_unchanged(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_same_json(one: object, other: object) -> bool:
-    """Stricter than `==`: `1`, `1.0` and `true` differ, and so does the order of keys."""
+    """Return whether two values have the same JSON text.
+
+    Unlike with `==`, `1`, `1.0` and `true` differ, and the order of keys matters.
+    """
     return msgspec.json.encode(one) == msgspec.json.encode(other)
 
 
@@ -212,13 +218,13 @@ def is_same_json(one: object, other: object) -> bool:
 
 
 def ancestors_of(parents: Iterable[Envelope]) -> tuple[tuple[str, int], ...]:
-    """The ancestors of a child: its parents, then theirs, newest first, each once."""
+    """Return the ancestors of a child: its parents, then theirs, newest first, each once."""
     known = {key for parent in parents for key in (parent.key, *parent.ancestors)}
     return tuple(sorted(known, key=lambda key: (-key[1], key[0]))[:ANCESTORS_MAX])
 
 
 def in_order(own: Envelope | None, others: Iterable[Envelope]) -> tuple[Envelope, ...]:
-    """Parents as a scheduler gets them: the own first, then by timestamp descending, then by hash; each once."""
+    """Order parents for a scheduler, without duplicates: `own` first, then newest first, then by hash."""
     distinct = {} if own is None else {own.key: own}
     for other in sorted(others, key=lambda envelope: (-envelope.timestamp, envelope.hash)):
         distinct.setdefault(other.key, other)
@@ -229,16 +235,16 @@ def true_parents(own: Envelope | None, fetched: Iterable[Envelope]) -> tuple[tup
     """Split the schedules found after an election into parents and ignored ones: ancestors of another, and
     leftovers.
     """
-    found = in_order(own, fetched)
-    ancestors = {key for envelope in found for key in envelope.ancestors}
-    youngest = [one for one in found if one.key not in ancestors]  # by descent: clocks may be wrong
+    candidates = in_order(own, fetched)
+    ancestors = {key for envelope in candidates for key in envelope.ancestors}
+    youngest = [envelope for envelope in candidates if envelope.key not in ancestors]  # by descent: clocks may be wrong
     newest = max(youngest, key=lambda envelope: (envelope.timestamp, envelope.hash), default=None)
-    kept = tuple(one for one in youngest if one is newest or not is_leftover(one.timestamp, newest))
-    return kept, [one for one in found if one not in kept]
+    kept = tuple(envelope for envelope in youngest if envelope is newest or not is_leftover(envelope.timestamp, newest))
+    return kept, [envelope for envelope in candidates if envelope not in kept]
 
 
 def is_leftover(timestamp: int, newest: Envelope | None) -> bool:
-    """Whether a schedule predates the full ancestor list of the newest, as that of a long-offline node does."""
+    """Return whether a schedule predates the full ancestor list of the newest, as that of a long-offline node does."""
     if newest is None or len(newest.ancestors) < ANCESTORS_MAX:
         return False
     return timestamp < min(stamp for _, stamp in newest.ancestors)
@@ -264,7 +270,7 @@ class ScheduleCache:
         return None if found is None else found[0]
 
     def __iter__(self) -> Iterator[Envelope]:
-        """Newest last."""
+        """Iterate over the schedules, newest last."""
         return (envelope for envelope, _ in self._texts.values())
 
 
@@ -314,16 +320,16 @@ def _fitted(value: Any, shape: Any, path: str, misshapen: list[str]) -> Any:
         if not shape or (shape == {"*": {}} and set(map(type, value.values())) == {dict}):
             return value
         fitted = {}
-        for key, one in value.items():
+        for key, item in value.items():
             inner = shape.get(key, shape.get("*"))
             below = f"{path}.{key}" if path else str(key)
-            if inner is None or (one is None and key == "next_run"):
-                fitted[key] = one
+            if inner is None or (item is None and key == "next_run"):
+                fitted[key] = item
                 continue
             before = len(misshapen)
-            found = _fitted(one, inner, below, misshapen)
+            fitted_item = _fitted(item, inner, below, misshapen)
             if len(misshapen) == before or isinstance(inner, dict | list):
-                fitted[key] = found
+                fitted[key] = fitted_item
         return fitted
     if isinstance(shape, list):
         if value == {} and isinstance(value, dict):
@@ -334,11 +340,11 @@ def _fitted(value: Any, shape: Any, path: str, misshapen: list[str]) -> Any:
         if shape == [{}] and set(map(type, value)) == {dict}:
             return value
         fitted_items = []
-        for number, one in enumerate(value):
+        for number, item in enumerate(value):
             before = len(misshapen)
-            found = _fitted(one, shape[0], f"{path}[{number}]", misshapen)
+            fitted_item = _fitted(item, shape[0], f"{path}[{number}]", misshapen)
             if len(misshapen) == before:
-                fitted_items.append(found)
+                fitted_items.append(fitted_item)
         return fitted_items
     if type(value) is not type(shape):
         misshapen.append(f"`{path}`: {_kind(value)}; expected {_kind(shape)}")
@@ -361,7 +367,7 @@ class Difference:
     new: Any = None
 
     def __str__(self) -> str:
-        """`~ path: 2 -> 3`, `+ path: 3`, `- path: 2`."""
+        """Format the difference as `~ path: 2 -> 3`, `+ path: 3` or `- path: 2`."""
         old, new = (json.dumps(value, ensure_ascii=False, sort_keys=True) for value in (self.old, self.new))
         match self.op:
             case "add":
@@ -372,10 +378,13 @@ class Difference:
 
 
 def differences(old: Mapping[str, Any], new: Mapping[str, Any], *, state: bool = False) -> list[Difference]:
-    """Sorted by path, the first DIFFERENCES_MAX of them; `state` only if asked for. Lists are compared as wholes."""
+    """Return up to DIFFERENCES_MAX differences, sorted by path; those in `state` only on request.
+
+    Lists are compared as wholes.
+    """
     if not state:
-        old, new = ({key: value for key, value in one.items() if key != "state"} for one in (old, new))
-    return sorted(islice(_compare("", old, new), DIFFERENCES_MAX), key=lambda one: one.path)
+        old, new = ({key: value for key, value in schedule.items() if key != "state"} for schedule in (old, new))
+    return sorted(islice(_compare("", old, new), DIFFERENCES_MAX), key=lambda difference: difference.path)
 
 
 def _compare(path: str, old: Any, new: Any) -> Iterator[Difference]:
@@ -393,11 +402,11 @@ def _compare(path: str, old: Any, new: Any) -> Iterator[Difference]:
 
 
 def summary(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """Readable lines for changed versions and instance counts."""
+    """Return a readable line for each changed version and instance count."""
     lines = []
     before, after = _placed(old), _placed(new)
     for role in sorted({*old.get("roles", {}), *new.get("roles", {})}):
-        versions = [str((one.get("roles", {}).get(role) or {}).get("version")) for one in (old, new)]
+        versions = [str((schedule.get("roles", {}).get(role) or {}).get("version")) for schedule in (old, new)]
         if versions[0] != versions[1]:
             lines.append(f"{role}: version {versions[0]} -> {versions[1]}")
     for key in sorted(before.keys() | after.keys()):
@@ -407,7 +416,7 @@ def summary(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
 
 
 def _placed(data: Mapping[str, Any]) -> dict[tuple[str, str, str, str], int]:
-    """(role, node, daemon, version) -> instances."""
+    """Count the instances by role, node, daemon and version."""
     counts: dict[tuple[str, str, str, str], int] = {}
     for role, host, _name, entry in entries(data):
         key = (role, host, str(entry.get("daemon") or _name), str(entry.get("version")))
@@ -416,7 +425,7 @@ def _placed(data: Mapping[str, Any]) -> dict[tuple[str, str, str, str], int]:
 
 
 def entries(data: Mapping[str, Any]) -> Iterator[tuple[str, str, str, Mapping[str, Any]]]:
-    """Every placed lithos entry: role, host, name, entry; whatever else a scheduler may have written is skipped."""
+    """Yield the role, host, name and content of every placed lithos entry, skipping data of other shapes."""
     nodes = data.get("nodes")
     for host, node in sorted(nodes.items()) if isinstance(nodes, Mapping) else ():
         for role, part in sorted(node.get("roles", {}).items()):
@@ -432,7 +441,7 @@ def count_of(entry: Mapping[str, Any]) -> int:
 
 
 def found_at(data: object, *path: str) -> object:
-    """The value at a path of keys; None if it is missing, or the path crosses something that is not a mapping."""
+    """Return the value at a path of keys; None if it is missing, or the path crosses a non-mapping."""
     for key in path:
         if data is None or not isinstance(data, _MAPPING):
             return None
@@ -441,5 +450,5 @@ def found_at(data: object, *path: str) -> object:
 
 
 def texts(value: object) -> Sequence[str]:
-    """A list of strings, or nothing."""
-    return [one for one in value if isinstance(one, str)] if isinstance(value, list) else []
+    """Return the strings in a list, or an empty list for any other value."""
+    return [item for item in value if isinstance(item, str)] if isinstance(value, list) else []

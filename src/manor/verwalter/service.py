@@ -81,13 +81,13 @@ TASK_ENDED: Final = 81
 
 
 class TaskEnded(ManorError):
-    """the task `apply` ended: …; this is a bug"""
+    """A background task that should run forever has ended, which is a bug."""
 
     exit_status = TASK_ENDED
 
 
 def run(options: Options, secrets: Secrets, warning: str | None) -> int:
-    """The exit status. Raises ManorError."""
+    """Run the daemon and return its exit status. Raises ManorError."""
     storage = Storage(options.storage_dir, options.settings.scheduler.max_schedule)
     try:
         read_limits(options.config_dir / "sandbox")  # the renderer enforces them; a bad file must be told now
@@ -128,7 +128,7 @@ class Daemon:
     """One verwalter. It passes election events on to the scheduler rounds and the deployer."""
 
     def __init__(self, options: Options, secrets: Secrets, storage: Storage, warning: str | None) -> None:
-        """`warning` is what is insecure here, and stays an error as long as the daemon runs."""
+        """Set up the daemon. `warning` names an insecure setting, and stays an error as long as the daemon runs."""
         self.options, self.storage = options, storage
         self.errors = Errors()
         self.errors.set("config", warning, "security")
@@ -175,7 +175,7 @@ class Daemon:
     # Lifecycle.
 
     async def run(self) -> None:
-        """Until TERM or INT. Raises StartupError, TaskEnded."""
+        """Start all components and serve until SIGTERM or SIGINT. Raises StartupError, TaskEnded."""
         loop = asyncio.get_running_loop()
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -201,7 +201,7 @@ class Daemon:
             await self._stop(running)
 
     def _make(self, session: aiohttp.ClientSession) -> None:
-        """Everything is made, nothing runs yet."""
+        """Create and connect the components, without starting them."""
         options, settings, errors = self.options, self.options.settings, self.errors
         identity = options.identity
         peers = Peers(session, identity, tls=settings.tls.cert is not None)
@@ -288,22 +288,22 @@ class Daemon:
         service.pages(single_page_application(APPLICATION))
         return service
 
-    def _noticed(self, asked: AuditRecord) -> None:
+    def _noticed(self, request: AuditRecord) -> None:
         """Write a mutating request to the audit log."""
-        path = asked.path.partition("?")[0]
-        if path.startswith("/v1/delivery/objects/") and asked.status in (200, 429):  # `begin` and `commit` are logged
+        path = request.path.partition("?")[0]
+        if path.startswith("/v1/delivery/objects/") and request.status in (200, 429):  # `begin` and `commit` are logged
             return
-        who = asked.identity
-        if path == "/v1/node_report" and (asked.status == 200 or (who is not None and who.role == "node")):
+        caller = request.identity
+        if path == "/v1/node_report" and (request.status == 200 or (caller is not None and caller.role == "node")):
             return  # refusals too: a deposed leader refuses a report of every node
         entry: dict[str, Any] = {
-            "who": None if who is None else who.name,
-            "role": None if who is None else who.role,
-            "from": asked.remote,
-            "method": asked.method,
-            "path": asked.path,
-            "document": self.deployer.logs.audit_document(asked.body),
-            "status": asked.status,
+            "who": None if caller is None else caller.name,
+            "role": None if caller is None else caller.role,
+            "from": request.remote,
+            "method": request.method,
+            "path": request.path,
+            "document": self.deployer.logs.audit_document(request.body),
+            "status": request.status,
         }
         try:
             self.deployer.logs.audit(entry)
@@ -313,7 +313,7 @@ class Daemon:
             self.errors.set("disk", None, "audit")
 
     def _trust(self) -> ssl.SSLContext | bool:
-        """The TLS context for requests to peers. They are addressed by IP, so host names are not checked."""
+        """Return the TLS context for requests to peers. They are addressed by IP, so host names are not checked."""
         settings = self.options.settings.tls
         if settings.cert is None:
             return True
@@ -425,7 +425,7 @@ class Daemon:
             self.adopted(node.transport.last_known)
 
     async def reload(self) -> None:
-        """HUP."""
+        """Reload secrets, schedulers, metadata and templates, on SIGHUP."""
         await self._read_secrets()
         self._check_settings()
         await self._read_everything()
@@ -458,7 +458,7 @@ class Daemon:
                 self.service.verifier.take_keys(keys)  # with the requests that it has seen
 
     def _check_settings(self) -> None:
-        """Settings apply at the next start, but an invalid file is reported now."""
+        """Report an invalid settings file now, although settings apply only at the next start."""
         try:
             read_settings(self.options.settings_file, must_exist=self.options.settings_must_exist)
         except ConfigError as error:
@@ -467,7 +467,10 @@ class Daemon:
             self.errors.set("config", None, "settings")
 
     async def _read_published(self) -> None:
-        """A release from the API is complete, so it need not wait until the directory has been quiet."""
+        """Read `runtime/` again whenever a release is published.
+
+        A release from the API is complete, so it need not wait until the directory has been quiet.
+        """
         while await self.delivered.published.wait():
             self.delivered.published.clear()
             await self._read_runtime()

@@ -24,7 +24,7 @@ class LoopWatchdog:
         threading.Thread(target=self._look, name="loop-watch", daemon=True).start()
 
     async def run(self) -> None:
-        """The part inside of the loop; it also feeds the service manager's watchdog."""
+        """Record that the event loop runs, and feed systemd's watchdog, until cancelled."""
         while True:
             self._seen_at = time.monotonic()
             notify("WATCHDOG=1")

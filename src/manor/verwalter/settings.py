@@ -87,7 +87,7 @@ class ElectionTimes(_Options, frozen=True, kw_only=True):
             yield name.replace("_", "-"), (low, high)
 
     def draw_election_timeout(self, rng: random.Random, in_a_row: int) -> float:
-        """Longer from the fourth election in a row on, doubling up to the limit."""
+        """Return a random timeout. From the fourth election in a row it doubles, up to the limit."""
         timeout_s = rng.uniform(*self.election_timeout)
         doublings = min(max(0, in_a_row - 3), 16)
         return float(min(timeout_s * 2**doublings, max(self.election_timeout_max, timeout_s)))
@@ -170,7 +170,7 @@ class Acme(_Options, frozen=True, kw_only=True):
 
 
 class Settings(_Options, frozen=True, kw_only=True):
-    """The whole file."""
+    """The content of `verwalter.yaml`."""
 
     host: str = "127.0.0.1"
     port: Port = PORT
@@ -203,7 +203,7 @@ class Settings(_Options, frozen=True, kw_only=True):
 
 
 def read_settings(path: Path, *, must_exist: bool) -> Settings:
-    """The file's settings; a file nobody asked for by name may be missing.
+    """Read the settings file. Unless it `must_exist`, a missing one gives the defaults.
 
     Raises:
         ConfigError: each problem with file, line and column.
@@ -214,7 +214,7 @@ def read_settings(path: Path, *, must_exist: bool) -> Settings:
 
 
 class BadMachineId(ManorError):
-    """/etc/machine-id:1:1: `uninitialized` is not a machine id; expected 32 hexadecimal digits"""
+    """The machine id is unreadable, or is not 32 hexadecimal digits."""
 
     exit_status = 3
 
@@ -259,28 +259,31 @@ class Options:
 
 
 class StartupError(ManorError):
-    """cannot listen on 10.0.0.2:8379: Cannot assign requested address"""
+    """The daemon cannot start, for example because it cannot listen on its address."""
 
     exit_status = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Secrets:
-    """What `/etc/manor` holds."""
+    """The cluster keys and the API tokens."""
 
     cluster_keys: ClusterKeys | None
     tokens: Tokens | None
 
 
 def read_secrets(options: Options) -> Secrets:
-    """Raises KeyFileError, TokensFileError for files that are there and wrong."""
+    """Read the cluster key and the tokens, where their files exist. Raises KeyFileError, TokensFileError."""
     keys = ClusterKeys.read(options.key_file) if _may_be_there(options.key_file) else None
     tokens = Tokens.read(options.tokens_file) if _may_be_there(options.tokens_file) else None
     return Secrets(keys, tokens)
 
 
 def _may_be_there(path: Path) -> bool:
-    """True also for an unreadable path or a dangling symlink, so that authentication fails closed."""
+    """Return False only if the path certainly does not exist.
+
+    An unreadable path or a dangling symlink counts as present, so that authentication fails closed.
+    """
     try:
         path.lstat()
     except OSError as error:
@@ -289,7 +292,7 @@ def _may_be_there(path: Path) -> bool:
 
 
 def machine_id(text: str | None, file: Path = MACHINE_ID_FILE) -> str:
-    """The id given by a flag, else the machine's own. Raises BadMachineId."""
+    """Return the id given by a flag, else the machine's own. Raises BadMachineId."""
     where = "--override-machine-id"
     if text is None:
         where = f"{file}:1:1"
@@ -304,6 +307,6 @@ def machine_id(text: str | None, file: Path = MACHINE_ID_FILE) -> str:
 
 
 def full_name(hostname: str) -> str:
-    """The qualified name if it resolves, else the host name."""
+    """Return the qualified name if it resolves, else the host name."""
     name = socket.getfqdn(hostname)
     return name if "." in name and name != "localhost.localdomain" else hostname

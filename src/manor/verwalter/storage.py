@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class StorageError(ManorError):
-    """/var/lib/verwalter/schedule.json: No space left on device"""
+    """The state directory cannot be written."""
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,7 +43,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ElectionState(msgspec.Struct, frozen=True, kw_only=True):
-    """`election.json`."""
+    """The content of `election.json`: the epoch, this node's vote, and the members."""
 
     epoch: int = 0
     voted_for: str | None = None
@@ -100,11 +100,11 @@ class Storage:
                     path.unlink()
 
     def read_election(self) -> tuple[ElectionState, str | None]:
-        """The state, or an empty one with the reason."""
+        """Return the stored state, or an empty one and the reason why it is unreadable."""
         return self._read("election.json", ElectionState, ElectionState())
 
     def write_election(self, state: ElectionState) -> None:
-        """Durable when it returns: a vote may leave the node then. Raises StorageError."""
+        """Write the state durably, so that a vote may be sent afterwards. Raises StorageError."""
         self._write("election.json", msgspec.json.encode(state), durable=True)
 
     def read_deployed(self) -> tuple[dict[str, Deployed], str | None]:
@@ -117,13 +117,16 @@ class Storage:
         return self._read("jobs.json", dict[str, JobRun], {})
 
     def write_jobs(self, jobs: dict[str, JobRun]) -> None:
-        """Durable: a job must not be started twice."""
+        """Write the jobs durably, so that none is started twice."""
         self._write("jobs.json", msgspec.json.encode(jobs), durable=True)
 
     # Schedules.
 
     def read_schedule(self) -> tuple[Envelope | None, str | None]:
-        """The last stable schedule; a broken file is put aside, and the newest readable one of those kept is used."""
+        """Return the last stable schedule, and any problem in reading it.
+
+        A corrupt file is put aside, and the newest readable schedule of the history is used.
+        """
         file = self.directory / "schedule.json"
         try:
             return decode(file.read_bytes(), source=str(file), bytes_max=self._schedule_bytes_max), None
@@ -159,12 +162,12 @@ class Storage:
                 os.close(descriptor)
 
     def kept(self) -> list[tuple[str, int]]:
-        """Hash and timestamp of the schedules kept, newest first."""
+        """Return the hash and timestamp of each stored schedule, newest first."""
         names = sorted((path.name.removesuffix(".zst") for path in self._kept.glob("*.zst")), reverse=True)
         return [(hash, int(timestamp)) for timestamp, _, hash in (name.partition("-") for name in names)]
 
     def kept_schedule(self, prefix: str) -> Envelope | None:
-        """The newest stored schedule with this hash prefix."""
+        """Return the newest stored schedule with this hash prefix."""
         for path in sorted(self._kept.glob("*.zst"), reverse=True):
             if path.name.partition("-")[2].startswith(prefix):
                 with contextlib.suppress(OSError, BadSchedule, zstandard.ZstdError):
@@ -204,7 +207,10 @@ def _kept_name(envelope: Envelope) -> str:
 
 
 def _superfluous(newest_first: Iterable[Path]) -> list[Path]:
-    """Beyond the newest hundred only the last one of each of thirty days stays."""
+    """Return the stored schedules to delete.
+
+    Beyond the newest hundred only the last one of each of thirty days stays.
+    """
     days: set[int] = set()
     gone = []
     for number, path in enumerate(newest_first):

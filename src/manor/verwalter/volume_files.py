@@ -27,13 +27,13 @@ def own_volumes_file(master: Path) -> Path:
 
 
 def find_volume(master: Path, key: str) -> Volume:
-    """Raises ManorError."""
+    """Return a volume's replicated or local directory on this node. Raises ManorError."""
     attached = replicated_path(key, read_own_volumes(own_volumes_file(master)))
     return _find_local_volume(master, key) if attached is None else Volume(attached)
 
 
 def find_current_local_volume(master: Path, key: str) -> Volume:
-    """The directory on this node's disk, also of a replicated volume. Raises ManorError if that is outdated."""
+    """Return the directory on this node's disk, also of a replicated volume. Raises ManorError if that is outdated."""
     volume = _find_local_volume(master, key)
     return _current(volume, master, key) if volume.path.exists() else volume
 
@@ -96,7 +96,7 @@ def respond(request: VolumeRequest, master: Path = Path(lithos.DEFAULT_MASTER_CO
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """For clients that predate `cli/node_calls.py`."""
+    """Run one volume operation from the command line, for clients that predate `cli/node_calls.py`."""
     parser = argparse.ArgumentParser(description="The node's side of `manor volumes`.")
     parser.add_argument("--master", type=Path, default=lithos.DEFAULT_MASTER_CONFIG, help="lithos' master config")
     parser.add_argument("operation", choices=get_args(FileOperation), help="see the methods of `Volume`")

@@ -47,7 +47,7 @@ class VolumeWorkers:
         ]
 
     def progress(self) -> dict[str, Progress]:
-        """Of the workers that are running, for the node's report."""
+        """Return the progress of the running workers, for the node's report."""
         earliest = time.monotonic() - _HEARD_WITHIN_S
         self._heard = {id: heard for id, heard in self._heard.items() if heard[0] > earliest}
         return {id: progress for id, (_, progress) in self._heard.items()}

@@ -38,7 +38,10 @@ class ActionHandlers:
         self._node, self._rounds, self._deployer, self._storage, self._logs = node, rounds, deployer, storage, logs
 
     async def action(self, request: Request) -> Any:
-        """Respond 200 with the scheduler's result, 204 without one, 503 if the action was lost, 504 on timeout."""
+        """Queue an action for the scheduler and wait for its result.
+
+        Respond 200 with the scheduler's result, 204 without one, 503 if the action was lost, 504 on timeout.
+        """
         document = request.json()
         if not isinstance(document, dict):
             raise HttpProblem(400, 'an action is an object, such as {"role": "site", "action": "restart"}')
@@ -149,7 +152,7 @@ class ActionHandlers:
         return Ok()
 
     def _is_over_limit(self, id: str) -> bool:
-        """Whether the cluster is full without this node. Nodes with roles keep their places across elections."""
+        """Return whether the cluster is full without this node. Nodes with roles keep their places across elections."""
         members, envelope = self._node.membership.members, self._node.transport.last_known
         placed = envelope.data.get("nodes", {}) if envelope is not None else {}
 
@@ -158,7 +161,7 @@ class ActionHandlers:
 
         if len(members) < NODES_MAX or has_roles(id):
             return False
-        return 1 + sum(one in self._rounds.reports.by_id or has_roles(one) for one in members) > NODES_MAX
+        return 1 + sum(member in self._rounds.reports.by_id or has_roles(member) for member in members) > NODES_MAX
 
 
 class SessionHandlers:
@@ -171,7 +174,10 @@ class SessionHandlers:
         return _describe_caller(request.identity)
 
     async def log_in(self, request: Request) -> Response:
-        """With `per_port` the cookie is named after the port, so that clusters behind two tunnels keep their own."""
+        """Exchange a token for a session cookie.
+
+        With `per_port` the cookie is named after the port, so that clusters behind two tunnels keep their own.
+        """
         document = request.json()
         token = document.get("token") if isinstance(document, dict) else None
         if not isinstance(token, str):

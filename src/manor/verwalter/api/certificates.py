@@ -76,7 +76,10 @@ class CertificateHandlers:
         self._service, self._transport = service, transport
 
     def routes(self, forwarding: Forwarding) -> tuple[Route, ...]:
-        """`add` is never forwarded: that would send the private key between nodes unencrypted."""
+        """Return the certificate routes.
+
+        `add` is never forwarded: that would send the private key between nodes unencrypted.
+        """
         return (
             Route("GET", "/v1/certificates", forwarding.by_leader_if_any(lambda _request: self.describe())),
             Route("POST", "/v1/certificates/add", self.add, "a"),
@@ -106,7 +109,7 @@ class CertificateHandlers:
         def remove() -> None:
             own = self._service.replica.state.own
             if not own.get(domain, Certificate()).names:
-                known = ", ".join(name for name, one in own.items() if one.names) or "none"
+                known = ", ".join(name for name, certificate in own.items() if certificate.names) or "none"
                 raise HttpProblem(400, f"no certificate was added as `{domain}`; added are: {known}")
             self._service.set_own(domain, Certificate())
 

@@ -78,7 +78,10 @@ class Forwarding:
         return handle
 
     def with_leader_view(self, compute: Callable[[Mapping[str, NodeInfo] | None], Awaitable[Any]]) -> Handler:
-        """Like `by_leader_if_any`. If the leader is too old for the route, compute here from its `/v1/nodes`."""
+        """Return a handler that runs `compute` on the leader, if there is one.
+
+        If the leader is too old for the route, compute here from its `/v1/nodes`.
+        """
         on_leader = self.by_leader_if_any(lambda _request: compute(None))
 
         async def handle(request: Request) -> Any:

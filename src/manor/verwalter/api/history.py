@@ -65,9 +65,9 @@ class HistoryHandlers:
                 result.truncated |= found.truncated
 
         leaders = [
-            one for id, one in membership.members.items() if id == election.leader or self._has_led.get(id, True)
+            member for id, member in membership.members.items() if id == election.leader or self._has_led.get(id, True)
         ]
-        await asyncio.gather(*(add(one.id, one.hostname) for one in leaders))
+        await asyncio.gather(*(add(leader.id, leader.hostname) for leader in leaders))
         result.unreachable.sort()
 
     async def _search_peer(self, request: Request, search: Search, id: str, hostname: str) -> Decisions:
@@ -79,8 +79,8 @@ class HistoryHandlers:
         # An older version cannot search, but lists its rounds while it leads.
         listing = replace(request, path="/v1/history", query={"last": str(COUNT_MAX)})
         rounds = await self._forwarding.fetch(listing, id, list[Decision])
-        for one in rounds:
-            one.leader = hostname
+        for decision in rounds:
+            decision.leader = hostname
         return Decisions(decisions=list(filter(search.matches, rounds)), has_led=True)
 
     def where_stored(self, handler: Handler) -> Handler:
@@ -103,7 +103,7 @@ class HistoryHandlers:
         if match is None:
             return None
         found = await self.decisions(replace(request, query={"since": match[1], "until": match[1], "idle": "1"}))
-        return next((one for one in found.decisions if one.id in (id, match[1])), None)
+        return next((decision for decision in found.decisions if decision.id in (id, match[1])), None)
 
 
 def parse_count(query: Mapping[str, str]) -> int:

@@ -20,7 +20,7 @@ class ListenerHandlers:
         self._schedule = schedule
 
     def of_role(self, request: Request) -> dict[str, OpenPorts]:
-        """Blocking. By instance name."""
+        """Return the open ports of a role's instances on this node, by instance name. Blocks."""
         sandbox = found_at(self._schedule(), "roles", request.parameters["role"], "sandbox")
         master = self._master()
         if not isinstance(sandbox, str) or not master.exists():
@@ -31,7 +31,10 @@ class ListenerHandlers:
 
 
 def _find_open_ports(status: lithos.MasterStatus, sandbox: str) -> dict[str, OpenPorts]:
-    """Only of ready instances with `networks`. Others may share the node's sockets, or be handed some by lithos."""
+    """Return the open ports of the sandbox's ready instances that have `networks`.
+
+    Others may share the node's sockets, or be handed some by lithos.
+    """
     found = {}
     for instance in status.instances:
         has_own_sockets = instance.overlay_address is not None and not instance.ports

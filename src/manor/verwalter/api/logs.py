@@ -39,12 +39,14 @@ class LogHandlers:
         self._lock = threading.Lock()
 
     def deployments(self, request: Request) -> list[dict[str, Any]]:
-        found = self._logs.entries("deployments", since_ms=_time(request, "since"), role=request.query.get("role"))
-        found = [one for one in found if may_read(request, one["role"])]
-        return [{**one, "at": _ms(one["at"])} for one in found[-_last(request) :]]
+        deployments = self._logs.entries(
+            "deployments", since_ms=_time(request, "since"), role=request.query.get("role")
+        )
+        deployments = [deployment for deployment in deployments if may_read(request, deployment["role"])]
+        return [{**deployment, "at": _ms(deployment["at"])} for deployment in deployments[-_last(request) :]]
 
     def deployment(self, request: Request) -> Response:
-        """The output of one deployment. Supports `Range`, so that it can be followed."""
+        """Return the output of one deployment. Supports `Range`, so that it can be followed."""
         id = request.parameters["id"]
         paths = sorted((self._logs.directory / "roles").glob(f"*/*-{id}.log")) if _ID.fullmatch(id) else []
         paths = [path for path in paths if may_read(request, path.parent.name)]
@@ -53,16 +55,16 @@ class LogHandlers:
         return Response(file=paths[0], content_type="text/plain; charset=utf-8")
 
     def changes(self, request: Request) -> list[dict[str, Any]]:
-        """The scheduler's own words, newest last."""
+        """Return the changes that the scheduler has logged, newest last."""
         lines: list[dict[str, Any]] = []
         for path in sorted((self._logs.directory / "changes").glob("*.log"), reverse=True):
-            here = []
+            file_lines = []
             for line in path.read_text(errors="replace").splitlines():
                 with contextlib.suppress(ValueError):  # truncated by a crash or a full disk
                     at, hash, text = line.split(" ", 2)
                     if may_read(request, text.partition(": ")[0]):  # lines about a role start with its name
-                        here.append({"at": _ms(at), "hash": hash, "text": text})
-            lines = here + lines
+                        file_lines.append({"at": _ms(at), "hash": hash, "text": text})
+            lines = file_lines + lines
             if len(lines) >= _last(request):
                 break
         return lines[-_last(request) :]
@@ -96,7 +98,7 @@ class LogHandlers:
         return self._next_page(f"access/{role}", after, start)
 
     def shipped(self, request: Request) -> list[lithos.ShippedUpdate]:
-        """What updates of a role's shipped directories have skipped or set aside on this node, oldest first."""
+        """Return what updates of a role's shipped directories have skipped or set aside on this node, oldest first."""
         sandbox = self._sandbox(request.parameters["role"])
         within_ms = request.query.get("within_ms")
         if within_ms is not None and re.fullmatch("[0-9]{1,15}", within_ms) is None:

@@ -136,12 +136,12 @@ _TOKEN_ROLES: Final = {"v": "viewer", "o": "operator", "d": "deployer", "a": "ad
 
 def build_schemas() -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the JSON Schema of each path's response, and the named schemas that those refer to."""
-    types = [*(one.response for one in OPERATIONS.values()), models.ErrorResponse, models.ActionQueued]
+    types = [*(operation.response for operation in OPERATIONS.values()), models.ErrorResponse, models.ActionQueued]
     schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
     for name, schema in components.items():
         if (model := getattr(models, name, None)) is not None and model.__module__ == models.__name__:
             fields = msgspec.structs.fields(model)  # defaults are for decoding: the server sends these fields anyway
-            schema["required"] = [one.encode_name for one in fields if one.default is not msgspec.UNSET]
+            schema["required"] = [field.encode_name for field in fields if field.default is not msgspec.UNSET]
     return dict(zip(OPERATIONS, schemas, strict=False)), components
 
 
@@ -170,7 +170,7 @@ def _describe(route: Route, schema: dict[str, Any]) -> dict[str, Any]:
         "operationId": "_".join([route.method.lower(), *re.findall(r"\w+", route.pattern)[1:]]),
         "summary": operation.summary,
         "security": [{"token": [_TOKEN_ROLES[letter]]} for letter in route.access.strip("-")],
-        "parameters": [{**one, "schema": {"type": "string"}} for one in parameters],
+        "parameters": [{**parameter, "schema": {"type": "string"}} for parameter in parameters],
         "responses": {
             "200": {"description": "Success", "content": {media_type: {"schema": schema}}},
             "default": _json_response("Error", models.ErrorResponse),

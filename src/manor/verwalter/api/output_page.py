@@ -82,13 +82,16 @@ class OutputQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     per_instance: bool = False  # `last` counts the lines of each instance
 
     def selects(self, instance: str) -> bool:
-        """Whether the log `SANDBOX/NAME` is wanted. The process `web` includes `web-a`, `web-b` and `cmd.web`."""
+        """Return whether the log `SANDBOX/NAME` is wanted.
+
+        The process `web` includes `web-a`, `web-b` and `cmd.web`.
+        """
         name = instance.partition("/")[2]
         pattern = rf"(cmd\.)?{re.escape(self.process)}({ENTRY_SUFFIX})?(\.[0-9]+)?"
         return self.instance in ("", instance, name) and (not self.process or re.fullmatch(pattern, name) is not None)
 
     def matches(self, text: str) -> bool:
-        """Whether the text, as a terminal would show it, contains `grep`."""
+        """Return whether the text, as a terminal would show it, contains `grep`."""
         if "\x1b" in text:
             text = ESCAPE_SEQUENCE.sub("", text)
         return self.grep.casefold() in text.casefold() if self.ignore_case else self.grep in text
@@ -115,7 +118,7 @@ class LineFilter:
             before = list(self._before)[-query.context :] if query.context else []
             self._before.clear()
             self._after, self._in_match = query.context, line.partial
-            return [*(msgspec.structs.replace(one, context=True) for one in before), *pieces]
+            return [*(msgspec.structs.replace(earlier, context=True) for earlier in before), *pieces]
         if self._after:
             self._after -= 1
             return [msgspec.structs.replace(line, context=True)]

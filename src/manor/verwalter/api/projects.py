@@ -43,7 +43,7 @@ class ProjectHandlers:
         self._certificates, self._releases = certificates, releases
 
     def projects(self, _request: Request) -> dict[str, ProjectSummary]:
-        """Needs no node reports, so it is never forwarded to a leader, which may be older."""
+        """List the projects. This needs no node reports, so it is never forwarded to a leader, which may be older."""
         return list_projects(self._schedule(), self._certificates())
 
     async def project(self, request: Request) -> Any:
@@ -67,7 +67,7 @@ class ProjectHandlers:
         return describe_project(name, cluster, certificates, origins, release, self._events(name), self._metadata(name))
 
     def releases(self, request: Request) -> list[ReleaseInfo]:
-        """Of any role, also a native one. Blocks."""
+        """List the releases of a role, whether it is a Compose project or a native one. Blocks."""
         name = request.parameters["role"]
         schedule = self._schedule()
         role = describe_roles(schedule, {}, ()).get(name)
@@ -77,7 +77,7 @@ class ProjectHandlers:
         return list_releases(role, role_state(schedule, name), origins, self._events(name), self._metadata(name))
 
     def announcements(self, _request: Request) -> list[Announcement]:
-        """Those of the last day, oldest first."""
+        """Return the announcements of the last day, oldest first."""
         schedule = self._schedule()
         since = time.time() * 1000 - _ANNOUNCED_FOR_MS
         found = []
@@ -87,7 +87,7 @@ class ProjectHandlers:
         return sorted((entry for entry in found if entry.at >= since), key=lambda entry: entry.at)
 
     def release_log(self, request: Request) -> list[Entry]:
-        """For a peer; empty if its own log has the same digest."""
+        """Return the release log for a peer, or an empty list if the peer's log has the same digest."""
         return [] if self._log is None or request.query.get("unless") == self._log.digest() else self._log.entries()
 
     def _events(self, name: str) -> list[ReleaseEvent]:

@@ -91,8 +91,8 @@ class QueryHandlers:
             failures_in_row=0 if rounds.leadership is None else rounds.leadership.times.failures_in_row,
             warnings=[] if loaded is None else list(loaded.warnings),
             shadows={
-                name: models.ShadowStatus(ok=one.error is None, error=one.error, last_ms=one.last_ms)
-                for name, one in sorted(rounds.shadows.items())
+                name: models.ShadowStatus(ok=shadow.error is None, error=shadow.error, last_ms=shadow.last_ms)
+                for name, shadow in sorted(rounds.shadows.items())
             },
         )
 
@@ -183,10 +183,12 @@ class QueryHandlers:
             return await self._responses.get((envelope.stamp, base and base.hash), lambda: self.schedule(request))
         if self._downloads >= DOWNLOADS_MAX:
             node, wanted = self._node, request.query.get("hash")
-            having = [
-                id for id, said in node.heard.items() if said.schedule is not None and said.schedule.hash == wanted
+            holder_ids = [
+                id
+                for id, packet in node.heard.items()
+                if packet.schedule is not None and packet.schedule.hash == wanted
             ]
-            holders = " ".join(filter(None, map(node.api_address, having[:HOLDERS_NAMED])))
+            holders = " ".join(filter(None, map(node.api_address, holder_ids[:HOLDERS_NAMED])))
             raise HttpProblem(
                 503, f"{DOWNLOADS_MAX} downloads are already in progress", headers={"Manor-Holders": holders}
             )
@@ -244,7 +246,10 @@ class QueryHandlers:
 
     def history(self, request: Request) -> list[models.RoundSummary]:
         summaries = self._rounds.history.summaries(parse_count(request.query))
-        return [msgspec.convert({**one, "changes": texts(one["changes"])}, models.RoundSummary) for one in summaries]
+        return [
+            msgspec.convert({**summary, "changes": texts(summary["changes"])}, models.RoundSummary)
+            for summary in summaries
+        ]
 
     def round(self, request: Request) -> Round:
         found = self._rounds.history.read(request.parameters["id"])
@@ -262,7 +267,7 @@ class QueryHandlers:
         return msgspec.convert(await explain.replay(found, runner.run_later), models.Replay)
 
     async def plan(self, _request: Request) -> models.Diff:
-        """What the next round would change."""
+        """Return what the next round would change."""
         last, runner = self._rounds.history.last, self._rounds.runner
         if last is None or runner is None:
             raise HttpProblem(404, "no round has run yet")

@@ -64,10 +64,13 @@ class Parts:
 def routes(
     parts: Parts, monitor: HealthMonitor | None = None, certificates: CertificateHandlers | None = None
 ) -> tuple[Route, ...]:
-    """Permissions: `-` none, `v` viewer (the default), `o` operator, `a` admin, `c` a node with the cluster key."""
+    """Return the route table.
+
+    Permissions: `-` none, `v` viewer (the default), `o` operator, `a` admin, `c` a node with the cluster key.
+    """
     node, rounds, deployer, storage = parts.node, parts.rounds, parts.deployer, parts.storage
     forwarding = Forwarding(node, parts.peers)
-    here, leader, leader_if_any = forwarding.anywhere, forwarding.by_leader, forwarding.by_leader_if_any
+    anywhere, leader, leader_if_any = forwarding.anywhere, forwarding.by_leader, forwarding.by_leader_if_any
     queries = QueryHandlers(node, rounds, deployer, storage)
     actions = ActionHandlers(node, rounds, deployer, storage, deployer.logs)
     logs = LogHandlers(node, deployer.logs)
@@ -96,25 +99,25 @@ def routes(
         Route("GET", "/v1/health", lambda _request: Ok(), "-"),
         Route("GET", "/v1/openapi", lambda _request: build_document(table)),
         Route("GET", "/v1/problems", forwarding.with_leader_view(monitor.evaluate)),
-        Route("GET", "/v1/status", here(queries.status)),
+        Route("GET", "/v1/status", anywhere(queries.status)),
         Route("GET", "/v1/nodes", leader_if_any(queries.nodes)),
         Route("GET", "/v1/roles", leader_if_any(queries.roles)),
         Route("GET", "/v1/projects", projects.projects),
         Route("GET", "/v1/projects/{project}", projects.project),
-        Route("GET", "/v1/releases/{role}", here(blocking(origins))),
-        Route("GET", "/v1/releases/{role}/history", here(blocking(projects.releases))),
+        Route("GET", "/v1/releases/{role}", anywhere(blocking(origins))),
+        Route("GET", "/v1/releases/{role}/history", anywhere(blocking(projects.releases))),
         Route("GET", "/v1/announcements", blocking(projects.announcements)),
         Route("GET", "/v1/release_log", projects.release_log, "c"),
-        Route("GET", "/v1/volume-sizes/{role}", here(sizes.of_role)),
-        Route("GET", "/v1/listeners/{role}", here(blocking(listeners.of_role))),
+        Route("GET", "/v1/volume-sizes/{role}", anywhere(sizes.of_role)),
+        Route("GET", "/v1/listeners/{role}", anywhere(blocking(listeners.of_role))),
         Route("GET", "/v1/instances", forwarding.with_leader_view(queries.instances)),
-        Route("GET", "/v1/election", here(queries.election)),
-        Route("GET", "/v1/schedule", here(queries.download)),
+        Route("GET", "/v1/election", anywhere(queries.election)),
+        Route("GET", "/v1/schedule", anywhere(queries.download)),
         Route("GET", "/v1/next-schedule", parts.changes.wait),
-        Route("GET", "/v1/schedules", here(blocking(queries.schedules))),
-        Route("GET", "/v1/diff", here(blocking(queries.diff))),
-        Route("GET", "/v1/default-sandbox", here(blocking(queries.default_sandbox))),
-        Route("GET", "/v1/variables", here(queries.variables)),
+        Route("GET", "/v1/schedules", anywhere(blocking(queries.schedules))),
+        Route("GET", "/v1/diff", anywhere(blocking(queries.diff))),
+        Route("GET", "/v1/default-sandbox", anywhere(blocking(queries.default_sandbox))),
+        Route("GET", "/v1/variables", anywhere(queries.variables)),
         Route("GET", "/v1/decisions", history.decisions),
         Route("GET", "/v1/history", leader(blocking(queries.history))),
         Route("GET", "/v1/history/{id}", history.where_stored(blocking(queries.round))),
@@ -125,21 +128,21 @@ def routes(
         Route("GET", "/v1/shadow/{name}", leader(queries.shadow)),
         Route("POST", "/v1/action", leader(actions.action), "o", ACTION_BYTES_MAX, scope=deletion.action_scope),
         Route("GET", "/v1/actions", leader(lambda _request: rounds.actions.documents())),
-        Route("POST", "/v1/render", here(actions.render), "o", scope=roles_in_body),
-        Route("POST", "/v1/forget_role", here(actions.forget_role), "o", scope=role_in_body),
-        Route("POST", "/v1/delete_volume", here(deletion.delete), "d", scope=deletion.scope),
+        Route("POST", "/v1/render", anywhere(actions.render), "o", scope=roles_in_body),
+        Route("POST", "/v1/forget_role", anywhere(actions.forget_role), "o", scope=role_in_body),
+        Route("POST", "/v1/delete_volume", anywhere(deletion.delete), "d", scope=deletion.scope),
         Route("POST", "/v1/restore", leader(blocking(actions.restore)), "a"),
         Route("POST", "/v1/resign", leader(actions.resign), "a"),
         Route("POST", "/v1/recover", lambda request: recover(node, request), "a"),
-        Route("GET", "/v1/node_report", here(lambda _request: own_report(node, rounds.reports)), "c"),
+        Route("GET", "/v1/node_report", anywhere(lambda _request: own_report(node, rounds.reports)), "c"),
         Route("POST", "/v1/node_report", actions.node_report, "c", body_bytes_max=REPORT_BYTES_MAX),
-        Route("GET", "/v1/logs/deployments", within_token_limits(here(blocking(logs.deployments)))),
-        Route("GET", "/v1/logs/deployment/{id}", within_token_limits(here(blocking(logs.deployment)))),
-        Route("GET", "/v1/logs/changes", within_token_limits(here(blocking(logs.changes)))),
-        Route("GET", "/v1/logs/output/{role}", within_token_limits(here(blocking(logs.output)))),
-        Route("GET", "/v1/logs/access/{role}", within_token_limits(here(blocking(logs.access)))),
-        Route("GET", "/v1/logs/shipped/{role}", within_token_limits(here(blocking(logs.shipped)))),
-        Route("GET", "/v1/audit", here(blocking(logs.audit)), "a"),
+        Route("GET", "/v1/logs/deployments", within_token_limits(anywhere(blocking(logs.deployments)))),
+        Route("GET", "/v1/logs/deployment/{id}", within_token_limits(anywhere(blocking(logs.deployment)))),
+        Route("GET", "/v1/logs/changes", within_token_limits(anywhere(blocking(logs.changes)))),
+        Route("GET", "/v1/logs/output/{role}", within_token_limits(anywhere(blocking(logs.output)))),
+        Route("GET", "/v1/logs/access/{role}", within_token_limits(anywhere(blocking(logs.access)))),
+        Route("GET", "/v1/logs/shipped/{role}", within_token_limits(anywhere(blocking(logs.shipped)))),
+        Route("GET", "/v1/audit", anywhere(blocking(logs.audit)), "a"),
         *(certificates.routes(forwarding) if certificates is not None else ()),
         Route("GET", "/v1/whoami", sessions.whoami, "-"),
         Route("POST", "/v1/login", sessions.log_in, "-"),

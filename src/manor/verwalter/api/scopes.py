@@ -9,7 +9,10 @@ from manor.verwalter.schedule import found_at
 
 
 def require_role_allowed(role: object, request: Request) -> None:
-    """A request that names no role may mean anything to a custom scheduler, so it needs the whole cluster."""
+    """Refuse a token that does not cover `role`.
+
+    A request that names no role may mean anything to a custom scheduler, so it needs the whole cluster.
+    """
     check_scope(request.identity, role if isinstance(role, str) else CLUSTER)
 
 
@@ -27,7 +30,10 @@ def role_in_body(request: Request) -> None:
 
 
 def roles_in_body(request: Request) -> None:
-    """Without a list, the handler selects the token's own roles."""
+    """Refuse a token that does not cover all `roles` in the body.
+
+    Without a list, the handler selects the token's own roles.
+    """
     roles = found_at(request.json(), "roles") if is_limited(request) and request.body else None
     for role in roles if isinstance(roles, list) else ():
         require_role_allowed(role, request)

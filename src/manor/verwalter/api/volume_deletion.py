@@ -28,7 +28,10 @@ class VolumeDeletion:
         self._delete = delete
 
     def action_scope(self, request: Request) -> None:
-        """The scope of `/v1/action`. Of the cluster's actions, a limited token may at most forget its own volume."""
+        """Check the token's scope for `/v1/action`.
+
+        Of the cluster's actions, a limited token may at most forget its own volume.
+        """
         if request.identity is None or not request.identity.is_limited:
             return
         action = request.json()
@@ -39,7 +42,10 @@ class VolumeDeletion:
             role_in_body(request)
 
     def scope(self, request: Request) -> None:
-        """Volumes belong to a sandbox, so the token must cover every role in it."""
+        """Refuse a token that may not delete the volume.
+
+        Volumes belong to a sandbox, so the token must cover every role in it.
+        """
         token = request.identity
         if token is None or not token.deletes_volumes:
             raise HttpProblem(403, "deleting a volume needs a token with `--delete-volumes`")

@@ -33,7 +33,10 @@ class VolumeSizes:
         self._measuring: asyncio.Task[None] | None = None
 
     def of_role(self, request: Request) -> dict[str, int]:
-        """Name -> bytes on disk. A volume is absent until it has been measured, or if that has failed."""
+        """Return the bytes on disk by volume name, and start measuring the volumes that are due.
+
+        A volume is absent until it has been measured, or if that has failed.
+        """
         role = found_at(self._schedule(), "roles", request.parameters["role"])
         sandbox, hosts = found_at(role, "sandbox"), found_at(role, "volumes")
         if not isinstance(sandbox, str) or not isinstance(hosts, dict):

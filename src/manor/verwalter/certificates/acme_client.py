@@ -84,7 +84,10 @@ class AcmeSession:
             return Outcome(error=f"{self._settings.directory}: {_root_cause(error)}")
 
     def _note_response(self, response: Any, **_options: Any) -> None:
-        """Times are judged by the CA's clock: with a wrong one here, every check would renew."""
+        """Record the response's status, date and `Retry-After`.
+
+        Times are judged by the CA's clock: with a wrong one here, every check would renew.
+        """
         self._status, self._retry_after_s = response.status_code, 0.0
         with contextlib.suppress(ValueError):  # both headers are optional
             self._ca_time = parsedate_to_datetime(response.headers.get("Date", "")).timestamp()
@@ -111,7 +114,10 @@ class AcmeSession:
             self._net.account = messages.RegistrationResource(uri=existing.location, body=messages.Registration())
 
     def _until_renewal_ms(self, certificate: Certificate) -> int:
-        """Renew after two thirds of the lifetime, or earlier if the CA asks for it (ARI, RFC 9773)."""
+        """Return the time until renewal.
+
+        It is due after two thirds of the lifetime, or earlier if the CA asks for it (ARI, RFC 9773).
+        """
         due = (certificate.not_before + 2 * certificate.not_after) // 3
         with contextlib.suppress(errors.Error, JoseError):  # the advice is optional
             if (advised := self._client.renewal_time(certificate.chain.encode())[0]) is not None:
@@ -151,7 +157,7 @@ class AcmeSession:
         authorization = messages.Authorization.from_json(self._fetch(url).json())
         if authorization.status == messages.STATUS_PENDING:
             kind = "dns-01" if uses_dns(self._step.domain, self._settings) else "http-01"
-            challenge = next((one for one in authorization.challenges if one.chall.typ == kind), None)
+            challenge = next((offered for offered in authorization.challenges if offered.chall.typ == kind), None)
             if challenge is None:
                 raise messages.Error.from_json({"detail": f"no {kind} challenge is offered"})
             response, value = challenge.chall.response_and_validation(self._key)
@@ -199,7 +205,7 @@ class AcmeSession:
 
 
 def _describe(error: messages.Error) -> str:
-    details = "; ".join(str(one.detail or one.description) for one in (error, *(error.subproblems or ())))
+    details = "; ".join(str(problem.detail or problem.description) for problem in (error, *(error.subproblems or ())))
     return f"the CA says: {details}{f' ({error.code})' if error.code else ''}"
 
 

@@ -25,7 +25,7 @@ def generate_key() -> str:
 
 
 def self_signed_placeholder() -> str:
-    """A key and a certificate that names no domain, so that no client trusts it."""
+    """Return a key and a certificate that names no domain, so that no client trusts it."""
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=manor placeholder")
     lifetime = datetime(2020, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
     builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), *lifetime)
@@ -44,18 +44,22 @@ def parse_certificate(chain: str, key: str) -> Certificate:
         raise InvalidCertificate("the key has a passphrase; remove it with `openssl pkey`") from None
     except (ValueError, UnsupportedAlgorithm):
         raise InvalidCertificate("no private key found; expected PEM, with `BEGIN PRIVATE KEY`") from None
-    leaf = next((one for one in certificates if one.public_key() == private.public_key()), None)
+    leaf = next((certificate for certificate in certificates if certificate.public_key() == private.public_key()), None)
     if leaf is None:
         raise InvalidCertificate("the key does not belong to the certificate")
-    alternatives = (one.value for one in leaf.extensions if isinstance(one.value, x509.SubjectAlternativeName))
-    names = tuple(name.lower() for one in alternatives for name in one.get_values_for_type(x509.DNSName))
+    alternatives = (
+        extension.value for extension in leaf.extensions if isinstance(extension.value, x509.SubjectAlternativeName)
+    )
+    names = tuple(
+        name.lower() for alternative in alternatives for name in alternative.get_values_for_type(x509.DNSName)
+    )
     if not names:
         raise InvalidCertificate("the certificate has no DNS name in subjectAltName, so browsers would reject it")
-    certificates.sort(key=lambda one: one is not leaf)
+    certificates.sort(key=lambda certificate: certificate is not leaf)
     found = Certificate(
         names=names,
         key=_key_text(private),
-        chain="".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in certificates),
+        chain="".join(certificate.public_bytes(serialization.Encoding.PEM).decode() for certificate in certificates),
         not_before=int(leaf.not_valid_before_utc.timestamp() * 1000),
         not_after=int(leaf.not_valid_after_utc.timestamp() * 1000),
     )
@@ -64,7 +68,10 @@ def parse_certificate(chain: str, key: str) -> Certificate:
 
 
 def _check_with_openssl(certificate: Certificate) -> None:
-    """One weak key or signature would make nginx refuse its whole configuration."""
+    """Raise InvalidCertificate if OpenSSL cannot load the certificate.
+
+    One weak key or signature would make nginx refuse its whole configuration.
+    """
     with tempfile.TemporaryFile("w") as file:
         file.write(certificate.key + certificate.chain)
         file.flush()

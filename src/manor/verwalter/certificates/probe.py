@@ -15,7 +15,7 @@ TIMEOUT_S: Final = 5.0
 
 async def resolve(domain: str) -> list[str]:
     found = await asyncio.get_running_loop().getaddrinfo(domain, None, type=socket.SOCK_STREAM)
-    return sorted({str(one[4][0]) for one in found})
+    return sorted({str(address_info[4][0]) for address_info in found})
 
 
 async def find_obstacle(domain: str, thumbprint: str, port: int) -> str | None:

@@ -40,7 +40,7 @@ class Transport(Protocol):
     def peers(self) -> Collection[str]: ...
 
     async def exchange(self, peer: str, message: Sync) -> Sync:
-        """Raises ReplicationFailed."""
+        """Send `message` to a peer and return its response. Raises ReplicationFailed."""
 
 
 class Replica:

@@ -53,7 +53,7 @@ class CertificateService:
 
     def describe(self) -> list[CertificateInfo]:
         state, found = self.replica.state, []
-        for domain in sorted({*self.domains, *(name for name, one in state.own.items() if one.names)}):
+        for domain in sorted({*self.domains, *(name for name, added in state.own.items() if added.names)}):
             info = CertificateInfo(domain=domain, role=self.domains.get(domain))
             if (certificate := state.certificate_for(domain)) is not None:
                 info.source = "own" if state.own_for(domain) else "acme"
@@ -73,7 +73,10 @@ class CertificateService:
         self._save(domain, replace(order, due_since=order.due_since or now_ms(), retry_at=0))
 
     async def run(self) -> None:
-        """Until cancelled. Each domain has its own task, so a broken one does not hold up the others."""
+        """Maintain the certificates while this node leads, until cancelled.
+
+        Each domain has its own task, so a broken one does not hold up the others.
+        """
         tasks: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while True:
@@ -147,7 +150,10 @@ class CertificateService:
         return policy.should_open(self._order(domain), present, now_ms())
 
     def _order(self, domain: str) -> Order:
-        """A new domain is due at once, and so is every domain after a change of CA."""
+        """Return the domain's order, or a new one.
+
+        A new domain is due at once, and so is every domain after a change of CA.
+        """
         order, directory = self.replica.state.orders.get(domain), str(self._settings.directory)
         return order if order and order.directory == directory else Order(directory=directory, due_since=now_ms())
 

@@ -20,7 +20,7 @@ class Account(Struct, frozen=True, kw_only=True):
 
 
 class Certificate(Struct, frozen=True, kw_only=True):
-    """One without names marks a removal."""
+    """A certificate chain and its private key. One without names marks a removal."""
 
     revision: int = 0
     names: tuple[str, ...] = ()
@@ -57,7 +57,9 @@ class State(Struct, frozen=True, kw_only=True):
     orders: dict[str, Order] = {}  # by domain
 
     def own_for(self, domain: str) -> Certificate | None:
-        return max((one for one in self.own.values() if one.covers(domain)), key=_rank, default=None)
+        return max(
+            (certificate for certificate in self.own.values() if certificate.covers(domain)), key=_rank, default=None
+        )
 
     def certificate_for(self, domain: str) -> Certificate | None:
         return self.own_for(domain) or self.issued.get(domain)
@@ -113,5 +115,5 @@ def _rank(entry: Certificate | Order) -> tuple[int, bytes]:
     return entry.revision, encode(entry)
 
 
-def _latest(one: Mapping[str, Entry], other: Mapping[str, Entry]) -> dict[str, Entry]:
-    return {**one, **{name: max(entry, one.get(name, entry), key=_rank) for name, entry in other.items()}}
+def _latest(first: Mapping[str, Entry], second: Mapping[str, Entry]) -> dict[str, Entry]:
+    return {**first, **{name: max(entry, first.get(name, entry), key=_rank) for name, entry in second.items()}}

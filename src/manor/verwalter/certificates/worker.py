@@ -19,7 +19,10 @@ TIMEOUT_S: Final = 900.0
 
 
 async def run_in_worker(step: Step) -> Outcome:
-    """Failures are outcomes too. Cancelling kills the worker and its DNS hook."""
+    """Perform a step in a child process and return its outcome, also for a failure.
+
+    Cancelling kills the worker and its DNS hook.
+    """
     try:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-P", "-m", __name__, stdin=PIPE, stdout=PIPE, stderr=PIPE, process_group=0

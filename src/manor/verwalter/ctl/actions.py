@@ -89,12 +89,12 @@ def rerender(session: Session, options: Options) -> None:
     roles = session.fetch("roles", dict[str, RoleInfo])
     if unknown := [name for name in options.roles if name not in roles]:
         raise ActionRefused(f"there is no role `{unknown[0]}`; there are {', '.join(roles) or 'none'}")
-    alive = [host for host, one in session.fetch("nodes", dict[str, NodeInfo]).items() if one.state == "alive"]
+    alive = [host for host, node in session.fetch("nodes", dict[str, NodeInfo]).items() if node.state == "alive"]
     nodes = []
     for host in [options.node] if options.node else alive:
-        here = [name for name in options.roles or roles if host in roles[name].nodes]
-        if here:
-            session.post("render", {"roles": here}, host)
+        node_roles = [name for name in options.roles or roles if host in roles[name].nodes]
+        if node_roles:
+            session.post("render", {"roles": node_roles}, host)
             nodes.append(host)
     if not nodes:
         raise ActionRefused("no live node has such a role")

@@ -104,7 +104,7 @@ def _client(options: argparse.Namespace, reach: Callable[[str], Client] | None) 
 
 
 def _with_seconds(words: list[str]) -> list[str]:
-    """`--watch` alone must not take the subcommand for its seconds."""
+    """Give a bare `--watch` its default interval, so that it does not take the subcommand as its value."""
     return [f"--watch={WATCH_EVERY_S}" if word == "--watch" else word for word in words]
 
 

@@ -64,21 +64,23 @@ def _list(file: Path, session: Session) -> None:
     entries = _parse(_read(file), str(file)).value
     if session.json:
         print_json(
-            [{"name": one.name, "role": one.role, "expires": one.expires, "roles-allowed": one.roles_allowed}
-             for one in entries]
+            [{"name": entry.name, "role": entry.role, "expires": entry.expires, "roles-allowed": entry.roles_allowed}
+             for entry in entries]
         )  # fmt: skip
         return
-    rows = [(one.name, one.role, one.expires or "never", joined(one.roles_allowed)) for one in entries]
+    rows = [(entry.name, entry.role, entry.expires or "never", joined(entry.roles_allowed)) for entry in entries]
     print_table(("NAME", "ROLE", "EXPIRES", "ROLES ALLOWED"), rows)
 
 
 def _revoke(file: Path, name: str) -> None:
     text = _read(file)
     before = _parse(text, str(file))
-    if all(one.name != name for one in before.value):
-        raise BadUsage(f"{file}: no token named `{name}`; known: {joined(sorted({one.name for one in before.value}))}")
+    if all(entry.name != name for entry in before.value):
+        raise BadUsage(
+            f"{file}: no token named `{name}`; known: {joined(sorted({entry.name for entry in before.value}))}"
+        )
     remaining = without(text, before, name)
-    kept = tuple(one for one in before.value if one.name != name)
+    kept = tuple(entry for entry in before.value if entry.name != name)
     if (_parse(remaining, str(file)).value if remaining.strip() else ()) != kept:
         raise BadUsage(f"{file}:1:1: entries share a line, so nothing was removed; delete `{name}` by hand")
     _write(file, remaining)
@@ -92,8 +94,8 @@ def without(text: str, entries: Entries, name: str) -> str:
     ends = [*starts[1:], len(lines)]
     gone = {
         line
-        for one, start, end in zip(entries.value, starts, ends, strict=True)
-        if one.name == name
+        for entry, start, end in zip(entries.value, starts, ends, strict=True)
+        if entry.name == name
         for line in range(start, end)
     }
     return "".join(line for number, line in enumerate(lines) if number not in gone)

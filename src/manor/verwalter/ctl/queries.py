@@ -68,7 +68,7 @@ def roles(session: Session, _options: Options) -> None:
     for name, role in session.fetch("roles", dict[str, models.RoleInfo]).items():
         update = f"{role.update.from_} to {role.update.to}, {role.update.step}" if role.update else "-"
         hosts = joined([*role.nodes, *(f"orphaned on {host}" for host in role.orphaned)])
-        messages = "; ".join(one.message.removeprefix(f"{name}: ") for one in problems if one.role == name)
+        messages = "; ".join(problem.message.removeprefix(f"{name}: ") for problem in problems if problem.role == name)
         rows.append((name, role.version or "-", f"{role.ready}/{role.wanted}", hosts, update, messages or "-"))
     return print_table(("ROLE", "VERSION", "READY", "NODES", "UPDATE", "PROBLEMS"), rows)
 
@@ -85,44 +85,52 @@ def election(session: Session, _options: Options) -> None:
             ("events", joined([f"{name} {count}" for name, count in found.counts.items()])),
         ]
     )
-    rows = [(ago(one.at), one.from_, one.to, str(one.epoch), one.reason) for one in found.events]
+    rows = [(ago(event.at), event.from_, event.to, str(event.epoch), event.reason) for event in found.events]
     return print_table(("AGO", "FROM", "TO", "EPOCH", "REASON"), rows)
 
 
 def failed(session: Session, _options: Options) -> None:
     """Print a row per problem; for errors of verwalter and of rendering, a row per node, named by its domain."""
     rows = []
-    for one in fetch_problems(session.client).problems:
-        kind = {"verwalter_error": one.subject, "render_failed": "rendering"}.get(one.kind) or one.kind
-        for node, error in (one.errors or {one.node or "": one.message}).items():
-            rows.append((node, one.role or "", kind, error))
+    for problem in fetch_problems(session.client).problems:
+        kind = {"verwalter_error": problem.subject, "render_failed": "rendering"}.get(problem.kind) or problem.kind
+        for node, error in (problem.errors or {problem.node or "": problem.message}).items():
+            rows.append((node, problem.role or "", kind, error))
     if session.json:
         return print_json([dict(zip(("node", "role", "kind", "error"), row, strict=True)) for row in rows])
     return print_table(("NODE", "ROLE", "KIND", "ERROR"), rows)
 
 
 def explain(session: Session, options: Options) -> None:
-    found = session.fetch(f"explain/{options.role}", models.Explanation)
+    explanation = session.fetch(f"explain/{options.role}", models.Explanation)
     if options.node is not None:
-        found.instances = [one for one in found.instances if one.node == options.node]
+        explanation.instances = [instance for instance in explanation.instances if instance.node == options.node]
     if session.json:
-        return print_json(found)
-    for name, daemon in found.daemons.items():
+        return print_json(explanation)
+    for name, daemon in explanation.daemons.items():
         versions = joined([f"{count} of {version}" for version, count in daemon.versions.items()])
         print(f"{name}: {daemon.wanted} wanted, {daemon.why}; {versions}")
-    if found.update:
-        print(f"update: {found.update}")
-    for version, problem in found.bad_versions.items():
+    if explanation.update:
+        print(f"update: {explanation.update}")
+    for version, problem in explanation.bad_versions.items():
         print(f"version {version} cannot be used: {problem}")
     rows = [
-        (one.name, one.node, one.why, one.state or "-", ago(one.since), str(one.restarts), one.error or "-")
-        for one in found.instances
+        (
+            instance.name,
+            instance.node,
+            instance.why,
+            instance.state or "-",
+            ago(instance.since),
+            str(instance.restarts),
+            instance.error or "-",
+        )
+        for instance in explanation.instances
     ]
     print_table(("INSTANCE", "NODE", "WHY THERE", "STATE", "SINCE", "RESTARTS", "ERROR"), rows)
-    for missing in found.missing:
+    for missing in explanation.missing:
         print(f"\n{missing.count} of {missing.daemon} cannot be placed:")
         print_table(("NODE", "WHY NOT"), list(missing.nodes.items()))
-    return print("\n".join(found.log)) if found.log else None
+    return print("\n".join(explanation.log)) if explanation.log else None
 
 
 # Schedules.
@@ -149,7 +157,7 @@ def schedule(session: Session, options: Options) -> None:
             kept = session.fetch("schedules", list[models.StoredSchedule])
             if session.json:
                 return print_json(kept)
-            print_table(("HASH", "AGO"), [(short(one.hash), ago(one.timestamp)) for one in kept])
+            print_table(("HASH", "AGO"), [(short(stored.hash), ago(stored.timestamp)) for stored in kept])
         case "diff":
             show_difference(session, session.get("diff", **{"from": options.__dict__["from"], "to": options.to}))
         case "restore":
@@ -169,8 +177,8 @@ def show_difference(session: Session, found: Mapping[str, Any]) -> None:
     diff = msgspec.convert(found, models.Diff)
     if diff.summary:
         print(*diff.summary, "", sep="\n")
-    for one in diff.changes:
-        print(Difference(one.path, one.op, one.old, one.new))
+    for change in diff.changes:
+        print(Difference(change.path, change.op, change.old, change.new))
     return None if diff.changes else print("no difference")
 
 
@@ -225,9 +233,10 @@ def _list_history(session: Session, options: Options) -> None:
     if session.json:
         return print_json(found.decisions)
     rows = [
-        (one.id, ago(one.at), one.reason or "-", f"{one.took_ms:.0f} ms" if one.has_details else "-",
-         one.error or "; ".join(one.changes) or "-")
-        for one in found.decisions
+        (decision.id, ago(decision.at), decision.reason or "-",
+         f"{decision.took_ms:.0f} ms" if decision.has_details else "-",
+         decision.error or "; ".join(decision.changes) or "-")
+        for decision in found.decisions
     ]  # fmt: skip
     return print_table(("ID", "AGO", "REASON", "TOOK", "WHAT"), rows)
 
@@ -261,7 +270,7 @@ def shadow(session: Session, options: Options) -> None:
         shadows = session.fetch("status", models.Status, node=node).scheduler.shadows
         if session.json:
             return print_json(shadows)
-        rows = [(name, one.error or "ok", f"{one.last_ms:.0f} ms") for name, one in shadows.items()]
+        rows = [(name, status.error or "ok", f"{status.last_ms:.0f} ms") for name, status in shadows.items()]
         return print_table(("SHADOW", "STATE", "TOOK"), rows)
     if options.what != "diff" or options.name is None:
         raise BadUsage("expected `shadow list` or `shadow diff NAME`")
@@ -278,14 +287,14 @@ def deployments(session: Session, options: Options) -> None:
         found = session.fetch("logs/deployments", list[models.Deployment], role=options.role, node=options.node)[
             -options.n :
         ]
-        new = [one for one in found if one.id not in seen]
-        seen.update(one.id for one in new)
+        new = [entry for entry in found if entry.id not in seen]
+        seen.update(entry.id for entry in new)
         if session.json:
-            for one in new:
-                print(json.dumps(msgspec.to_builtins(one)))
+            for entry in new:
+                print(json.dumps(msgspec.to_builtins(entry)))
         elif new:
-            rows = [(ago(one.at), one.role, one.result, f"{one.took_ms:.0f} ms", one.error or "-")
-                    for one in new]  # fmt: skip
+            rows = [(ago(entry.at), entry.role, entry.result, f"{entry.took_ms:.0f} ms", entry.error or "-")
+                    for entry in new]  # fmt: skip
             print_table(("AGO", "ROLE", "RESULT", "TOOK", "ERROR"), rows)
             if options.role is not None:
                 _print_log(session, new[-1].id, options.node)

@@ -45,7 +45,7 @@ class Session:
         return shlex.join(["verwalter-ctl", *self.target, *words])
 
     def fetch(self, path: str, into: type[T], **query: str | int | None) -> T:
-        """Like `get`, decoded into a response type."""
+        """GET a path below /v1 and decode the response into the type `into`."""
         try:
             return msgspec.convert(self.get(path, **query), into)
         except msgspec.ValidationError as error:
@@ -74,10 +74,10 @@ def print_json(document: Any) -> None:
 
 def read_token(file: Path | None) -> str | None:
     """Read the token from `file`, $VERWALTER_TOKEN (a token or a path) or ~/.config/manor/token. Raises BadUsage."""
-    told = os.environ.get("VERWALTER_TOKEN")
-    if file is None and told and "/" not in told:
-        return _checked(told, "$VERWALTER_TOKEN")
-    path = file or (Path(told) if told else None)
+    from_environment = os.environ.get("VERWALTER_TOKEN")
+    if file is None and from_environment and "/" not in from_environment:
+        return _checked(from_environment, "$VERWALTER_TOKEN")
+    path = file or (Path(from_environment) if from_environment else None)
     default = Path.home() / ".config/manor/token"
     try:
         content = (path or default).read_bytes()[: 2 * TOKEN_BYTES_MAX]

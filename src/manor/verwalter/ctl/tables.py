@@ -18,7 +18,7 @@ def print_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def print_pairs(pairs: Sequence[tuple[str, str]]) -> None:
-    """Names and values, a line each."""
+    """Print each name and its value on a line, aligned."""
     width = max(len(name) for name, _ in pairs)
     for name, value in pairs:
         print(f"{name.ljust(width)}  {value}".rstrip())
@@ -48,7 +48,7 @@ def _print_drawn(head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def ago(moment_ms: float | None) -> str:
-    """How long ago, by this machine's clock; `-` if never."""
+    """Return how long ago, by this machine's clock; `-` if never."""
     return "-" if not moment_ms else span_ms(max(0.0, time.time() * 1000 - moment_ms))
 
 

@@ -33,7 +33,10 @@ class IndirectSchedules:
         self._fetched: str | None = None  # the last hash
 
     async def run(self) -> None:
-        """Until cancelled. Peers are tried in turn, and one that has the schedule is asked again."""
+        """Fetch the schedule from peers whenever this node lacks it, until cancelled.
+
+        Peers are tried in turn, and one that has the schedule is asked again.
+        """
         node, untried = self._node, list[NodeId]()
         while True:
             lacked = node.transport.lacks_schedule  # an election or a download usually ends within the pause

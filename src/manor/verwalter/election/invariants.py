@@ -116,14 +116,17 @@ class InvariantChecker:
             self._disturb()
 
     def forgot(self, node: Machine) -> None:
-        """The node lost its `election.json`, so its earlier votes no longer bind it."""
+        """Drop the records of a node that lost its `election.json`: its earlier votes no longer bind it."""
         for key in [key for key in self._targets if key[0] == node.id]:
             del self._targets[key]
         self._lasting.pop(node.id, None)
         self._stable.pop(node.id, None)
 
     def crashed(self, node: Machine) -> None:
-        """Writes that failed on a full disk are lost, but earlier promises still apply."""
+        """Reset a crashed node's expected schedule to the one on its disk.
+
+        Writes that failed on a full disk are lost, but earlier promises still apply.
+        """
         written = node.schedule_file
         if written is None:
             self._lasting.pop(node.id, None)
@@ -137,7 +140,7 @@ class InvariantChecker:
             self._complain("I1", f"{node.id} writes epoch {epoch} over {node.election_file.epoch}")
 
     def sent(self, node: Machine, packet: bytes) -> None:
-        """One packet to one peer. A ping is the same bytes for all of them."""
+        """Record a ping or vote that is sent to one peer. A ping is the same bytes for all of them."""
         if b"dPing" in packet:
             if packet is not self._last_ping.get(node.id):
                 self._last_ping[node.id] = packet
@@ -167,7 +170,7 @@ class InvariantChecker:
             self._pings[node.id] = (since, epoch, beats - 1)
 
     def stepped(self, node: Machine) -> None:
-        """After each call of a node."""
+        """Check a node's epoch and leadership after each of its steps."""
         election = node.node.election
         key = (node.id, node.life)
         if election.epoch < self._epochs.get(key, 0):
@@ -182,7 +185,7 @@ class InvariantChecker:
             self._check_pings(node)
 
     def sample(self) -> None:
-        """The slow checks, every half second or second."""
+        """Run the slow checks; called every half second or second."""
         now = self.world.clock.now
         if now <= self.world.busy_until:
             self._disturb()
@@ -229,14 +232,14 @@ class InvariantChecker:
         # A new machine whose cantal lists no peers yet cannot know that it is not alone.
         leaders = [node for node in self.world.leaders() if now >= node.stalled_until and node.node.membership.known]
         present: set[tuple[NodeId, NodeId]] = set()
-        for index, one in enumerate(leaders):
+        for index, leader in enumerate(leaders):
             for other in leaders[index + 1 :]:
-                if self.world.reach_each_other(one.id, other.id):
-                    present.add((one.id, other.id))
+                if self.world.reach_each_other(leader.id, other.id):
+                    present.add((leader.id, other.id))
         self._pairs = {pair: self._pairs.get(pair, now) for pair in present}
-        for (one_id, other_id), since in self._pairs.items():
+        for (leader_id, other_id), since in self._pairs.items():
             if now - since > TWO_LEADERS_LIMIT_S and self.world.network.weather.loss <= LOSS_WITH_LIVENESS:
-                self._complain("I7", f"{one_id} and {other_id} both lead since {since:.1f} s")
+                self._complain("I7", f"{leader_id} and {other_id} both lead since {since:.1f} s")
 
     def _check_components(self, now: float) -> None:
         if self.world.cuts or now <= self.world.busy_until:
@@ -271,7 +274,10 @@ class InvariantChecker:
             self._complain("I5", f"no agreement {waited_s:.0f} s after the last disturbance: {states}")
 
     def _check_stability(self, leader: NodeId, now: float) -> None:
-        """At most one leader change in ten minutes; none without packet loss, and none caused by a flapping node."""
+        """Check that the leader is stable.
+
+        It may change once in ten minutes, but not without packet loss, nor because of a flapping node.
+        """
         if self._calm_leader is not None and self._calm_leader != leader:
             self.leader_changes += 1
             loss, nodes = self.world.network.weather.loss, len(self.world.machines)
@@ -289,7 +295,7 @@ class InvariantChecker:
             self._complain("I12", f"{node.id} pinged {beats} times in {self.world.clock.now - since:.1f} s")
 
     def _check_facts(self) -> None:
-        """After convergence, the leader's schedule contains every fact that any live node's schedule had."""
+        """Check that, after convergence, the leader's schedule has every fact that any live node's schedule had."""
         world = self.world
         leaders = world.leaders()
         calm_s = world.clock.now - self._disturbed_at
@@ -309,7 +315,7 @@ class InvariantChecker:
     # Small things.
 
     def _components(self) -> Iterator[frozenset[NodeId]]:
-        """The living nodes by side; a flapping one belongs to none."""
+        """Group the live nodes by their side of the partition, leaving out flapping ones."""
         by_side: dict[int, set[NodeId]] = {}
         for node in self.world.living():
             if node.id not in self.world.flapping:

@@ -41,7 +41,7 @@ LOOK_AGAIN_S: Final = 0.25  # while the view is stale: the silence before the fi
 
 
 def needed_votes(nodes: int) -> int:
-    """A majority: 1 of 1, 2 of 2, 2 of 3, 3 of 4, 3 of 5."""
+    """Return the size of a majority: 1 of 1, 2 of 2, 2 of 3, 3 of 4, 3 of 5."""
     return nodes // 2 + 1
 
 
@@ -67,7 +67,7 @@ class View:
 
     @cached_property
     def needed(self) -> int:
-        """Votes to win, the own one included."""
+        """The votes needed to win, including this node's."""
         return needed_votes(1 + len(self.counted))
 
 
@@ -86,7 +86,10 @@ class Voted(msgspec.Struct, frozen=True):
 
 
 class Leader(msgspec.Struct, frozen=True):
-    """`pongs`, the time of each peer's last acknowledgement in this epoch, is the only mutable part of a state."""
+    """The state of a node that leads.
+
+    `pongs`, the time of each peer's last acknowledgement in this epoch, is the only mutable part of a state.
+    """
 
     since: float
     pongs: dict[NodeId, float] = msgspec.field(default_factory=dict)
@@ -163,7 +166,7 @@ class Election:
         return self.state.leader if isinstance(self.state, Follower) else None
 
     def may_stand(self, now: float, view: View) -> bool:
-        """Whether this node may be a candidate: it is eligible, has no penalty, and has a membership view."""
+        """Return whether this node may be a candidate: it is eligible, has no penalty, and has a membership view."""
         return view.candidate and view.fresh and now >= self._penalty_until
 
     def tick(self, now: float, view: View) -> list[Action]:
@@ -182,7 +185,7 @@ class Election:
         raise AssertionError(f"the time table has no row for {state}")  # its last rows have no condition
 
     def receive(self, message: Message, source: NodeId, now: float, view: View) -> list[Action]:
-        """The row of the message table that fits, carried out."""
+        """Apply the matching row of the message table, and return the actions to perform."""
         if source == self.own_id:
             return []
         self._received_at = now
@@ -254,7 +257,7 @@ class Election:
         return self._stand(heard.message.epoch + 1, heard.now, heard.view, reason)
 
     def _lift_epoch(self, heard: _Heard, reason: str) -> list[Action]:
-        """Keep the leadership under a number the newcomer accepts."""
+        """Keep leading, in an epoch above that of the message, so that its sender accepts the heartbeats."""
         assert isinstance(self.state, Leader)
         actions = self._set_epoch(heard.message.epoch + 1)
         self._enter(Leader(since=heard.now), heard.now, reason)
@@ -276,7 +279,7 @@ class Election:
         return []
 
     def _begins_at(self, view: View) -> float:
-        """When the silence before the first election is over."""
+        """Return when the silence before the first election is over."""
         return max(self._starting_since, view.fresh_since or 0.0) + self._silence_s
 
     def _wait_again(self, now: float, _view: View, reason: str) -> list[Action]:
@@ -353,7 +356,7 @@ def _always(_machine: Election, _now: float, _view: View) -> bool:
 
 
 def _leads_alone(machine: Election, _now: float, view: View) -> bool:
-    """No other node is known or has been heard, so none can have taken over, and none could."""
+    """Return whether no other node is known or has been heard, so that none can take over."""
     assert isinstance(machine.state, Leader)
     return not view.peers and not view.resign_requested and machine._received_at < machine.state.since
 
@@ -363,7 +366,7 @@ def _view_is_stale(_machine: Election, _now: float, view: View) -> bool:
 
 
 def _too_early(machine: Election, now: float, view: View) -> bool:
-    """The quiet period is not over, or no peer is known and cantal may still discover one."""
+    """Return whether the quiet period still lasts, or no peer is known and cantal may still discover one."""
     lonely = not view.peers and now < (view.fresh_since or 0.0) + machine.times.alone_after
     return lonely or now < machine._begins_at(view)
 
@@ -387,7 +390,7 @@ def _quorum_is_lost(machine: Election, now: float, view: View) -> bool:
 
 
 def _answering(state: Leader, since: float, view: View) -> int:
-    """Nodes that count and have answered since then, the leader included."""
+    """Count the voting nodes that have responded since `since`, including the leader."""
     counted = view.counted
     return 1 + sum(at >= since and peer in counted for peer, at in state.pongs.items())
 

@@ -75,10 +75,10 @@ class Membership:
             if self._last_good_at is not None:
                 self._doubted_at = now
         self._last_good_at = now
-        said = list(answer)[:PEERS_MAX], frozenset(forgotten)
-        if said != self._said:  # nearly always the same as a second ago
-            self._said = said
-            self._take_over(*said, wall_ms)
+        listing = list(answer)[:PEERS_MAX], frozenset(forgotten)
+        if listing != self._said:  # nearly always the same as a second ago
+            self._said = listing
+            self._take_over(*listing, wall_ms)
         self._heard_at.update(dict.fromkeys(self._vouched_for, now))
         if not self.listed and self.members and not self._gone:
             self._doubted_at = now
@@ -86,9 +86,9 @@ class Membership:
             self._forget(self._silent_for(self._settings.forget_after, now, wall_ms))
         self._update_responsive(now)
 
-    def _take_over(self, said: Iterable[ListedPeer], forgotten: frozenset[str], wall_ms: int) -> None:
+    def _take_over(self, peers: Iterable[ListedPeer], forgotten: frozenset[str], wall_ms: int) -> None:
         self.listed, self.outsiders, self._gone = {}, {}, set()
-        for peer in said:
+        for peer in peers:
             if peer.id == self.own_id or peer.state == "unconfirmed" or _HEXADECIMAL.fullmatch(peer.id) is None:
                 continue
             if peer.state == "left" or not forgotten.isdisjoint((peer.id, peer.hostname)):
@@ -103,7 +103,7 @@ class Membership:
         self._forget(self._gone | named)
 
     def hear(self, peer: NodeId, now: float) -> None:
-        """A packet or report of that peer arrived."""
+        """Record that a packet or report of `peer` has arrived."""
         self._heard_at[peer] = self._spoke_at[peer] = now
         self._dead.discard(peer)
         if peer in self._known and peer not in self._responsive:
@@ -114,19 +114,19 @@ class Membership:
         return self._last_good_at is not None and now - self._last_good_at <= self._settings.election.hosts_fresh
 
     def stale_for(self, now: float) -> float:
-        """Seconds since cantal's last valid response; infinite before the first."""
+        """Return the seconds since cantal's last valid response; infinite before the first."""
         return float("inf") if self._last_good_at is None else now - self._last_good_at
 
     def view(self, now: float, rights: Eligibility) -> View:
-        """The same object as long as nothing has changed."""
-        of = (self._fresh_since if self.fresh(now) else None, rights)
-        if self._view is None or self._view_of != of:
-            self._view_of = of
+        """Return the election's view of the cluster. It is the same object as long as nothing has changed."""
+        inputs = (self._fresh_since if self.fresh(now) else None, rights)
+        if self._view is None or self._view_of != inputs:
+            self._view_of = inputs
             self._view = View(
                 own_id=self.own_id,
                 peers=self._known,
                 responsive=self._responsive,
-                fresh_since=of[0],
+                fresh_since=inputs[0],
                 minority_allowed=rights.minority_allowed,
                 candidate=rights.candidate,
                 resign_requested=rights.resign_requested,
@@ -138,11 +138,11 @@ class Membership:
         return self._responsive
 
     def is_called_dead(self, peer: NodeId) -> bool:
-        """Whether cantal's failure detector says so, which is long before the peer counts as unresponsive here."""
+        """Return whether cantal lists the peer as dead, which is long before it counts as unresponsive here."""
         return peer in self.listed and self.listed[peer].state == "dead"
 
     def alive_hostnames(self, now: float) -> set[str]:
-        """The peers that cantal's failure detector last called alive, or whose verwalter was just heard."""
+        """Return the peers that cantal's failure detector last called alive, or whose verwalter was just heard."""
         since = now - self._settings.node_suspect
         heard = {self.members[id].hostname for id, at in self._spoke_at.items() if at > since and id in self.members}
         return heard | {peer.hostname for peer in self.listed.values() if peer.state == "alive"}
@@ -153,32 +153,32 @@ class Membership:
         return self._known
 
     def silence_s(self, peer: NodeId, now: float, led_since: float) -> float:
-        """Since the peer's verwalter was last heard, at most since this leadership began."""
+        """Return the seconds since the peer's verwalter was last heard, or since `led_since` if that is later."""
         return max(0.0, now - max(self._spoke_at.get(peer, float("-inf")), led_since))
 
     def state(self, peer: NodeId, now: float, led_since: float) -> NodeState:
-        """The leader's verdict on a node. A dead node stays dead until there is a sign of life."""
-        silence_s, said = self.silence_s(peer, now, led_since), self.listed.get(peer)
+        """Return the leader's verdict on a node. A dead node stays dead until there is a sign of life."""
+        silence_s, listed = self.silence_s(peer, now, led_since), self.listed.get(peer)
         if silence_s < self._settings.node_suspect and peer not in self._dead:
             return "alive"
-        if said is not None and said.state == "alive" and self.fresh(now):
+        if listed is not None and listed.state == "alive" and self.fresh(now):
             self._dead.discard(peer)
             return "unmanaged"
         if peer in self._dead:
             return "dead"
         doubted_at = self._doubted_at if self.fresh(now) else now
         certain = silence_s >= self._settings.node_dead <= now - doubted_at
-        if certain and (said is None or said.state == "dead"):
+        if certain and (listed is None or listed.state == "dead"):
             self._dead.add(peer)
             return "dead"
         return "suspect"
 
     def silent_long(self, now: float, wall_ms: int) -> list[str]:
-        """Members that have been silent for a day."""
+        """Return the names of the members that have been silent for a day."""
         return sorted(self.members[id].hostname or id for id in self._silent_for(DAY_S, now, wall_ms))
 
     def next_verdict_at(self, now: float, led_since: float) -> float:
-        """When the silence of some peer reaches the next limit."""
+        """Return when the silence of some peer reaches the next limit."""
         moments = [
             max(self._spoke_at.get(peer, float("-inf")), led_since) + limit_s
             for peer in self._known
@@ -188,7 +188,7 @@ class Membership:
         return min((moment for moment in moments if moment > now), default=float("inf"))
 
     def take_members(self, now: float, wall_ms: int) -> tuple[Member, ...]:
-        """The members to write to disk, with the times they were last heard brought up to date."""
+        """Return the members to write to disk, with the times they were last heard brought up to date."""
         self.members_changed = False
         for peer, at in self._heard_at.items():
             if peer in self.members:
@@ -200,8 +200,8 @@ class Membership:
     def _remember(self, peers: dict[NodeId, ListedPeer], wall_ms: int) -> None:
         for id, peer in peers.items():
             known = self.members.get(id)
-            said = (peer.hostname, peer.name, peer.address)
-            if known is None or (known.hostname, known.name, known.address) != said:
+            details = (peer.hostname, peer.name, peer.address)
+            if known is None or (known.hostname, known.name, known.address) != details:
                 self.members[id] = Member(
                     id=id,
                     hostname=peer.hostname,
@@ -212,8 +212,9 @@ class Membership:
                 self.members_changed = True
 
     def _silent_for(self, limit_s: float, now: float, wall_ms: int) -> set[NodeId]:
-        """Members silent for longer than the limit; by the monotonic clock where possible, as the wall clock
-        may jump.
+        """Return the members that have been silent for longer than the limit.
+
+        The monotonic clock is used where possible, as the wall clock may jump.
         """
         found = set()
         for id, member in self.members.items():
@@ -243,7 +244,7 @@ class Membership:
 
 
 def shared_hostnames(members: Iterable[Member], own_id: NodeId, own_hostname: str) -> dict[str, list[NodeId]]:
-    """Host names that more than one node has, each with the ids in order."""
+    """Return host names that more than one node has, each with the ids in order."""
     owners: dict[str, list[NodeId]] = {own_hostname: [own_id]}
     for member in members:
         owners.setdefault(member.hostname, []).append(member.id)

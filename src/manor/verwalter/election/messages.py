@@ -38,19 +38,19 @@ BOOTS_MAX: Final = 8  # lives of one sender whose numbers are remembered
 
 
 class Ping(msgspec.Struct, frozen=True):
-    """Leader to all: I lead in this epoch."""
+    """The leader's heartbeat, sent to all peers."""
 
     epoch: int
 
 
 class Pong(msgspec.Struct, frozen=True):
-    """Follower to leader: I follow you in this epoch."""
+    """A follower's acknowledgement of a heartbeat."""
 
     epoch: int
 
 
 class Vote(msgspec.Struct, frozen=True):
-    """Candidate to all with itself as target; voter to candidate as confirmation."""
+    """A candidate's request for votes, with itself as the target, or a voter's confirmation."""
 
     epoch: int
     target: NodeId
@@ -81,7 +81,7 @@ class SendPong(msgspec.Struct, frozen=True):
 
 
 class Persist(msgspec.Struct, frozen=True):
-    """Write to disk, and only then go on with the actions behind this one."""
+    """Write the epoch and vote to disk before performing the actions that follow."""
 
     epoch: int
     voted_for: NodeId | None
@@ -113,7 +113,10 @@ class Packet(msgspec.Struct, frozen=True):
 
 
 def encode(packet: Packet, keys: PurposeKeys | None) -> bytes:
-    """Raises BadPacket if it would be too long, which only absurd names can make it."""
+    """Encode a packet, sealed if there are keys.
+
+    Raises BadPacket if it would be too long, which only absurd names can make it.
+    """
     stamp = packet.schedule
     body: dict[str, Any] = {
         "type": type(packet.message).__name__,
@@ -140,7 +143,7 @@ def encode(packet: Packet, keys: PurposeKeys | None) -> bytes:
 
 
 def decode(data: bytes, keys: PurposeKeys | None) -> Packet:
-    """Raises BadPacket. With keys only sealed packets are accepted, without keys only open ones."""
+    """Decode a packet. Raises BadPacket. With keys only sealed packets are accepted, without keys only open ones."""
     if len(data) < 3 or len(data) > PACKET_BYTES_MAX:
         raise BadPacket("size", f"{len(data)} bytes")
     if data[0] != VERSION:
@@ -214,7 +217,7 @@ class ReplayWindow:
         self._epochs: dict[NodeId, int] = {}
 
     def accept(self, packet: Packet, own_epoch: int) -> bool:
-        """Whether this packet is new; remembers it if so."""
+        """Return whether the packet is new, and remember it if so."""
         sender, epoch = packet.sender, packet.message.epoch
         lives = self._lives.get(sender)
         if lives is None:

@@ -60,7 +60,10 @@ class Peers:
         headers: dict[str, str] | None = None,
         on_behalf_of: str = "",
     ) -> Any:
-        """As `session.request`. `path` is with its query, as it is sent; `on_behalf_of` is `NAME;ROLE;PATTERNS`."""
+        """Sign a request and return the context manager of `session.request`.
+
+        `path` includes the query, as it is sent; `on_behalf_of` is `NAME;ROLE;PATTERNS`.
+        """
         sent = {"Accept": "application/json", **(headers or {})}
         if on_behalf_of:
             sent["Manor-For"] = on_behalf_of
@@ -82,7 +85,7 @@ class Peers:
 
 
 class DownloadFailed(ManorError):
-    """schedule 6f0c… from 10.0.0.2:8379: status 503"""
+    """A schedule could not be downloaded from a peer."""
 
     def __init__(self, text: str, holders: tuple[str, ...] = ()) -> None:
         super().__init__(text)
@@ -145,13 +148,16 @@ class Network(asyncio.DatagramProtocol):
         self._pending = asyncio.get_running_loop().call_soon(self._handle_inbox)
 
     def _drain_socket(self) -> None:
-        """All nodes reply to a broadcast at once. If the socket's buffer overflowed, no majority would get through."""
+        """Move the socket's waiting packets to the inbox.
+
+        All nodes reply to a broadcast at once. If the socket's buffer overflowed, no majority would get through.
+        """
         with contextlib.suppress(OSError):  # it is empty
             while self._socket is not None and len(self._inbox) < INBOX_MAX:
                 self._inbox.append(self._socket.recvfrom(PACKET_BYTES_MAX + 1))
 
     def error_received(self, error: Exception) -> None:
-        """A packet could not be delivered, for example to a host that is off: the machine expects losses."""
+        """Ignore an undeliverable packet, such as one to a host that is off: the election expects losses."""
 
     # node.NodeEnvironment
 
@@ -176,8 +182,8 @@ class Network(asyncio.DatagramProtocol):
 
     def changed(self) -> None:
         self._wake.set()
-        for tell in self.on_change:
-            tell()
+        for notify in self.on_change:
+            notify()
 
     def adopted(self, envelope: Envelope) -> None:
         self._listener.adopted(envelope)
@@ -227,25 +233,25 @@ class Network(asyncio.DatagramProtocol):
     async def get_schedule(self, order: Fetch, address: str, known: Envelope | None) -> Envelope:
         """Download a schedule, as a patch if one is known. Raises DownloadFailed."""
         path = f"/v1/schedule?hash={order.hash}" + (f"&from={known.hash}" if known is not None else "")
-        what, most = f"schedule {order.hash[:8]} from {address}", self.node.settings.scheduler.max_schedule
+        label, bytes_max = f"schedule {order.hash[:8]} from {address}", self.node.settings.scheduler.max_schedule
         try:
             async with asyncio.timeout(scaled_timeout(FIRST_BYTE_WITHIN_S, self.node.transport.nodes)) as limit:
                 async with self._peers.request("GET", address, path, to=order.source) as response:
-                    announced = min(response.content_length or most, most)
+                    announced = min(response.content_length or bytes_max, bytes_max)
                     limit.reschedule(time.monotonic() + FIRST_BYTE_WITHIN_S + SECONDS_PER_MIB * announced / MIB)
                     text = await response.content.read(-1)
                     if response.status != 200:
                         holders = response.headers.get("Manor-Holders", "").split()
-                        raise DownloadFailed(f"{what}: status {response.status}", tuple(holders))
-            envelope = decode(text, source=address, bytes_max=most, base=known)
+                        raise DownloadFailed(f"{label}: status {response.status}", tuple(holders))
+            envelope = decode(text, source=address, bytes_max=bytes_max, base=known)
         except BadSchedule as error:
             if known is None:
                 raise DownloadFailed(str(error)) from error
             return await self.get_schedule(order, address, None)  # the patch does not apply: fetch the full schedule
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise DownloadFailed(f"{what}: {error or type(error).__name__}") from error
+            raise DownloadFailed(f"{label}: {error or type(error).__name__}") from error
         if envelope.hash != order.hash:
-            raise DownloadFailed(f"{what}: it sent {envelope.hash[:8]}")
+            raise DownloadFailed(f"{label}: it sent {envelope.hash[:8]}")
         return envelope
 
 
@@ -262,14 +268,14 @@ def _listed(peer: Any) -> ListedPeer:
 
 
 def host_of(address: str) -> str:
-    """`10.0.0.2:22682` or `[fe80::1]:22682` -> the address alone."""
+    """Return the host of an address such as `10.0.0.2:22682` or `[fe80::1]:22682`."""
     if address.startswith("["):
         return address[1:].partition("]")[0]
     return address.partition(":")[0] if address.count(":") == 1 else address
 
 
 async def open_port(network: Network, host: str, port: int) -> asyncio.DatagramTransport:
-    """Raises OSError where the address cannot be used."""
+    """Bind the election's UDP socket. Raises OSError where the address cannot be used."""
     loop = asyncio.get_running_loop()
     transport, _ = await loop.create_datagram_endpoint(lambda: network, local_addr=(host, port))
     return transport

@@ -59,22 +59,22 @@ class Disk(Protocol):
 
     def read_election(self) -> tuple[ElectionState, str | None]: ...
     def write_election(self, state: ElectionState) -> None:
-        """Raises StorageError."""
+        """Store the election state. Raises StorageError."""
 
     def read_schedule(self) -> tuple[Envelope | None, str | None]: ...
     def write_schedule(self, envelope: Envelope) -> None:
-        """Raises StorageError."""
+        """Store the schedule. Raises StorageError."""
 
 
 class NodeEnvironment(Protocol):
     """The injected clock, network and callbacks. None of them blocks."""
 
     def now(self) -> float:
-        """Monotonic seconds."""
+        """Return the monotonic time in seconds."""
 
     def wall_ms(self) -> int: ...
     def send(self, address: str, packet: bytes) -> None:
-        """To this IP address, at the port that all nodes share."""
+        """Send a packet to an IP address, at the port that all nodes share."""
 
     def fetch(self, order: Fetch, address: str) -> None:
         """Download a schedule from `HOST:PORT`, then call `fetched` or `fetch_failed`."""
@@ -83,16 +83,16 @@ class NodeEnvironment(Protocol):
         """Notify waiters of a state change."""
 
     def adopted(self, envelope: Envelope) -> None:
-        """This schedule is in force here."""
+        """Apply a schedule that is now in force on this node."""
 
     def leadership_begins(self, parents: tuple[Envelope, ...]) -> None:
-        """Rounds may be run, the first one with these parents."""
+        """Start the scheduler rounds, the first one from `parents`."""
 
     def leadership_ends(self) -> None: ...
 
 
 class Node:
-    """The cores of one daemon."""
+    """One daemon's membership, election and replication state machines."""
 
     def __init__(
         self,
@@ -132,11 +132,11 @@ class Node:
         self._last_leader: NodeId | None = None  # before the present one
         self._led = 0  # how often this node had become leader then
         self._leads_since = float("inf")
-        state, trouble = disk.read_election()
-        if trouble is not None:
-            log.warning("election.unreadable reason=%s", trouble)
-        envelope, trouble = disk.read_schedule()
-        errors.set("disk", trouble, "schedule")
+        state, problem = disk.read_election()
+        if problem is not None:
+            log.warning("election.unreadable reason=%s", problem)
+        envelope, problem = disk.read_schedule()
+        errors.set("disk", problem, "schedule")
         self.membership = Membership(identity.id, settings, state.members)
         self.election = Election(identity.id, settings.election, rng, outside.now(), state.epoch, state.voted_for)
         self.transport = Replicator(identity.id, rng, envelope)
@@ -145,13 +145,13 @@ class Node:
     # Events.
 
     def tick(self) -> None:
-        """Timers of both machines."""
+        """Run the due timers of the election and of replication."""
         now = self.outside.now()
         self._after(self.election.tick(now, self.view()))
         self._carry(self.transport.tick(now))
 
     def receive(self, data: bytes, address: str) -> None:
-        """One datagram from an IP address."""
+        """Handle one datagram from an IP address."""
         now = self.outside.now()
         try:
             packet = decode(data, self.packet_keys)
@@ -173,7 +173,10 @@ class Node:
             self._carry(self.transport.ponged(packet.sender, packet.schedule, now))
 
     def _is_ignored(self, sender: NodeId, now: float) -> bool:
-        """Forgotten nodes take no part in elections, and their schedules are not merged."""
+        """Return whether to ignore the sender's packets.
+
+        Forgotten nodes take no part in elections, and their schedules are not merged.
+        """
         if sender not in self.forgotten and sender not in self.membership.outsiders:
             return False
         if self.election.leader is None:
@@ -231,14 +234,14 @@ class Node:
         self._carry(self.transport.relayed(envelope))
 
     def fetch_failed(self, order: Fetch, reason: str, holders: Iterable[str] = ()) -> None:
-        """`holders` are alternative sources named by the queried node."""
+        """Record a failed download. `holders` are alternative sources named by the queried node."""
         log.info("schedule.download_failed reason=%s", reason)
         by_address = {self.api_address(id): id for id in self.membership.members}
         named = [by_address[holder] for holder in holders if holder in by_address]
         self._carry(self.transport.failed(order.hash, order.source, self.outside.now(), named))
 
     def published(self, envelope: Envelope) -> None:
-        """A round of this leader succeeded: announced at once."""
+        """Adopt the schedule of this leader's round, and announce it at once if it has changed."""
         actions = self.transport.published(envelope)
         self._carry(actions)
         if actions:
@@ -256,7 +259,7 @@ class Node:
 
     @property
     def leads_since(self) -> float:
-        """On the monotonic clock; only for a leader. Raising the epoch begins no new leadership."""
+        """When this node became the leader, on the monotonic clock. Raising the epoch begins no new leadership."""
         return self._leads_since
 
     @property
@@ -282,7 +285,7 @@ class Node:
         return self.has_removal_notice or self.identity.hostname in forgotten or self.identity.id in forgotten
 
     def forgotten_nodes(self) -> list[str]:
-        """The host names of forgotten nodes that still run."""
+        """Return the host names of forgotten nodes that still run."""
         own = [self.identity.hostname] if self.is_forgotten else []
         return sorted({*own, *(peer.hostname for peer in self.membership.outsiders.values())})
 
@@ -297,14 +300,14 @@ class Node:
         return min(self.election.wake_at, self.transport.wake_at)
 
     def api_address(self, id: NodeId | None) -> str | None:
-        """`HOST:PORT` of a node's HTTP API, as far as it is known."""
+        """Return `HOST:PORT` of a node's HTTP API, as far as it is known."""
         if id == self.identity.id:
             return self.identity.address
         address = self._address(id) if id is not None else None
         return None if address is None else with_port(address, self.identity.port)
 
     def unstored_s(self) -> float:
-        """For how long the disk has refused schedules."""
+        """Return for how long the disk has refused schedules."""
         return 0.0 if self._disk_failing_since is None else self.outside.now() - self._disk_failing_since
 
     @property
@@ -334,7 +337,7 @@ class Node:
             self.outside.changed()
 
     def _may_vote(self) -> bool:
-        """A vote is sent only once it is on disk; a failed write is retried first."""
+        """Return whether the vote is on disk and so may be sent. A failed write is retried first."""
         if self._unwritten:
             self.write_election()
         return not self._unwritten
@@ -356,7 +359,7 @@ class Node:
         return None if member is None else member.address
 
     def _send_all(self, message: Message, without: frozenset[NodeId] = frozenset()) -> None:
-        """Encoded and sealed once, whatever the number of peers."""
+        """Send a message to all peers but `without`, encoding and sealing it only once."""
         packet = self._packet(message)
         for id, member in self.membership.members.items():
             if member.address is not None and id not in without:
@@ -408,7 +411,7 @@ class Node:
         self.outside.changed()
 
     def _silent_predecessor(self, now: float) -> set[NodeId]:
-        """The previous leader, if its silence caused this election: its response is not waited for."""
+        """Return the previous leader, if its silence caused this election: its response is not waited for."""
         last = self._last_leader
         silent = (
             last is not None and self.membership.silence_s(last, now, float("-inf")) >= self.settings.election.sticky
@@ -455,7 +458,7 @@ class Node:
     # Helpers.
 
     def _check(self, packet: Packet, address: str) -> None:
-        """Raises BadPacket if the recipient or the claimed sender is wrong."""
+        """Raise BadPacket for a wrong cluster or sender, an implausible epoch, or a replay."""
         if packet.cluster != self.identity.cluster:
             raise BadPacket("other cluster", packet.cluster)
         if packet.sender == self.identity.id:

@@ -127,7 +127,7 @@ class Replicator:
     # Events.
 
     def leads(self, expected: Iterable[NodeId], now: float) -> list[Action]:
-        """This node was elected; `expected` are the peers that respond."""
+        """Start collecting the schedules of the responsive peers, `expected`, after winning an election."""
         self._forget()
         self.state = Prefetching(now, frozenset(expected))
         return self.tick(now)
@@ -140,13 +140,13 @@ class Replicator:
         return []
 
     def lost(self) -> None:
-        """There is no leader."""
+        """Enter the state without a leader."""
         if not isinstance(self.state, Unstable):
             self._forget()
             self.state = Unstable()
 
     def announced(self, leader: NodeId, stamp: Stamp | None, now: float) -> list[Action]:
-        """The leader pinged, with the stamp of the schedule it owns."""
+        """Handle the leader's ping: adopt or fetch the schedule that `stamp` names."""
         state = self.state
         if not isinstance(state, Replicating) or state.leader != leader:
             return []
@@ -167,7 +167,7 @@ class Replicator:
         return self.tick(now)
 
     def ponged(self, peer: NodeId, stamp: Stamp | None, now: float) -> list[Action]:
-        """A peer answered, with the stamp of the schedule it knows."""
+        """Handle a peer's pong: fetch the schedule that `stamp` names, if it is needed."""
         state = self.state
         if isinstance(state, Prefetching):
             state.heard.add(peer)
@@ -182,7 +182,7 @@ class Replicator:
         return self.tick(now)
 
     def fetched(self, envelope: Envelope, source: NodeId, now: float) -> list[Action]:
-        """A verified schedule came."""
+        """Handle a verified download: a follower adopts it, and a leader keeps it as a parent."""
         wanted = self._wanted.get(envelope.hash)
         if wanted is None:
             return []
@@ -204,7 +204,10 @@ class Replicator:
         return self.tick(now)
 
     def relayed(self, envelope: Envelope) -> list[Action]:
-        """A peer has this schedule in force. It is taken only if nothing is lost, since only a leader can merge."""
+        """Adopt a schedule that a peer has in force.
+
+        It is taken only if nothing is lost, since only a leader can merge.
+        """
         known, state = self.last_known, self.state
         if not self.lacks_schedule or (known is not None and known.key not in (envelope.key, *envelope.ancestors)):
             return []
@@ -229,7 +232,7 @@ class Replicator:
         return self.tick(now)
 
     def published(self, envelope: Envelope) -> list[Action]:
-        """A round of this leader made a schedule; equal to the last one it changes nothing."""
+        """Adopt the schedule of this leader's round, unless it equals the last one."""
         assert isinstance(self.state, StableLeader), "only a stable leader publishes"
         if self.owned is not None and self.owned.hash == envelope.hash:
             return []
@@ -240,7 +243,7 @@ class Replicator:
         return [Adopt(envelope, is_new)]
 
     def tick(self, now: float) -> list[Action]:
-        """Requests that are due, and the end of prefetching."""
+        """Return the requests that are due, and end prefetching when it is over."""
         actions: list[Action] = []
         for wanted in self._wanted.values():
             actions.extend(self._ask(wanted, now))
@@ -273,8 +276,11 @@ class Replicator:
         return None if self.last_known is None else self.last_known.stamp
 
     def next_pong_stamp(self) -> Stamp | None:
-        """As `stamp`; but a schedule that was replaced by one of other descent is named a few times more, so that the
-        leader gets to know of it even where packets are lost."""
+        """Return the stamp for the next pong, normally `stamp`.
+
+        A schedule that was replaced by one of other descent is named a few more times, so that the leader learns of it
+        despite packet loss.
+        """
         while self._unmerged:
             if self._unmerged[0]:
                 return self._unmerged[0].pop()
@@ -295,7 +301,7 @@ class Replicator:
         return "unstable"
 
     def take_late_parents(self) -> tuple[Envelope, ...]:
-        """For the next round, at most eight."""
+        """Remove and return up to LATE_PARENTS_MAX late parents, for the next round."""
         chosen = in_order(None, self._late.values())[:LATE_PARENTS_MAX]
         for envelope in chosen:
             del self._late[envelope.hash]
@@ -338,13 +344,13 @@ class Replicator:
     def _want(self, hash: str, holder: NodeId, now: float) -> None:
         if hash in self._collected:
             return
-        here = self.shelf.get(hash)
-        if here is not None:
+        cached = self.shelf.get(hash)
+        if cached is not None:
             if isinstance(self.state, Prefetching):
-                self._collected[hash] = here
+                self._collected[hash] = cached
             else:
                 self._tried.add(hash)
-                self._late[hash] = here
+                self._late[hash] = cached
             return
         if hash in self._wanted:
             self._add_holder(self._wanted[hash], holder)
@@ -359,7 +365,7 @@ class Replicator:
         """Hedge requests: send a second one after a second without a response, and never more than two."""
         if now < self._next_request(wanted):
             return []
-        free = [h for h in self._holders_to_ask(wanted) if wanted.resting.get(h, 0.0) <= now]
+        free = [holder for holder in self._holders_to_ask(wanted) if wanted.resting.get(holder, 0.0) <= now]
         if not free:
             return []
         source = self._rng.choice(free)
@@ -367,7 +373,10 @@ class Replicator:
         return [Fetch(wanted.hash, source)]
 
     def _holders_to_ask(self, wanted: _Wanted) -> list[NodeId]:
-        """A follower fetches from its leader (the first holder), and from others only after the second failure."""
+        """Return the holders that may be sent a request.
+
+        A follower fetches from its leader (the first holder), and from others only after the second failure.
+        """
         only_leader = isinstance(self.state, Replicating) and wanted.failures < 2
         holders = wanted.holders[:1] if only_leader else wanted.holders
         return [holder for holder in holders if holder not in wanted.running]

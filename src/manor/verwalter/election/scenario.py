@@ -32,14 +32,14 @@ NodeName = Annotated[str, Pattern(r"n[1-9][0-9]{0,3}", "`n1`, `n2` and so on are
 
 
 def _parse_jump(text: str) -> float:
-    """`+1h`, `-30s` -> seconds."""
+    """Parse a clock jump such as `+1h` or `-30s` into seconds."""
     if text[:1] not in "+-" or not text[1:]:
         raise ValueError(f"`{text}` is not a jump of a clock; for example `+1h` or `-30s`")
     return (-1 if text[0] == "-" else 1) * parse_duration(text[1:])
 
 
 def _parse_range(text: str) -> tuple[float, float]:
-    """`1ms..50ms` -> seconds."""
+    """Parse a range such as `1ms..50ms` into seconds."""
     low, dots, high = text.partition("..")
     if not dots:
         raise ValueError(f"`{text}` is not a range; for example `1ms..50ms`")
@@ -79,14 +79,14 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     @property
     def unnoticed(self) -> bool:
-        """Jumping clocks and flapping nodes must not be noticed at all."""
+        """Whether the event only moves clocks or flaps nodes, which must not disturb the cluster."""
         return self in (Event(at=self.at, clock=self.clock), Event(at=self.at, flap=self.flap))
 
     def names(self) -> set[str]:
-        """Every node it names."""
+        """Return the nodes that the event names."""
         sides = [name for side in self.split or () for name in side]
-        troubles = (self.clock, self.stall, self.stale, self.blank, self.full, self.flap)
-        single = [name for one in troubles for name in one or ()]
+        faults = (self.clock, self.stall, self.stale, self.blank, self.full, self.flap)
+        single = [name for fault in faults for name in fault or ()]
         return {*sides, *(self.cut or ())[:2], *self.crash, *self.restart, *single}
 
 
@@ -99,7 +99,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_scenario(path: Path, *, minority_allowed: bool = False) -> Scenario:
-    """Raises ConfigError with the place of every problem."""
+    """Read a scenario file. Raises ConfigError with the place of every problem."""
     events = load_file(path, tuple[Event, ...], VERWALTER).value
     return Scenario(events=events, minority_allowed=minority_allowed)
 
@@ -113,8 +113,10 @@ def storm(
     loss_max: float = 0.1,
     every_s: float = 30.0,
 ) -> Scenario:
-    """Everything at once, drawn from the seed: splits, cuts, crashes, stalls, clocks, one in `every_s` on average; the
-    last two minutes are calm."""
+    """Generate a scenario of partitions, broken links, crashes, stalls and clock jumps from the seed.
+
+    There is one fault in `every_s` on average, and none in the last two minutes.
+    """
     rng = random.Random(f"storm {seed}")
     names = [f"n{number}" for number in range(1, nodes + 1)]
     events: list[Event] = []
@@ -136,8 +138,8 @@ def storm(
 
 
 def _trouble(rng: random.Random, names: Sequence[str], at: float) -> list[Event]:
-    """One disturbance, with its end where it has one."""
-    one, other = rng.sample(list(names), 2) if len(names) > 1 else (names[0], names[0])
+    """Return the events of one random fault, including its end if it has one."""
+    node, other = rng.sample(list(names), 2) if len(names) > 1 else (names[0], names[0])
     match rng.choice(
         ("split", "heal", "cut", "crash", "restart", "clock", "stall", "stale", "blank", "full", "bounce")
     ):
@@ -148,21 +150,21 @@ def _trouble(rng: random.Random, names: Sequence[str], at: float) -> list[Event]
         case "heal":
             return [Event(at=at, heal=True)]
         case "cut":
-            return [Event(at=at, cut=(one, other, *([ONE_WAY] if rng.random() < 0.5 else [])))]
+            return [Event(at=at, cut=(node, other, *([ONE_WAY] if rng.random() < 0.5 else [])))]
         case "crash":
-            return [Event(at=at, crash=(one,))]
+            return [Event(at=at, crash=(node,))]
         case "restart":
             return [Event(at=at, restart=tuple(names))]
         case "clock":
-            return [Event(at=at, clock={one: rng.choice((-3600.0, 3600.0, 30.0))})]
+            return [Event(at=at, clock={node: rng.choice((-3600.0, 3600.0, 30.0))})]
         case "stall":
-            return [Event(at=at, stall={one: rng.uniform(0.2, 15.0)})]
+            return [Event(at=at, stall={node: rng.uniform(0.2, 15.0)})]
         case "stale":
-            return [Event(at=at, stale={one: rng.uniform(1.0, 30.0)})]
+            return [Event(at=at, stale={node: rng.uniform(1.0, 30.0)})]
         case "blank":
-            return [Event(at=at, blank={one: rng.uniform(1.0, 30.0)})]
+            return [Event(at=at, blank={node: rng.uniform(1.0, 30.0)})]
         case "full":
-            return [Event(at=at, full={one: rng.uniform(1.0, 30.0)})]
+            return [Event(at=at, full={node: rng.uniform(1.0, 30.0)})]
         case _:
             back = at + rng.uniform(0.1, 5.0)
-            return [Event(at=at, crash=(one,)), Event(at=back, restart=(one,), wiped=rng.random() < 0.3)]
+            return [Event(at=at, crash=(node,)), Event(at=back, restart=(node,), wiped=rng.random() < 0.3)]

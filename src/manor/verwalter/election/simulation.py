@@ -41,13 +41,13 @@ PORT: Final = VERWALTER_PORT
 
 
 class NoSuchNode(ManorError):
-    """`n7` of the scenario is none of the 5 nodes; n1 to n5 are"""
+    """A scenario names a node that the simulated cluster does not have."""
 
     exit_status = 2
 
 
 def node_id(name: str) -> NodeId:
-    """`n1` is the node with this id: ids are hexadecimal and sort as the numbers do."""
+    """Return the id of a node name such as `n1`. Ids are hexadecimal and sort as the numbers do."""
     return f"{int(name[1:]):08x}"
 
 
@@ -179,7 +179,7 @@ class Machine:
         self._stepped()
 
     def wake_from_stall(self) -> None:
-        """The operating system may deliver timers and queued packets in either order."""
+        """Resume after a stall. The operating system may deliver timers and queued packets in either order."""
         if not self.up or self.now() < self.stalled_until:
             return
         if self._rng.random() < 0.5:
@@ -220,7 +220,7 @@ class Machine:
         return self._answer
 
     def _round(self, leadership: int) -> None:
-        """Every five seconds while this leadership lasts: unite the parents, sometimes add something."""
+        """Publish the union of the parents, sometimes with a new fact, and repeat while this leadership lasts."""
         if leadership != self._leadership:
             return
         if self.now() >= self.stalled_until:
@@ -246,7 +246,10 @@ class Machine:
         self._stepped()
 
     def _stepped(self) -> None:
-        """One timer at a time: when it fires too early, because a ping moved the deadline, it is set again."""
+        """Check the invariants and set the node's timer.
+
+        If it fires too early, because a ping moved the deadline, it is set again.
+        """
         self.world.watch.stepped(self)
         wake_at = self.node.wake_at()
         if wake_at < self._wakes_at:
@@ -308,7 +311,7 @@ class World:
         return next(sight for sight in reversed(self._sights) if sight.since <= moment)
 
     def download(self, asker: Machine, order: Fetch) -> None:
-        """Over another way than packets: it arrives, or fails after three seconds."""
+        """Simulate a download, which packet loss does not affect: it arrives, or fails after a timeout."""
         holder, life = self.machines[order.source], asker.life
 
         def arrive() -> None:
@@ -343,8 +346,8 @@ class World:
             self.cuts.clear()
             self.network.heal()
         if event.cut is not None:
-            one, other = map(node_id, event.cut[:2])
-            for pair in ((one, other),) if ONE_WAY in event.cut else ((one, other), (other, one)):
+            source, target = map(node_id, event.cut[:2])
+            for pair in ((source, target),) if ONE_WAY in event.cut else ((source, target), (target, source)):
                 self.cuts.add(pair)
                 self.network.cut(*pair)
         if event.loss is not None:
@@ -399,7 +402,7 @@ class World:
 
 
 def run(nodes: int, seed: int, scenario: Scenario | None = None, minutes: float = 10.0) -> Outcome:
-    """Let a cluster live for some virtual minutes; without a scenario nothing happens to it."""
+    """Simulate a cluster for some virtual minutes. Without a scenario there are no faults."""
     scenario = scenario or Scenario()
     for name in sorted({name for event in scenario.events for name in event.names()}):
         if int(name[1:]) > nodes:

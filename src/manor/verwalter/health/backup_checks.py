@@ -31,7 +31,7 @@ def check_backups(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _judges_itself(node: NodeInfo | None) -> bool:
-    """Whether the node already reports a backup problem, or is too old to report its backups."""
+    """Return whether the node already reports a backup problem, or is too old to report its backups."""
     if node is None or node.report is None or node.state != "alive":
         return False
     return node.report.backups is None or "backup" in node.errors

@@ -13,38 +13,43 @@ EXPIRY_WARNING_MS: Final = 30 * 86_400_000
 
 
 def check_certificates(snapshot: Snapshot) -> Iterator[Problem]:
-    for one in snapshot.certificates:
-        if one.role is None:  # added, but not in use
+    for certificate in snapshot.certificates:
+        if certificate.role is None:  # added, but not in use
             continue
-        if one.due_since is not None and one.error is not None:
-            what = (
+        if certificate.due_since is not None and certificate.error is not None:
+            effect = (
                 "has no certificate and is served over HTTP"
-                if one.not_after is None
+                if certificate.not_after is None
                 else "cannot renew its certificate"
             )
             yield snapshot.problem(
                 Kind.CERTIFICATE_FAILED,
                 "warning",
-                f"{one.domain} {what}: {one.error}",
-                role=one.role,
-                subject=one.domain,
-                since=one.due_since,
+                f"{certificate.domain} {effect}: {certificate.error}",
+                role=certificate.role,
+                subject=certificate.domain,
+                since=certificate.due_since,
                 remedy="Every A and AAAA record must lead to a live node, with port 80 open. manor retries by itself.",
                 command=("manor", "certificate", "list"),
             )
-        if one.not_before is None or one.not_after is None:
+        if certificate.not_before is None or certificate.not_after is None:
             continue
-        share = 3 if one.source == "own" else 5  # an automatic one is renewed when a third is left
-        warn_at = one.not_after - min(EXPIRY_WARNING_MS, (one.not_after - one.not_before) // share)
+        share = 3 if certificate.source == "own" else 5  # an automatic one is renewed when a third is left
+        warn_at = certificate.not_after - min(
+            EXPIRY_WARNING_MS, (certificate.not_after - certificate.not_before) // share
+        )
         if snapshot.now >= warn_at:
-            has_expired, day = snapshot.now >= one.not_after, datetime.fromtimestamp(one.not_after / 1000, UTC).date()
+            has_expired, day = (
+                snapshot.now >= certificate.not_after,
+                datetime.fromtimestamp(certificate.not_after / 1000, UTC).date(),
+            )
             yield snapshot.problem(
                 Kind.CERTIFICATE_EXPIRING,
                 "critical" if has_expired else "warning",
-                f"the certificate of {one.domain} {'expired' if has_expired else 'expires'} on {day}",
-                role=one.role,
-                subject=one.domain,
+                f"the certificate of {certificate.domain} {'expired' if has_expired else 'expires'} on {day}",
+                role=certificate.role,
+                subject=certificate.domain,
                 since=warn_at,
-                remedy="Add a new certificate." if one.source == "own" else "Find out why it was not renewed.",
+                remedy="Add a new certificate." if certificate.source == "own" else "Find out why it was not renewed.",
                 command=("manor", "certificate", "list"),
             )

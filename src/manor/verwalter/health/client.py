@@ -36,11 +36,11 @@ def fetch_usage(agent: Client, queries: Mapping[str, str], now: int = 0) -> Usag
         path = "/cantal/api/v1/query"
         try:
             response = agent.decoded("GET", path, agent.ask("GET", f"{path}?{urlencode({'query': query})}"))
-            samples = [(one["metric"], float(one["value"][1])) for one in response["data"]["result"]]
+            samples = [(sample["metric"], float(sample["value"][1])) for sample in response["data"]["result"]]
         except (ClientError, KeyError, TypeError) as error:
             usage.error = str(error)
             break
-        usage.add(name, samples, (one["name"] for one in response.get("missing", ())))
+        usage.add(name, samples, (node["name"] for node in response.get("missing", ())))
     return usage
 
 

@@ -29,7 +29,10 @@ class Track:
     is_starting: bool = False
 
     def is_crash_looping(self, now: int) -> bool:
-        """A loop is over once the instance has run twice as long as it used to."""
+        """Return whether the instance is in a crash loop.
+
+        A loop is over once the instance has run twice as long as it used to.
+        """
         times = self.restarted_at
         if len(times) < LOOP_RESTARTS or times[-1] - times[0] > LOOP_WINDOW_MS:
             return False
@@ -44,23 +47,30 @@ History = Mapping[tuple[str, str], Track]  # by node and instance name
 def observe(history: History, instances: Iterable[InstanceInfo], now: int, scheduled_at: int) -> History:
     """Return the history after seeing `instances`, of a schedule made at `scheduled_at`."""
     tracks = {}
-    for one in instances:
-        if one.state == "unknown":
+    for instance in instances:
+        if instance.state == "unknown":
             continue
-        since, before = one.since or scheduled_at, history.get((one.node, one.name))
+        since, before = instance.since or scheduled_at, history.get((instance.node, instance.name))
         if before is None:
             # When it restarted is unknown. That counts as just now, unless it has been running since.
-            is_settled = one.state != "failing" and now - since >= STABLE_AFTER_MS
-            before = Track(one.version, one.restarts if is_settled else 0, (), None)
-        elif before.version != one.version or before.restarts > one.restarts:
-            before = Track(one.version, one.restarts, (), None)
-        elif before.restarts == one.restarts and before.unready_since is None and one.is_up and not one.exited:
-            tracks[one.node, one.name] = before
+            is_settled = instance.state != "failing" and now - since >= STABLE_AFTER_MS
+            before = Track(instance.version, instance.restarts if is_settled else 0, (), None)
+        elif before.version != instance.version or before.restarts > instance.restarts:
+            before = Track(instance.version, instance.restarts, (), None)
+        elif (
+            before.restarts == instance.restarts
+            and before.unready_since is None
+            and instance.is_up
+            and not instance.exited
+        ):
+            tracks[instance.node, instance.name] = before
             continue
-        new = (since,) * min(LOOP_RESTARTS, one.restarts - before.restarts)
-        unready_since = None if one.is_up else before.unready_since or since
-        times = () if one.exited else (*before.restarted_at, *new)[-LOOP_RESTARTS:]
-        tracks[one.node, one.name] = Track(one.version, one.restarts, times, unready_since, one.state == "starting")
+        new = (since,) * min(LOOP_RESTARTS, instance.restarts - before.restarts)
+        unready_since = None if instance.is_up else before.unready_since or since
+        times = () if instance.exited else (*before.restarted_at, *new)[-LOOP_RESTARTS:]
+        tracks[instance.node, instance.name] = Track(
+            instance.version, instance.restarts, times, unready_since, instance.state == "starting"
+        )
     return tracks
 
 

@@ -62,7 +62,10 @@ class HealthMonitor:
                     await self._update()
                 except Exception:  # a bug in a check must not stop scheduling; /v1/problems then responds with 500
                     log.exception("health.failed")
-                present = {(one.kind, one.role or "", one.node or "", one.severity) for one in self._problems}
+                present = {
+                    (problem.kind, problem.role or "", problem.node or "", problem.severity)
+                    for problem in self._problems
+                }
                 for labels in present ^ published:
                     gauge.labels(*labels).set(labels in present)  # a series cannot be removed from the shared files
                 published = set(present)
@@ -123,4 +126,4 @@ class HealthMonitor:
         except CantalError as error:
             usage.error = str(error)
         else:
-            usage.add(name, result, (one.name for one in result.missing))
+            usage.add(name, result, (node.name for node in result.missing))

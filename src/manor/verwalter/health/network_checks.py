@@ -21,7 +21,10 @@ def check_networks(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _broken(snapshot: Snapshot, networks: Mapping[str, NetworkStatus]) -> Iterator[Problem]:
-    """A peer that is down, or too old to report on its network, is not expected to respond."""
+    """Yield a problem if the service network fails on any node.
+
+    A peer that is down, or too old to report on its network, is not expected to respond.
+    """
     errors = {}
     for host, network in networks.items():
         peer_faults = "; ".join(fault.text for fault in network.peer_faults if fault.peer in networks)

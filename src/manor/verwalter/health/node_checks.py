@@ -174,10 +174,10 @@ def _missing_data(snapshot: Snapshot) -> Iterator[Problem]:
 
 def _resources(snapshot: Snapshot) -> Iterator[Problem]:
     for query, kind, text, remedy in _RESOURCES:
-        high = [one for one in snapshot.usage.readings.get(query, ()) if one.value >= USAGE_WARNING]
+        high = [reading for reading in snapshot.usage.readings.get(query, ()) if reading.value >= USAGE_WARNING]
         if not high:
             continue
-        worst, hosts = max(high), set(_hostnames(snapshot, (one.node for one in high)))
+        worst, hosts = max(high), set(_hostnames(snapshot, (reading.node for reading in high)))
         amount = f"{min(worst.value, 1):.0%}{f' of {worst.mountpoint}' if worst.mountpoint else ''} used"
         yield snapshot.problem(
             kind,
@@ -191,12 +191,15 @@ def _resources(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _clocks(snapshot: Snapshot) -> Iterator[Problem]:
-    """Node reports measure small offsets. A node with a large one cannot report, but its metrics show the time."""
+    """Yield a problem if clocks are skewed.
+
+    Node reports measure small offsets. A node with a large one cannot report, but its metrics show the time.
+    """
     offsets = {
         host: snapshot.clock_offsets_ms.get(snapshot.nodes[host].id, 0) / 1000 for host in _in_state(snapshot, "alive")
     }
     clocks = snapshot.usage.readings.get("clock", [])
-    for host, clock in zip(_hostnames(snapshot, (one.node for one in clocks)), clocks, strict=True):
+    for host, clock in zip(_hostnames(snapshot, (reading.node for reading in clocks)), clocks, strict=True):
         if abs(offset := clock.value - snapshot.usage.at / 1000) > CLOCK_CRITICAL_S:
             offsets[host] = offset
     if not offsets:

@@ -34,13 +34,22 @@ def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[
             *check_backups(snapshot),
             *check_certificates(snapshot),
         ]
-    started = {(one.kind, one.role, one.subject): one.since for one in previous}
-    found = [replace(one, since=started.get((one.kind, one.role, one.subject), one.since)) for one in found]
+    started = {(problem.kind, problem.role, problem.subject): problem.since for problem in previous}
+    found = [
+        replace(problem, since=started.get((problem.kind, problem.role, problem.subject), problem.since))
+        for problem in found
+    ]
     if any(problem.role for problem in found):
         routes = scheduled_routes(snapshot.schedule)
         found = [replace(problem, domains=_domains(problem, routes)) for problem in found]
     return sorted(
-        found, key=lambda one: (one.severity != "critical", _ORDER[one.kind], one.role or "", one.subject or "")
+        found,
+        key=lambda problem: (
+            problem.severity != "critical",
+            _ORDER[problem.kind],
+            problem.role or "",
+            problem.subject or "",
+        ),
     )
 
 

@@ -32,8 +32,8 @@ def check_roles(snapshot: Snapshot) -> Iterator[Problem]:
         for check in (_releases, _rendering, _rolled_back, _stuck, _overdue, _jobs):
             yield from check(snapshot, name, role)
         by_daemon.update({(name, daemon): [] for daemon in role.unplaced})
-    for one in snapshot.instances:
-        by_daemon[one.role, one.daemon].append(one)
+    for instance in snapshot.instances:
+        by_daemon[instance.role, instance.daemon].append(instance)
     for name, role in snapshot.roles.items():
         yield from _unplaceable(snapshot, name, role, by_daemon)
     for (name, daemon), instances in by_daemon.items():
@@ -123,7 +123,10 @@ def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[
             looping.append(instance)
             restarted_at += track.restarted_at if track else ()
     if looping:
-        hosts, restarts = name_nodes(one.node for one in looping), sum(one.restarts for one in looping)
+        hosts, restarts = (
+            name_nodes(instance.node for instance in looping),
+            sum(instance.restarts for instance in looping),
+        )
         remedy = "Read its last output."
         if not any(_rolled_back(snapshot, name, snapshot.roles[name])):
             remedy += " If a release caused this, roll back."
@@ -141,25 +144,28 @@ def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[
 
 
 def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[InstanceInfo]) -> Iterator[Problem]:
-    """An instance in an unknown state counts as neither up nor down: its node has a problem of its own."""
+    """Yield a problem if instances of the daemon are not ready in time.
+
+    An instance in an unknown state counts as neither up nor down: its node has a problem of its own.
+    """
     role = snapshot.roles[name]
     unplaced = role.unplaced.get(daemon, 0)
-    unready = [one for one in instances if not one.is_up and one.state != "unknown"]
+    unready = [instance for instance in instances if not instance.is_up and instance.state != "unknown"]
     is_down = len(unready) == len(instances)
     severity: Severity = "critical" if is_down else "warning"
 
-    def unready_since(one: InstanceInfo) -> int:
-        track = snapshot.history.get((one.node, one.name))
+    def unready_since(instance: InstanceInfo) -> int:
+        track = snapshot.history.get((instance.node, instance.name))
         return (track.unready_since if track is not None else None) or snapshot.now
 
-    def is_starting_normally(one: InstanceInfo) -> bool:
+    def is_starting_normally(instance: InstanceInfo) -> bool:
         is_rolling_out = role.update is not None and not role.update.paused  # it has a timeout of its own
-        in_time = is_rolling_out or snapshot.now - unready_since(one) < START_GRACE_MS
-        return in_time and one.state != "failing" and not one.restarts
+        in_time = is_rolling_out or snapshot.now - unready_since(instance) < START_GRACE_MS
+        return in_time and instance.state != "failing" and not instance.restarts
 
-    late = [one for one in unready if is_down or not is_starting_normally(one)]
+    late = [instance for instance in unready if is_down or not is_starting_normally(instance)]
     if late:
-        ready = sum(one.state == "ready" for one in instances)
+        ready = sum(instance.state == "ready" for instance in instances)
         yield snapshot.problem(
             Kind.NOT_READY,
             severity,
@@ -252,11 +258,11 @@ def _describe_missing_backups(snapshot: Snapshot, lost: Mapping[str, VolumePin])
 
 
 def _first_error(instances: Sequence[InstanceInfo]) -> str:
-    return next((f": {one.error}" for one in instances if one.error), "")
+    return next((f": {instance.error}" for instance in instances if instance.error), "")
 
 
 def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
-    """An automatic rollback is a problem until a later update succeeds. One that an operator asked for is none."""
+    """Yield a problem for an automatic rollback, until a later update succeeds. A manual one is no problem."""
     update = role.update
     under_way = update.to if update is not None and update.direction == "backward" else None
     if update is not None and update.direction == "forward" and update.rollback is True:
@@ -265,7 +271,7 @@ def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Prob
     if (updated_at := snapshot.state_time(name, "version_ts")) is not None:
         if role.verdict is not None and snapshot.state_time(name, "watch", "returned_ts") == updated_at:
             updated_at = role.verdict.since  # the latest update was the rollback itself
-        times = ((snapshot.state_time(name, "failed", one, "ts") or 0, one) for one in role.failed_versions)
+        times = ((snapshot.state_time(name, "failed", failed, "ts") or 0, failed) for failed in role.failed_versions)
         version = max([(updated_at, ""), *times])[1]
     version = under_way or version
     failure = role.failed_versions.get(version)
@@ -305,8 +311,8 @@ def _stuck(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
         is_intended = update.paused or (holds and update.direction == "forward")
         if is_intended or snapshot.now - since < STUCK_AFTER_MS:
             return
-        what = f"update to {update.to}" if update.direction == "forward" else f"rollback to {update.from_}"
-        message = f"the {what} makes no progress{f': it waits for {update.waits_for}' if update.waits_for else ''}"
+        operation = f"update to {update.to}" if update.direction == "forward" else f"rollback to {update.from_}"
+        message = f"the {operation} makes no progress{f': it waits for {update.waits_for}' if update.waits_for else ''}"
     yield snapshot.problem(
         Kind.UPDATE_STUCK,
         "warning",
@@ -360,6 +366,6 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
 
 
 def _is_removed(snapshot: Snapshot, name: str, command: str) -> bool:
-    """Whether the built-in scheduler no longer has the job or its role. Nodes go on reporting the last run."""
+    """Return whether the built-in scheduler no longer has the job or its role. Nodes go on reporting the last run."""
     is_built_in = found_at(snapshot.schedule, "state", name, "slots") is not None
     return is_built_in and found_at(snapshot.schedule, "roles", name, "jobs", command) is None

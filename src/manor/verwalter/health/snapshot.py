@@ -49,8 +49,8 @@ class Snapshot:
     ) -> Problem:
         """Build a problem. It concerns `nodes` and the nodes of `errors` and `instances`."""
         by_node: dict[str, list[str]] = {}
-        for one in instances:
-            by_node.setdefault(one.node, []).append(one.name)
+        for instance in instances:
+            by_node.setdefault(instance.node, []).append(instance.name)
         hosts = sorted({*nodes, *(errors or ()), *by_node})
         return Problem(
             kind=kind.value,

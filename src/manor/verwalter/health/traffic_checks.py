@@ -42,7 +42,10 @@ def _worse_release(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Pr
 
 
 def _failing_requests(snapshot: Snapshot) -> Iterator[Problem]:
-    """Requests must fail in two periods with a gap between them, so that the downtime of a restart is no problem."""
+    """Yield a problem for each service that fails many requests.
+
+    Requests must fail in two periods with a gap between them, so that the downtime of a restart is no problem.
+    """
     earlier = _outcomes(snapshot, "earlier_requests")
     sparse = _outcomes(snapshot, "sparse_requests")
     for (name, daemon), latest in _outcomes(snapshot, "latest_requests").items():

@@ -66,16 +66,19 @@ class BuildApi:
         self._sessions: dict[tuple[str, str], _Session] = {}
 
     def routes(self, forwarding: Forwarding) -> tuple[Route, ...]:
-        """Messages hold source files and credentials, so only the start of a build is in the audit log."""
-        here, limit = forwarding.anywhere, protocol.MESSAGE_BYTES_MAX
+        """Return the build routes.
+
+        Messages hold source files and credentials, so only the start of a build is in the audit log.
+        """
+        anywhere, limit = forwarding.anywhere, protocol.MESSAGE_BYTES_MAX
         route = partial(Route, access="dc", scope=project_in_path)
         message = partial(route, "POST", body_bytes_max=limit, json_body=False, audited=False)
         return (
-            route("GET", PATH, here(self._describe)),
-            route("POST", PATH, here(self._open)),
-            message(f"{PATH}/{{id}}", here(self._relay)),
-            route("POST", f"{PATH}/{{id}}/close", here(self._close), audited=False),
-            message(f"{PATH}/{{id}}/import", here(self._import)),
+            route("GET", PATH, anywhere(self._describe)),
+            route("POST", PATH, anywhere(self._open)),
+            message(f"{PATH}/{{id}}", anywhere(self._relay)),
+            route("POST", f"{PATH}/{{id}}/close", anywhere(self._close), audited=False),
+            message(f"{PATH}/{{id}}/import", anywhere(self._import)),
         )
 
     def _describe(self, request: Request) -> Any:
@@ -110,7 +113,7 @@ class BuildApi:
         return session
 
     async def _relay(self, request: Request) -> Response:
-        """An empty message only renews the lease."""
+        """Pass a message to the build and return its reply. An empty message only renews the lease."""
         session = self._session(request)
         reply = await asyncio.shield(session.exchange(request.body)) if request.body else b""
         return Response(body=reply, content_type="application/octet-stream")
@@ -135,7 +138,10 @@ class BuildApi:
             raise HttpProblem(422, str(error)) from error
 
     async def _copy_image(self, session: _Session, sandbox: str, name: str, times: dict[bytes, int]) -> str:
-        """The build is trusted no more than a client: the receiver verifies all of it."""
+        """Copy an image from the build into this node's store, and return its id.
+
+        The build is trusted no more than a client: the receiver verifies all of it.
+        """
         receiver, text = self._store.receiver, await session.export(protocol.Export(name))
         manifest = await in_delivery_thread(parse, text)
         begun = await in_delivery_thread(receiver.begin, sandbox, name, text)

@@ -62,7 +62,7 @@ class CatchUp:
             status = image_status(self._node, self._reports, sandbox, name)
         else:
             status = json.loads(await self._client.request(leader, "GET", f"status/{sandbox}/{name}"))
-        if ids := {host: one["id"] for host, one in status.items() if one["id"] is not None}:
+        if ids := {host: copy["id"] for host, copy in status.items() if copy["id"] is not None}:
             holders = {member.id for member in self._node.membership.members.values() if member.hostname in ids}
             self._fetcher.start(sandbox, name, next(iter(ids.values())), holders=holders)
 

@@ -37,7 +37,7 @@ class DownloadSlots:
 
 
 def read_objects(store: Path, request: bytes) -> bytes:
-    """The batch for a JSON list of ranges. It has mtimes, so that all nodes serve the same `Last-Modified`."""
+    """Return the batch for a JSON list of ranges. It has mtimes, so that all nodes serve the same `Last-Modified`."""
     try:
         ranges = _DECODER.decode(request)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -41,7 +41,10 @@ class Fetcher:
         self._requested = asyncio.Event()
 
     def start(self, sandbox: str, name: str, id: str, *, holders: set[str]) -> None:
-        """`holders` are the ids of nodes that probably have the image. A fetch in progress learns of them."""
+        """Start fetching an image in the background.
+
+        `holders` are the ids of nodes that probably have the image. A fetch in progress learns of them.
+        """
         key = sandbox, name, id
         if key not in self._running:
             task = asyncio.create_task(self._fetch(sandbox, name, id, holders))
@@ -103,8 +106,12 @@ class Fetcher:
                 await self._requested.wait()
 
     def _sources(self, holders: set[str]) -> list[tuple[str, str]]:
-        """The ids and addresses to try in one round."""
-        members = [(one.id, one.address) for one in self._node.membership.members.values() if one.address is not None]
+        """Return the ids and addresses to try in one round."""
+        members = [
+            (member.id, member.address)
+            for member in self._node.membership.members.values()
+            if member.address is not None
+        ]
         random.shuffle(members)
         others = [member for member in members if member[0] not in holders]
         return [member for member in members if member[0] in holders] + others[:RANDOM_SOURCES]

@@ -25,7 +25,9 @@ CLEANED: Final = ".cleaned"  # its mtime is the time of the last collection, acr
 
 
 def scheduled_images(schedule: Mapping[str, Any]) -> dict[str, list[str]]:
-    """The images that a schedule names, by sandbox. Empty if it says nothing about images: then none is deleted.
+    """Return the images that a schedule names, by sandbox.
+
+    Empty if it says nothing about images: then none is deleted.
 
     The sandbox of a removed role is listed without images, so that the last project's are collected too.
     """
@@ -39,7 +41,7 @@ def scheduled_images(schedule: Mapping[str, Any]) -> dict[str, list[str]]:
 
 
 def _percent_used(directory: Path) -> float:
-    """Of the disk's space or of its inodes, whichever is higher, as `df` counts them."""
+    """Return the used percentage of the disk's space or inodes, whichever is higher, as `df` counts them."""
     try:
         disk = os.statvfs(directory)
     except FileNotFoundError:
@@ -49,7 +51,9 @@ def _percent_used(directory: Path) -> float:
 
 
 def _write_list(path: Path, used: set[str]) -> None:
-    """If the disk has no room for a new list, edit the old one, whose last block usually has room for a few names.
+    """Write the list of images in use.
+
+    If the disk has no room for a new list, edit the old one, whose last block usually has room for a few names.
 
     Unused names become empty lines. The others stay where they are, so neither a reader nor a crash can lose one.
     """
@@ -73,7 +77,10 @@ class GarbageCollector:
         self._under_pressure: set[str] = set()  # sandboxes
 
     def write_used_images(self) -> None:
-        """An image is in use if the schedule names it or it was delivered recently."""
+        """Write each sandbox's list of images in use.
+
+        An image is in use if the schedule names it or it was delivered recently.
+        """
         scheduled, sandboxes = self._store.scheduled, self._store.sandboxes
         if not scheduled:
             return
@@ -89,13 +96,16 @@ class GarbageCollector:
                 self._has_new_garbage |= bool(listed and listed - used)
 
     def _lacks_room(self, place: Place) -> bool:
-        """On the disk, or in the node's report: the scheduler does not learn of images beyond its limit."""
+        """Return whether space is short on the disk or in the node's report.
+
+        The scheduler does not learn of images beyond the report's limit.
+        """
         if _percent_used(place.image_dir) > self._options.settings.delivery.clean_above:
             return True
         return len(list(image_directories(place.image_dir, place.levels))) > IMAGES_MAX // 2
 
     def _protected(self, sandbox: str, place: Place, scheduled: set[str]) -> set[str]:
-        """The new images. Under pressure, only those that still wait for their release."""
+        """Return the new images. Under pressure, only those that still wait for their release."""
         receiver, within_s = self._store.receiver, self._options.settings.delivery.keep_recent
         recent, root = set(receiver.recent(sandbox, within_s)), place.image_dir
         layers = {os.path.relpath(layer, root) for name in scheduled for layer in lower_layers(root / name)}

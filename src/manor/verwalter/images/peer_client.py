@@ -31,11 +31,14 @@ class PeerClient:
 
     @property
     def keys(self) -> ClusterKeys | None:
-        """Without a cluster key, nodes exchange neither images nor releases."""
+        """The cluster keys. Without them, nodes exchange neither images nor releases."""
         return self.peers.cluster_keys
 
     async def request(self, to: str, method: str, path: str, body: bytes = b"", timeout_s: float = TIMEOUT_S) -> bytes:
-        """`to` is a node id and `path` is relative to PATH. Raises Unreachable, or DeliveryError for a refusal."""
+        """Send a request to a node and return the response's body.
+
+        `to` is a node id and `path` is relative to PATH. Raises Unreachable, or DeliveryError for a refusal.
+        """
         address = self.node.api_address(to)
         if address is None:
             raise Unreachable("its address is unknown")

@@ -61,15 +61,17 @@ class DeliveryApi:
         self._listing, self._listing_expires = b"", float("-inf")
 
     def routes(self, forwarding: Forwarding) -> tuple[Route, ...]:
-        here, leader = forwarding.anywhere, forwarding.by_leader_if_any
+        anywhere, leader = forwarding.anywhere, forwarding.by_leader_if_any
         return (
             *BuildApi(self._store, self._require_sandbox_allowed).routes(forwarding),
-            Route("GET", f"{PATH}/formats", here(lambda _request: {"manifest": list(HEADERS)})),
-            Route("POST", f"{PATH}/begin", here(self._begin), "dc", BEGIN_BYTES_MAX, scope=self._sandbox_scope),
-            Route("PUT", UPLOAD, here(self._upload), "dc", BODY_BYTES_MAX, json_body=False, scope=self._sandbox_scope),
+            Route("GET", f"{PATH}/formats", anywhere(lambda _request: {"manifest": list(HEADERS)})),
+            Route("POST", f"{PATH}/begin", anywhere(self._begin), "dc", BEGIN_BYTES_MAX, scope=self._sandbox_scope),
+            Route(
+                "PUT", UPLOAD, anywhere(self._upload), "dc", BODY_BYTES_MAX, json_body=False, scope=self._sandbox_scope
+            ),
             Route("POST", DOWNLOAD, self._download, "c", BODY_BYTES_MAX),
-            Route("POST", f"{PATH}/commit", here(self._commit), "dc", BEGIN_BYTES_MAX, scope=self._sandbox_scope),
-            Route("POST", f"{PATH}/spread", here(self._spread), "d", scope=self._sandbox_scope),
+            Route("POST", f"{PATH}/commit", anywhere(self._commit), "dc", BEGIN_BYTES_MAX, scope=self._sandbox_scope),
+            Route("POST", f"{PATH}/spread", anywhere(self._spread), "d", scope=self._sandbox_scope),
             Route("POST", f"{PATH}/fetch", self._fetch, "c"),
             Route("GET", f"{PATH}/manifest/{{id}}", self._manifest, "c"),
             Route("GET", f"{PATH}/times/{{sandbox}}/{{name*}}", self._times, "c"),
@@ -109,16 +111,19 @@ class DeliveryApi:
             self._require_sandbox_allowed(sandbox, request)
 
     def _require_sandbox_allowed(self, sandbox: str, request: Request) -> None:
-        """A limited token delivers to the sandboxes of its roles. An unused one counts as that of its namesake."""
+        """Refuse a limited token that covers no role of the sandbox.
+
+        An unused sandbox belongs to the role of the same name.
+        """
         token, transport = request.identity, self._node.transport
         if token is None or not token.is_limited:
             return
         schedule = transport.stable or transport.last_known
         roles = (schedule.data.get("roles") or {}) if schedule is not None else {}
-        users = [name for name, role in roles.items() if role.get("sandbox", name) == sandbox] or [sandbox]
-        if not any(map(token.covers, users)):
+        owners = [name for name, role in roles.items() if role.get("sandbox", name) == sandbox] or [sandbox]
+        if not any(map(token.covers, owners)):
             text = f"`{token.name}` may not deliver images to the sandbox `{sandbox}`"
-            raise HttpProblem(403, f"{text}; this needs a token with `--project {users[0]}`")
+            raise HttpProblem(403, f"{text}; this needs a token with `--project {owners[0]}`")
 
     async def _commit(self, request: Request) -> Any:
         sandbox, name, id = _string_fields(request, "sandbox", "name", "id")
@@ -158,7 +163,10 @@ class DeliveryApi:
         return Response(body=text, content_type="text/plain; charset=us-ascii")
 
     async def _status(self, request: Request) -> dict[str, Any]:
-        """With `?ready=N`, the response waits a moment for N nodes to have the image."""
+        """Return an image's status on each node.
+
+        With `?ready=N`, the response waits a moment for N nodes to have the image.
+        """
         sandbox, name, ready = (
             request.parameters["sandbox"],
             request.parameters["name"],
@@ -186,7 +194,11 @@ class DeliveryApi:
         await _in_thread(releases.holds if needs_majority else releases.put, role, version, request.body)
         membership, others = self._node.membership, {}
         if self._client.keys is not None and (request.identity is None or request.identity.role != "node"):
-            others = {one.hostname: one.id for one in membership.members.values() if one.id in membership.responsive}
+            others = {
+                member.hostname: member.id
+                for member in membership.members.values()
+                if member.id in membership.responsive
+            }
         errors = await self._broadcast(others, "PUT", f"runtime/{role}/{version}", request.body)
         if needs_majority:
             self._require_majority(1 + len(others) - len(errors), errors)
@@ -205,7 +217,7 @@ class DeliveryApi:
         }
 
     def _list_releases(self, _request: Request) -> Response:
-        """Cached, because every follower requests it after every schedule."""
+        """List the stored releases. The list is cached, because every follower requests it after every schedule."""
         if time.monotonic() >= self._listing_expires:
             self._listing = json.dumps(self._store.releases.versions()).encode()
             self._listing_expires = time.monotonic() + LISTING_CACHED_S
@@ -225,7 +237,9 @@ class DeliveryApi:
         return Response(body=text, content_type="application/yaml")
 
     async def _base(self, request: Request) -> Any:
-        """What a deployer builds a role's next release on: an earlier one, and the key to compare secrets with it."""
+        """Return what a deployer builds a role's next release on: an earlier one, and the key to compare secrets with
+        it.
+        """
         keys, release = self._node.cluster_keys, {}
         if keys is None:
             raise HttpProblem(503, "this node has no cluster key; run `manor setup`", code="no-key")
@@ -254,7 +268,8 @@ async def wait_for_image(reports: Reports, sandbox: str, name: str, nodes: int) 
     reports.listeners.add(revised.set)
     try:
         while (
-            sum(name in one["sandboxes"].get(sandbox, {}).get("images", ()) for one in reports.by_id.values()) < nodes
+            sum(name in report["sandboxes"].get(sandbox, {}).get("images", ()) for report in reports.by_id.values())
+            < nodes
         ):
             await revised.wait()
             revised.clear()
@@ -263,20 +278,20 @@ async def wait_for_image(reports: Reports, sandbox: str, name: str, nodes: int) 
 
 
 def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[str, Any]:
-    """An image's progress on each host that has its sandbox, according to the node reports."""
-    found = {}
-    for host, one in nodes_document(node, reports).items():
-        report = one["report"] or {}
-        here = (report.get("sandboxes") or {}).get(sandbox)
-        if here is None and report.get("default_sandbox"):  # a failed disk cannot even create a new role's directory
-            here = {"images": {}}
-        if here is None:
+    """Return an image's progress on each host that has its sandbox, according to the node reports."""
+    statuses = {}
+    for host, node_info in nodes_document(node, reports).items():
+        report = node_info["report"] or {}
+        facts = (report.get("sandboxes") or {}).get(sandbox)
+        if facts is None and report.get("default_sandbox"):  # a failed disk cannot even create a new role's directory
+            facts = {"images": {}}
+        if facts is None:
             continue
-        share, error = (here.get("incoming") or {}).get(name), report["errors"].get("delivery", "")
-        state = "ready" if name in here["images"] else "waiting" if share is None else "receiving"
+        share, error = (facts.get("incoming") or {}).get(name), report["errors"].get("delivery", "")
+        state = "ready" if name in facts["images"] else "waiting" if share is None else "receiving"
         state = "failed" if state != "ready" and _has_failed(report, f"{sandbox}/{name}") else state
-        found[host] = {"state": state, "id": here["images"].get(name), "done": share, "error": error or None}
-    return found
+        statuses[host] = {"state": state, "id": facts["images"].get(name), "done": share, "error": error or None}
+    return statuses
 
 
 def _has_failed(report: Mapping[str, Any], image: str) -> bool:

@@ -40,7 +40,7 @@ class RsyncDaemon:
         objects = {name: place.image_dir / OBJECTS for name, place in self._store.sandboxes.items()}
         if keys is None or not objects:
             return
-        members = [one.address for one in self._node.membership.members.values() if one.address]
+        members = [member.address for member in self._node.membership.members.values() if member.address]
         wanted, is_running = (keys, members, objects), process is not None and process.returncode is None
         if is_running and self._configured == wanted:
             return

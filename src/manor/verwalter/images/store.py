@@ -22,13 +22,19 @@ _THREADS: Final = ThreadPoolExecutor(16, thread_name_prefix="delivery")
 
 
 async def in_delivery_thread(function: Callable[..., T], *arguments: Any) -> T:
-    """Deliveries wait for locks and the disk, and must not use up the threads that the rest of the daemon needs."""
+    """Call `function` in the thread pool for deliveries.
+
+    Deliveries wait for locks and the disk, and must not use up the threads that the rest of the daemon needs.
+    """
     return await asyncio.get_running_loop().run_in_executor(_THREADS, function, *arguments)
 
 
 class ImageStore:
     def __init__(self, options: Options, reporter: Callable[[], Reporter]) -> None:
-        """`reporter` is a function because the reporter is created later, from this store's receiver."""
+        """Set up the store.
+
+        `reporter` is a function because the reporter is created later, from this store's receiver.
+        """
         self._reporter = reporter
         self.state_dir = options.storage_dir / "delivery"
         self.receiver = Receiver(self.place, self.state_dir)
@@ -47,7 +53,7 @@ class ImageStore:
         return None if lithos is None else lithos.place(sandbox)
 
     def missing(self) -> list[tuple[str, str]]:
-        """The sandbox and name of each scheduled image that is not here, and of the layers that the others lack."""
+        """Return the sandbox and name of each scheduled image, or layer of one, that this node lacks."""
         found = []
         for sandbox, names in self.scheduled.items():
             if (place := self.place(sandbox)) is None:
@@ -58,7 +64,10 @@ class ImageStore:
         return list(dict.fromkeys(found))
 
     def layers_missing_from_new_images(self) -> list[tuple[str, str]]:
-        """A node may be down while a layer spreads. The release is not scheduled until it reports the image above."""
+        """Return the sandbox and name of each layer that a recently delivered image lacks.
+
+        A node may be down while a layer spreads. The release is not scheduled until it reports the image above.
+        """
         found = {
             (sandbox, os.path.relpath(layer, place.image_dir))
             for sandbox, place in self.sandboxes.items()
@@ -68,7 +77,7 @@ class ImageStore:
         return sorted(found)
 
     def report_change(self) -> None:
-        """An image has arrived."""
+        """Signal that an image has arrived."""
         self.changed.set()
         self._reporter().look_at_images_soon()
 

@@ -27,7 +27,7 @@ Batch = Mapping[bytes, Sequence[bytes]]  # `ROLE/DAEMON` -> lines
 
 
 class AccessLog:
-    """A slow or full disk costs lines, and never holds up nginx."""
+    """Writes the access logs in the background. A slow or full disk costs lines, and never holds up nginx."""
 
     def __init__(self, directory: Path, part_bytes: int = PART_BYTES) -> None:
         self._directory, self._part_bytes = directory, part_bytes
@@ -101,7 +101,7 @@ def _keep_errors(times: Path, log: Path, bytes_max: int) -> None:
 
 
 def _errors(times: Path, log: Path, number: int) -> Iterator[tuple[int, bytes]]:
-    """The first lines of each minute with a server error, each with its time. A damaged index ends them."""
+    """Yield the first lines of each minute with a server error, each with its time. A damaged index ends them."""
     counts: Counter[int] = Counter()
     with (
         contextlib.suppress(FileNotFoundError, ValueError),

@@ -10,13 +10,19 @@ from manor.verwalter.ingress.plan import IngressPlan
 
 
 def without_roles(plan: IngressPlan, roles: Collection[str]) -> IngressPlan:
-    """All HTTP routes of a role go together, so that no open one takes the requests of a protected one."""
+    """Return the plan without the HTTP routes of `roles`.
+
+    All of a role's go together, so that no open route takes the requests of a protected one.
+    """
     routes = [route for route in plan.routes if not route.is_http or route.role not in roles]
     return msgspec.structs.replace(plan, routes=routes)
 
 
 def rejected_roles(plan: IngressPlan, is_accepted: Callable[[IngressPlan], bool]) -> list[str]:
-    """The roles with long routes that nginx rejects, in a plan that it rejects. Empty if the cause is another."""
+    """Return the roles with long routes that nginx rejects, in a plan that it rejects.
+
+    Empty if the cause is another.
+    """
     suspects = {route.role for route in plan.routes if route.options}
     if not suspects or not is_accepted(without_roles(plan, suspects)):
         return []

@@ -38,20 +38,20 @@ _SHOW_PAGE: Final = (
 
 
 def http_definitions(plan: IngressPlan) -> Iterator[str]:
-    """What the locations need in the `http` block."""
+    """Yield what the locations need in the `http` block."""
     yield 'geo $dollar { default "$"; }'  # nginx has no escape for it
     yield r'map "$host $http_host" $names_two_hosts { "~*^(\S+) (\1\.?(:[0-9]*)?)?$" 0; default 1; }'
 
 
 def location_files(plan: IngressPlan) -> dict[str, str]:
-    """The password files and maintenance pages that the locations refer to, by name."""
+    """Return the password files and maintenance pages that the locations refer to, by name."""
     users = (route.options.basic_auth for route in plan.routes if route.options)
     pages = (maintenance.page or UNAVAILABLE_PAGE for maintenance in plan.maintenance.values())
     return {_file_name(text): text for text in (*map(_htpasswd, filter(None, users)), *pages)}
 
 
 def domain_locations(plan: IngressPlan, routes: Sequence[Route], upstreams: Upstreams) -> str:
-    """The body of the `server` blocks for the routes of one domain, or for the route of a published port 80."""
+    """Return the body of the `server` blocks for the routes of one domain, or for the route of a published port 80."""
     blocks, is_guarded = [], len(routes) > 1 and any(route.is_protected for route in routes)
     if any(route.is_protected and route.role == routes[0].role for route in plan.routes):
         blocks.append("if ($names_two_hosts) { return 400; }")  # the request line chooses the server, not `Host`
@@ -84,7 +84,7 @@ def domain_locations(plan: IngressPlan, routes: Sequence[Route], upstreams: Upst
 
 
 def _unavailable(name: str, status: int, log: str) -> str:
-    """For nginx's own errors only: 503 if no instance accepted the connection."""
+    """Return the location that handles nginx's own errors: 503 if no instance accepted the connection."""
     page = f'types {{ }} default_type text/html; add_header Retry-After 5 always; return 503 "{UNAVAILABLE_PAGE}";'
     return f'location {name} {{ {log} if ($upstream_connect_time ~ "[0-9]$") {{ return {status}; }} {page} }}'
 
@@ -96,7 +96,10 @@ def _specificity(route: Route) -> tuple[int, bool, bool, bool]:
 
 
 def _selector(options: RouteOptions) -> str:
-    """A protected path also takes the spellings that applications may read as the same."""
+    """Return the match of a route's `location`.
+
+    A protected path also takes the spellings that applications may read as the same.
+    """
     if not options.shown_path:
         return "/"
     if not options.is_protected:
@@ -133,7 +136,7 @@ def _htpasswd(users: Mapping[str, str]) -> str:
 
 
 def _file_name(text: str) -> str:
-    """Files are named by content, so that a new password or page changes the configuration."""
+    """Name a file by its content, so that a new password or page changes the configuration."""
     return FILE_PREFIX + hashlib.sha256(text.encode()).hexdigest()
 
 

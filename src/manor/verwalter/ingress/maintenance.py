@@ -11,7 +11,10 @@ EVERY_SERVICE: Final = "*"
 
 
 class Maintenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """No services means that it is off. That is kept too, so that the later decision wins after a partition."""
+    """A project's maintenance mode, which is off if it has no services.
+
+    That state is stored too, so that the later decision wins after a partition.
+    """
 
     ts: int = 0
     services: tuple[str, ...] = ()

@@ -40,12 +40,14 @@ class Listener(NamedTuple):
 def listeners_of(route: Route) -> list[Listener]:
     addresses = ["127.0.0.1"] if route.loopback else ["0.0.0.0", "::"]
     return [
-        Listener(one, port, route.udp) for port in ((80, 443) if route.domain else (route.port,)) for one in addresses
+        Listener(address, port, route.udp)
+        for port in ((80, 443) if route.domain else (route.port,))
+        for address in addresses
     ]
 
 
 def public_ports(plan: IngressPlan, available: Collection[Listener]) -> list[IngressPort]:
-    """The ports that nginx holds on all addresses, for lithos to open in the firewall."""
+    """Return the ports that nginx holds on all addresses, for lithos to open in the firewall."""
     ports = (
         IngressPort(
             service=route.service,
@@ -114,7 +116,7 @@ _TCP: Final = "proxy_timeout 24d; proxy_half_close on; proxy_socket_keepalive on
 
 
 def render(plan: IngressPlan, available: Collection[Listener], certificate_files: Mapping[str, str]) -> str:
-    """The whole file, using only the available listeners. Paths are relative to nginx's prefix."""
+    """Return the text of nginx.conf, using only the available listeners. Paths are relative to nginx's prefix."""
     http, streams = "\n".join(_http(plan, available, certificate_files)), "\n".join(_streams(plan, available))
     text = f"{_MAIN}http {{\n{_HTTP}{http}\n}}\n"
     return f"load_module {STREAM_MODULE};\n{text}stream {{\n{streams}\n}}\n" if streams else text
@@ -122,12 +124,12 @@ def render(plan: IngressPlan, available: Collection[Listener], certificate_files
 
 def _http(plan: IngressPlan, available: Collection[Listener], certificate_files: Mapping[str, str]) -> Iterator[str]:
     routes = [route for route in plan.routes if route.is_http]
-    listeners = sorted({one for route in routes for one in listeners_of(route) if one in available})
+    listeners = sorted({listener for route in routes for listener in listeners_of(route) if listener in available})
 
     def server(port: int, domain: str | None, body: str) -> str:
         options = f" default_server backlog=4096 so_keepalive=on{' ssl http2' * (port == 443)}"
         options = "" if domain else options + " proxy_protocol" * plan.proxies.proxy_protocol
-        listen = "".join(f"listen {one}{options}; " for one in listeners if one.port == port)
+        listen = "".join(f"listen {listener}{options}; " for listener in listeners if listener.port == port)
         return f"server {{ {listen}server_name {domain or '_'}; {body} }}" if listen else ""
 
     challenge = ""
@@ -146,7 +148,7 @@ def _http(plan: IngressPlan, available: Collection[Listener], certificate_files:
     for domain, body in bodies.items():
         if domain is None:
             continue
-        has_https = domain in certificate_files and any(one.port == 443 for one in listeners)
+        has_https = domain in certificate_files and any(listener.port == 443 for listener in listeners)
         if has_https and plan.proxies.sources:
             body = f"if ($needs_https) {{ {_TO_HTTPS} }} {body}"
         if file := certificate_files.get(domain, certificate_files.get(PLACEHOLDER)):
@@ -164,7 +166,7 @@ def _streams(plan: IngressPlan, available: Collection[Listener]) -> Iterator[str
     for index, route in enumerate(plan.routes):
         # With reuseport, all datagrams of a client reach the same worker.
         options = " reuseport" if route.udp else " so_keepalive=on"
-        listen = "".join(f"listen {one}{options}; " for one in listeners_of(route) if one in available)
+        listen = "".join(f"listen {listener}{options}; " for listener in listeners_of(route) if listener in available)
         if listen and not route.is_http:
             settings = f"proxy_connect_timeout 1s; {_UDP if route.udp else _TCP}"
             yield f"upstream route{index} {{ {servers(plan.addresses[route.service], route.target)}}}"

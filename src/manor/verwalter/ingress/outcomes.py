@@ -60,7 +60,10 @@ class _Walk(_Visit):
 
 @dataclass(slots=True)
 class _Service:
-    """A client is cut off if a path that has served it keeps failing."""
+    """A service's version, and the clients that it has cut off.
+
+    A client is cut off if a path that has served it keeps failing.
+    """
 
     label: str  # its versions, as `v1,v2`
     arrived_at: float = float("inf")  # when the label last gained a version

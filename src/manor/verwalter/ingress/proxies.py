@@ -54,18 +54,21 @@ def parse_proxies(text: str) -> TrustedProxies:
 
 
 def client_directives(proxies: TrustedProxies) -> str:
-    """Set `$remote_addr` and `$client_scheme`; with proxies also `$known_scheme`, empty if a proxy does not tell."""
+    """Return the directives that set `$remote_addr` and `$client_scheme`.
+
+    With proxies they also set `$known_scheme`, which is empty if a proxy does not send the scheme.
+    """
     if not (ranges := proxies.ranges()):
         return 'map "" $client_scheme { default $scheme; }'
     if proxies.proxy_protocol:  # such a proxy passes on the client's own headers
-        header, told = "proxy_protocol", "$proxy_protocol_server_port $told_scheme { 80 http; 443 https; }"
+        header, scheme_map = "proxy_protocol", "$proxy_protocol_server_port $told_scheme { 80 http; 443 https; }"
     else:
-        header, told = "X-Forwarded-For", "$http_x_forwarded_proto $told_scheme { ~*^https https; ~*^http http; }"
+        header, scheme_map = "X-Forwarded-For", "$http_x_forwarded_proto $told_scheme { ~*^https https; ~*^http http; }"
     lines = [
         *(f"set_real_ip_from {network};" for network in ranges),
         f"real_ip_header {header}; real_ip_recursive on;",
         f"geo $realip_remote_addr $from_proxy {{ default 0; {' '.join(f'{network} 1;' for network in ranges)} }}",
-        f"map {told}",
+        f"map {scheme_map}",
         "map $from_proxy $known_scheme { 1 $told_scheme; default $scheme; }",
         'map $known_scheme $client_scheme { "" $scheme; default $known_scheme; }',
         'map $uri $is_no_challenge { default 1; "~^/\\.well-known/acme-challenge/" ""; }',

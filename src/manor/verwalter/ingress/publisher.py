@@ -46,7 +46,7 @@ class CertificateSource(Protocol):
 
 
 def version_label(schedule: Mapping[str, Any], role: str, service: lithos.Service) -> str:
-    """The version behind a virtual IP; `v1,v2` while there are two, since nginx cannot see which one responds.
+    """Return the version behind a virtual IP; `v1,v2` while there are two, since nginx cannot see which one responds.
 
     During an update, a service that is unchanged or has no instance gets both too: either may cause its errors.
     """
@@ -65,7 +65,7 @@ def version_label(schedule: Mapping[str, Any], role: str, service: lithos.Servic
 
 
 def _is_in_slot(entry: str, name: str, slot: object) -> bool:
-    """Whether a lithos entry, such as `web-a` or `web-a-0`, runs for this slot of the scheduler's state."""
+    """Return whether a lithos entry, such as `web-a` or `web-a-0`, runs for this slot of the scheduler's state."""
     daemon, _, suffix = entry.rstrip("0123456789").rstrip("-").rpartition("-")
     return suffix == (found_at(slot, "suffixes", daemon) or name)
 
@@ -78,7 +78,10 @@ def _read_proxies() -> TrustedProxies:
 
 
 class IngressPublisher:
-    """systemd starts the ingress when the plan appears, and the ingress exits when it is removed."""
+    """Writes this node's plan and reads the ingress's status.
+
+    systemd starts the ingress when the plan appears, and the ingress exits when it is removed.
+    """
 
     def __init__(
         self, settings: Settings, storage_dir: Path, errors: Errors, machine: Callable[[], Mapping[str, Any]]
@@ -101,7 +104,10 @@ class IngressPublisher:
         self._changed.set()
 
     async def run(self) -> None:
-        """Until cancelled. The stored plan stays in force until there is a schedule."""
+        """Publish the plan and poll the ingress's status, until cancelled.
+
+        The stored plan stays in force until there is a schedule.
+        """
         while True:
             interval_s = PENDING_INTERVAL_S if self.status.routes is None else CHECK_INTERVAL_S
             with contextlib.suppress(TimeoutError):
@@ -145,7 +151,7 @@ class IngressPublisher:
         config = lithos.read_master(master).value
         sandbox_of = cache(lambda name: lithos.sandbox_of(lithos.Places.of(config, master), name).value)
         services, problems = msgspec.convert(schedule["network"], lithos.ServiceMap).services, []
-        for route in (one for one in routes if one.service in services):
+        for route in (scheduled for scheduled in routes if scheduled.service in services):
             service = services[route.service]
             try:
                 problem = sandbox_problem(route, sandbox_of(service.sandbox))
@@ -154,8 +160,8 @@ class IngressPublisher:
             if problem is None:
                 plan.routes.append(route)
                 if found_at(schedule, "roles", route.role, "maintenance_services"):
-                    kept = found_at(schedule, "state", route.role, "maintenance") or {}
-                    plan.maintenance[route.role] = msgspec.convert(kept, Maintenance)
+                    maintenance = found_at(schedule, "state", route.role, "maintenance") or {}
+                    plan.maintenance[route.role] = msgspec.convert(maintenance, Maintenance)
                 plan.addresses[route.service] = str(ipaddress.IPv4Network(config.service_addresses)[service.number])
                 if route.is_http and route.service not in plan.versions:
                     plan.versions[route.service] = version_label(schedule, route.role, service)
@@ -167,8 +173,10 @@ class IngressPublisher:
     def _with_certificates(self, plan: IngressPlan) -> IngressPlan:
         if (source := self.certificates) is None:
             return plan
-        found = {one.domain: pem for one in plan.routes if one.domain and (pem := source.pem_for(one.domain))}
-        return msgspec.structs.replace(plan, certificates=found, thumbprint=source.thumbprint)
+        certificates = {
+            route.domain: pem for route in plan.routes if route.domain and (pem := source.pem_for(route.domain))
+        }
+        return msgspec.structs.replace(plan, certificates=certificates, thumbprint=source.thumbprint)
 
     def _publish(self, plan: IngressPlan) -> tuple[bool, IngressStatus]:
         """Write the plan if it has changed. Return whether the wait for the ingress is over, and its status."""
@@ -189,7 +197,10 @@ class IngressPublisher:
         return True, IngressStatus(faults=[IngressFault(f"{cause}; see `systemctl status manor-ingress` there")])
 
     def _read_status(self) -> IngressStatus | None:
-        """Without a digest if the ingress cannot read its plan, or is still that of an older release."""
+        """Return the ingress's status, or None if it has written none.
+
+        It has no digest if the ingress cannot read its plan, or is still that of an older release.
+        """
         directory = Path(self._settings.ingress.runtime_dir)
         with contextlib.suppress(FileNotFoundError):
             return msgspec.json.decode((directory / SERVING_FILE).read_bytes(), type=IngressStatus)

@@ -54,7 +54,7 @@ class RouteOptions(
 
     @property
     def shown_path(self) -> str:
-        """Empty for a whole domain. Two routes of a domain conflict if this is equal."""
+        """The path as it is displayed; empty for a whole domain. Two routes of a domain conflict if this is equal."""
         if self.match == "exact":
             return f"{self.path} (exactly)"
         return f"{self.path}*" if self.match == "prefix" and self.path != "/" else self.path.rstrip("/")

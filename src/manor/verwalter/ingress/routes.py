@@ -53,7 +53,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def summary(self) -> str:
-        """For listings: `shop.example/admin (password)`, or `8080->80`."""
+        """The route as listings show it: `shop.example/admin (password)`, or `8080->80`."""
         if self.domain is None:
             address = "127.0.0.1:" if self.loopback else ""
             return f"{address}{self.port}->{self.target}{'/udp' * self.udp}"
@@ -77,7 +77,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def ports(self) -> list[str]:
-        """Those of the nodes, such as `80/tcp`."""
+        """The ports that the route uses on the nodes, such as `80/tcp`."""
         return [f"{port}/{'udp' if self.udp else 'tcp'}" for port in (HTTP_PORTS if self.domain else [self.port])]
 
     @property
@@ -86,7 +86,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def is_http(self) -> bool:
-        """A published port 80 is proxied as HTTP: it gets the requests that match no domain."""
+        """Whether the route is proxied as HTTP. A published port 80 is: it gets the requests that match no domain."""
         return self.port == 80 and not self.udp and not self.loopback
 
 
@@ -125,7 +125,7 @@ PublishedPort = Annotated[str, _check(parse_published)]
 
 
 def long_route(service: str, declared: DeclaredRoute, listen: Iterable[object] = ()) -> Route:
-    """`listen` has the daemon's ports. Raises ValueError."""
+    """Build a route from its long form. `listen` has the daemon's ports. Raises ValueError."""
     for _, problem in declared.__problems__():
         raise ValueError(problem)
     ports = (parse_service_port(str(port)) for port in listen)
@@ -134,7 +134,7 @@ def long_route(service: str, declared: DeclaredRoute, listen: Iterable[object] =
 
 
 def declared_routes(service: str, options: object) -> list[Route]:
-    """The routes in a mapping with `domains`, `publish` and `routes`. Raises ValueError.
+    """Return the routes in a mapping with `domains`, `publish` and `routes`. Raises ValueError.
 
     Of two for the same address or port, a protected one counts, or else the first.
     """
@@ -174,7 +174,7 @@ def split_routes(routes: Sequence[Route]) -> tuple[list[Route], list[Route]]:
 
 
 def scheduled_routes(data: object) -> list[Route]:
-    """The routes that a schedule has granted."""
+    """Return the routes that a schedule has granted."""
     routes: list[Route] = []
     with contextlib.suppress(msgspec.ValidationError):  # a custom scheduler's own `network`
         routes += msgspec.convert(found_at(data, "network", "ingress") or [], list[Route])
@@ -191,7 +191,7 @@ def _with_compress(route: Route) -> Route:
 
 
 def served_domains(data: Mapping[str, Any]) -> dict[str, str]:
-    """Domain -> role."""
+    """Return the role that serves each domain."""
     return {route.domain: route.role for route in scheduled_routes(data) if route.domain}
 
 
@@ -219,9 +219,12 @@ def grant(
         if allowed.get(route.domain or "") == route.role:
             wildcards = []
         overlapping = [*map(owners.get, [route.domain or "", *wildcards]), *below[route.domain or ""].values()]
-        rivals = [granted.get(str(route)), *(one for one in overlapping if one and one.role != route.role)]
+        rivals = [
+            granted.get(str(route)),
+            *(port_holder for port_holder in overlapping if port_holder and port_holder.role != route.role),
+        ]
         if route.domain:
-            rivals += [one for port in HTTP_PORTS if (one := granted.get(f"port {port}")) and not one.is_http]
+            rivals += [other for port in HTTP_PORTS if (other := granted.get(f"port {port}")) and not other.is_http]
         elif route.port in HTTP_PORTS and not route.udp and not route.is_http:
             rivals.append(any_domain)
         if rival := next(filter(None, rivals), None):
@@ -243,7 +246,7 @@ def _conflict_remedy(route: Route, rival: Route) -> str:
 
 
 def sandbox_problem(route: Route, sandbox: SandboxConfig | Allowances) -> str | None:
-    """Why the sandbox does not allow the route, with the command that would."""
+    """Return why the sandbox does not allow the route, with the command that would."""
     allowed = sandbox if isinstance(sandbox, Allowances) else Allowances.of(sandbox)
     needed = Allowances(ports=tuple((port, port) for port in (HTTP_PORTS if route.domain else (route.port,))))
     if allowed.covers(needed):

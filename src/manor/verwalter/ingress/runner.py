@@ -156,7 +156,10 @@ class Nginx:
                 self._upgrade(pid, self._master)
 
     def _upgrade(self, pid: int, old: int) -> None:
-        """A new master inherits the listening sockets, and the old one exits when its connections have ended."""
+        """Replace the running nginx with the installed one.
+
+        A new master inherits the listening sockets, and the old one exits when its connections have ended.
+        """
         pidfds.send_signal(old, signal.SIGUSR2)
         deadline = time.monotonic() + UPGRADE_WITHIN_S
         while (new := self._read_pid() or pid) == pid:
@@ -174,7 +177,7 @@ class Nginx:
         return None
 
     def apply(self, plan: IngressPlan) -> list[str]:
-        """`serve`, with the faults as text."""
+        """Serve the plan, and return the faults as text."""
         return [fault.text for fault in self.serve(plan)]
 
     def serve(self, plan: IngressPlan) -> list[IngressFault]:
@@ -212,7 +215,10 @@ class Nginx:
         return list({(fault.text, fault.port): fault for fault in problems}.values())
 
     def _wait_until_listening(self) -> list[IngressFault]:
-        """nginx does not tell whether a reload has worked."""
+        """Wait until nginx has opened the new ports, and return a fault for each that it has not.
+
+        nginx does not tell whether a reload has worked.
+        """
         deadline = time.monotonic() + OPEN_WITHIN_S
         while self._opening:
             self._opening = _not_open(self._opening)
@@ -265,7 +271,7 @@ class Nginx:
 
     def _available_listeners(self, plan: IngressPlan, problems: list[IngressFault]) -> set[Listener]:
         available, self._half_taken = set(), set()
-        wanted = {one: route for route in plan.routes for one in listeners_of(route)}
+        wanted = {listener: route for route in plan.routes for listener in listeners_of(route)}
         for listener, route in wanted.items():
             try:
                 if listener not in self._bound:
@@ -280,7 +286,10 @@ class Nginx:
         return available
 
     def _write_certificates(self, plan: IngressPlan, problems: list[IngressFault]) -> dict[str, str]:
-        """Files are named by content, so that a renewal changes the configuration."""
+        """Write the certificates, and return the usable files by domain.
+
+        Files are named by content, so that a renewal changes the configuration.
+        """
         files = {}
         for domain, pem in plan.certificates.items():
             path = self._directory / f"{hashlib.sha256(pem.encode()).hexdigest()}.pem"
@@ -295,7 +304,10 @@ class Nginx:
         return files
 
     def _write_placeholder(self) -> str:
-        """A proxy that forwards only to port 443 could not pass on the challenge for a first certificate without it."""
+        """Write a self-signed certificate if there is none, and return its file name.
+
+        A proxy that forwards only to port 443 could not pass on the challenge for a first certificate without it.
+        """
         path = self._directory / "placeholder.pem"
         if not path.exists():
             made = subprocess.run([sys.executable, "-Ic", _MAKE_PLACEHOLDER], capture_output=True, check=False)
@@ -313,7 +325,7 @@ def _runs_replaced_code(pid: int) -> bool:
 
 
 def _accepting_workers(master: int | None) -> set[str]:
-    """Their PIDs. A retired worker adds `is shutting down` to its title."""
+    """Return the PIDs of the workers that accept connections. A retired worker adds `is shutting down` to its title."""
     workers = set()
     with contextlib.suppress(OSError):
         for pid in Path(f"/proc/{master}/task/{master}/children").read_text().split():
@@ -329,13 +341,17 @@ def _listeners_in(config: str) -> set[Listener]:
 
 
 def _not_open(listeners: set[Listener]) -> set[Listener]:
-    """The IPv4 listeners without a socket. Binding to find out could take the port from nginx."""
-    found: set[tuple[str, int]] = set()
+    """Return the IPv4 listeners without a socket. Binding to find out could take the port from nginx."""
+    open_ports: set[tuple[str, int]] = set()
     for protocol in {listener.protocol for listener in listeners}:
         with open(f"/proc/thread-self/net/{protocol}") as sockets:
             unconnected = (re.search(r":([0-9A-F]{4}) 0{8}:0000 ", line) for line in sockets)
-            found.update((protocol, int(match[1], 16)) for match in unconnected if match)
-    return {one for one in listeners if one.address != "::" and (one.protocol, one.port) not in found}
+            open_ports.update((protocol, int(match[1], 16)) for match in unconnected if match)
+    return {
+        listener
+        for listener in listeners
+        if listener.address != "::" and (listener.protocol, listener.port) not in open_ports
+    }
 
 
 def _certificate_problem(path: Path) -> str | None:

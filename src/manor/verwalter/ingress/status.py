@@ -25,7 +25,7 @@ class IngressFault(msgspec.Struct, frozen=True):
 
 
 class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """`routes` is a digest of those that the ingress has applied, or None while it has yet to."""
+    """What the ingress serves. `routes` is a digest of the routes that it has applied, or None until it has."""
 
     routes: int | None = 0
     faults: list[IngressFault] = []
@@ -35,7 +35,7 @@ class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def routes_digest(routes: Iterable[Route]) -> int:
-    """Clients and nodes of different releases compare this, so it must not change."""
+    """Return a checksum of the routes. Clients and nodes of different releases compare this, so it must not change."""
     keys = sorted((route.service, route.address, route.port, route.target_port, route.loopback) for route in routes)
     return zlib.crc32(b"".join(map(msgspec.json.encode, keys)))
 

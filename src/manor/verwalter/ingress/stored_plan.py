@@ -19,6 +19,6 @@ def encode_plan(plan: IngressPlan) -> bytes:
 
 
 def decode_plan(text: bytes) -> IngressPlan:
-    """Raises MsgspecError."""
+    """Decode plan.json, including its extended routes. Raises MsgspecError."""
     plan, extension = msgspec.json.decode(text, type=IngressPlan), msgspec.json.decode(text, type=_Extension)
     return msgspec.structs.replace(plan, routes=[*plan.routes, *extension.extended_routes])

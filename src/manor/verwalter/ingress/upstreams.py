@@ -39,7 +39,10 @@ def servers(address: str, port: int) -> str:
 
 
 def _underscore_spellings(name: str) -> Iterator[str]:
-    """CGI and WSGI servers take these for the header itself."""
+    """Yield the spellings of a header's name that have underscores.
+
+    CGI and WSGI servers take these for the header itself.
+    """
     first, *words = name.split("-")
     for separators in itertools.product("-_", repeat=len(words)):
         if "_" in separators:
@@ -66,7 +69,7 @@ class Upstreams:
         self._log_formats: dict[str, str] = {}
 
     def log(self, service: str) -> str:
-        """Count and log the requests of a `server` or `location` block as those of `service`."""
+        """Return the directive that counts and logs a block's requests as those of `service`."""
         name = self._log_formats.setdefault(service, f"service{len(self._log_formats)}")
         return f"access_log requests {name} buffer=4k flush=1s;"  # a pipe keeps writes of this size whole
 
@@ -81,7 +84,7 @@ class Upstreams:
         return f"{self.log(service)} {_set_headers(headers) if headers else ''} {passes}"
 
     def definitions(self) -> Iterator[str]:
-        """These must precede the blocks that use them."""
+        """Yield the upstreams and log formats, which must precede the blocks that use them."""
         yield _VARIABLES + _set_headers({})
         for (service, port), name in self._upstreams.items():
             for pool in (name, f"{name}-grpc"):  # HTTP/1.1 and HTTP/2 cannot share idle connections

@@ -26,7 +26,7 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_announcements(role: str, events: Sequence[ReleaseEvent], state: RoleState | None) -> list[Announcement]:
-    """`events` are oldest first, and so is the result."""
+    """Return the deployments and rollbacks among `events`. `events` are oldest first, and so is the result."""
     deployments = {event.key for event in _deployments(events, state)}
     announcements = []
     for event in events:
@@ -54,7 +54,10 @@ def list_announcements(role: str, events: Sequence[ReleaseEvent], state: RoleSta
 
 
 def _deployments(events: Sequence[ReleaseEvent], state: RoleState | None) -> Iterator[ReleaseEvent]:
-    """A version also becomes current by a restart, by a rollback, and as a first one that never comes up."""
+    """Yield the events that complete a deployment.
+
+    A version also becomes current by a restart, by a rollback, and as a first one that never comes up.
+    """
     proven: set[str | None] = {event.version for event in events if event.kind == "started"}  # its update has ended
     if state is not None:
         proven.update(state.earlier, [state.previous], [] if state.unproven else [state.version])

@@ -23,7 +23,10 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_changes(old: object, new: object) -> list[ServiceChange]:
-    """Release files are free-form, so a part of an unexpected type counts as absent."""
+    """Return how the services differ between two releases.
+
+    Release files are free-form, so a part of an unexpected type counts as absent.
+    """
     changes: list[ServiceChange] = []
     for kind in ("daemons", "commands"):
         before = _section(old, kind)

@@ -23,7 +23,7 @@ class ImageSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class HostnameRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """See `deployment/hostnames.py`."""
+    """What a release records about a service's host name; see `deployment/hostnames.py`."""
 
     stated: str = ""  # in the Compose file
     kept: str | None = None
@@ -55,7 +55,10 @@ class ProjectRelease(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @classmethod
     def read(cls, document: Mapping[str, Any]) -> ProjectRelease:
-        """A section of another shape counts as absent: a native release may use these keys for its own data."""
+        """Convert a release's document.
+
+        A section of another shape counts as absent: a native release may use these keys for its own data.
+        """
         return convert_leniently(document, cls)
 
     @property
@@ -72,13 +75,16 @@ class ProjectRelease(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
 
 def is_compose_project(schedule: Mapping[str, Any] | None, role: str) -> bool:
-    """Whether the role's release was compiled from a Compose file."""
+    """Return whether the role's release was compiled from a Compose file."""
     project = read_project_section(found_at(schedule, "roles", role, "info", PROJECT_KEY))
     return _has_generated_names(schedule, role) if project is None else project.name == role
 
 
 def _has_generated_names(schedule: Mapping[str, Any] | None, role: str) -> bool:
-    """The guess for a release that an older client made, or an older leader schedules."""
+    """Return whether the role has the names that a Compose project gets.
+
+    This is the guess for a release that an older client made, or an older leader schedules.
+    """
     slots = found_at(schedule, "state", role, "slots")
     return any(
         found_at(setup, "config") == SERVICE_CONFIG and str(found_at(setup, "image")).startswith(f"{role}-{name}.")
@@ -89,7 +95,7 @@ def _has_generated_names(schedule: Mapping[str, Any] | None, role: str) -> bool:
 
 
 def image_sources(release: Mapping[str, Any]) -> dict[str, ImageSource]:
-    """By service. Releases of older clients do not record them."""
+    """Return the image sources by service. Releases of older clients do not record them."""
     services = ProjectRelease.read(release).services
     return {
         name: record.source for name, record in services.items() if record.source and record.source != ImageSource()

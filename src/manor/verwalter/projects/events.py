@@ -15,7 +15,10 @@ from manor.verwalter.scheduler.verdict import Verdict
 
 
 class ReleaseEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`started`: an update to the version began. `rolled back`: by an operator; otherwise it has `failed`."""
+    """A change in the state of a release.
+
+    `started`: an update to the version began. `rolled back`: by an operator; otherwise it has `failed`.
+    """
 
     at: int
     kind: Literal["started", "current", "failed", "rolled back", "judged", "removed"]
@@ -25,7 +28,7 @@ class ReleaseEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     @property
     def key(self) -> tuple[int, bool, str, str]:
-        """Identifies and orders events."""
+        """The tuple that identifies and orders events."""
         return self.at, self.kind != "started", self.kind, self.version
 
 
@@ -53,7 +56,7 @@ def events_in(state: RoleState) -> Iterator[ReleaseEvent]:
 
 
 def running_periods(events: Iterable[ReleaseEvent]) -> dict[str, list[Period]]:
-    """When each version ran, from events in the order of time."""
+    """Return when each version ran, from events in the order of time."""
     periods: dict[str, list[Period]] = {}
     running: dict[str, Period] = {}
     current = None

@@ -144,7 +144,10 @@ class _Project:
 
     @cached_property
     def doubled_workers(self) -> list[str]:
-        """Ports do not tell a worker from a server, because the two often share an image."""
+        """The single workers whose old and new instances run together during an update.
+
+        Ports do not tell a worker from a server, because the two often share an image.
+        """
         daemons = self.role.role.daemons
         servers = {name for name, daemon in daemons.items() if daemon.domains or daemon.routes or daemon.publish}
         servers.update(*(daemon.after for daemon in daemons.values()))
@@ -235,7 +238,7 @@ class _Project:
 
     @cached_property
     def _pinned_outcome(self) -> _Outcome:
-        """One for all services that volumes keep on a node, which says where they are."""
+        """The common outcome of all services that volumes keep on a node, which says where they are."""
         hosts = pinned_hosts(self.role)
         on_host = defaultdict[str, list[str]](list)
         unplaced = defaultdict[str, list[str]](list)

@@ -51,7 +51,7 @@ class Project(ProjectSummary, kw_only=True):
 
 
 def project_names(schedule: ScheduleData) -> list[str]:
-    """A removed project stays in the schedule, without a version."""
+    """Return the names of the deployed Compose projects. A removed project stays in the schedule, without a version."""
     roles = schedule.get("roles") or {}
     return sorted(name for name, part in roles.items() if is_compose_project(schedule, name) and part.get("version"))
 
@@ -76,7 +76,10 @@ def list_projects(schedule: ScheduleData, certificates: Iterable[CertificateInfo
 
 
 def _replacing(schedule: ScheduleData, project: str) -> dict[str, str]:
-    """An unchanged service has the same process name in both slots, and keeps running."""
+    """Return the new process name of each service that an update is replacing.
+
+    An unchanged service has the same process name in both slots, and keeps running.
+    """
     state = role_state(schedule, project)
     if state is None or state.update is None:
         return {}
@@ -96,7 +99,10 @@ def describe_project(
     events: Iterable[ReleaseEvent] = (),
     metadata: Mapping[str, object] = {},
 ) -> Project:
-    """`name` is one of `project_names`, and `release` the metadata of its current version."""
+    """Return a project's services, volumes, releases and guarantees.
+
+    `name` is one of `project_names`, and `release` the metadata of its current version.
+    """
     role = cluster.project(name)
     volumes = take_inventory(cluster.schedule, cluster.nodes).volumes
     summary = list_projects(cluster.schedule, certificates)[name]

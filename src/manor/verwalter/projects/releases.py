@@ -37,7 +37,10 @@ def list_releases(
     logged: Iterable[ReleaseEvent] = (),
     metadata: Mapping[str, object] = {},
 ) -> list[ReleaseInfo]:
-    """Newest first. Releases of older clients have no time, and come last. `metadata` is by version."""
+    """List a role's releases, newest first.
+
+    Releases of older clients have no time, and come last. `metadata` is by version.
+    """
     events = sorted([*logged, *(events_in(state) if state else ())], key=lambda event: event.key)
     endings = {event.version: event for event in events if event.kind in ("current", "failed", "rolled back")}
     verdicts = {event.version: event.verdict for event in events if event.verdict is not None}
@@ -66,7 +69,9 @@ def list_releases(
         elif ending is not None or version in served:
             release.result = "replaced"
         releases.append(release)
-    releases.sort(key=lambda one: (one.origin.deployed_at if one.origin else 0, version_key(one.version)))
+    releases.sort(
+        key=lambda release: (release.origin.deployed_at if release.origin else 0, version_key(release.version))
+    )
     _add_changes(releases, events, metadata)
     return releases[::-1]
 

@@ -31,7 +31,7 @@ def run_name(service: str, number: int) -> str:
 
 
 def list_runs(nodes: Mapping[str, NodeInfo], sandbox: str, services: Collection[str]) -> Iterator[RunInfo]:
-    """Those of one sandbox, on the nodes that are not dead."""
+    """Yield the running jobs and one-off containers of a sandbox, on the nodes that are not dead."""
     for host, node in sorted(nodes.items()):
         commands = node.report.commands if node.state != "dead" and node.report else None
         for instance, command in (commands or {}).items():

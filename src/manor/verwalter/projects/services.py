@@ -52,7 +52,7 @@ class ServiceStatus(msgspec.Struct, kw_only=True):
 
 
 def role_state(schedule: Mapping[str, Any], project: str) -> RoleState | None:
-    """The built-in scheduler's state of a project; None with a custom scheduler."""
+    """Return the built-in scheduler's state of a project; None with a custom scheduler."""
     try:
         return msgspec.convert(found_at(schedule, "state", project), RoleState)
     except msgspec.ValidationError:
@@ -60,7 +60,7 @@ def role_state(schedule: Mapping[str, Any], project: str) -> RoleState | None:
 
 
 def manual_counts(schedule: Mapping[str, Any], project: str) -> dict[str, Override]:
-    """The services whose instance count an operator has set."""
+    """Return the services whose instance count an operator has set."""
     state = role_state(schedule, project)
     overrides = state.overrides if state is not None else {}
     return {service: override for service, override in overrides.items() if override.count is not None}
@@ -84,7 +84,7 @@ class ClusterServices:
         return {name: role for name, role in roles.items() if role.version is not None or role.wanted}
 
     def project(self, name: str) -> RoleInfo:
-        """Raises NotDeployed."""
+        """Return a deployed project's role. Raises NotDeployed."""
         if name not in self.projects:
             others = f", or choose with -p: {', '.join(self.projects)}" if self.projects else ""
             raise NotDeployed(f"the project `{name}` is not deployed; run `manor deploy`{others}")
@@ -95,10 +95,10 @@ class ClusterServices:
         return read_pins(self.schedule).get(key)
 
     def services(self, project: str) -> dict[str, ServiceStatus]:
-        """A project's long-running services, then its jobs. Raises NotDeployed."""
+        """Return a project's long-running services, then its jobs. Raises NotDeployed."""
         role, state = self.project(project), role_state(self.schedule, project)
         slots = state.slots.values() if state is not None else ()
-        names = {one.daemon for one in self.instances if one.role == project}
+        names = {instance.daemon for instance in self.instances if instance.role == project}
         names.update(name for slot in slots for name in slot.daemons)
         services = {name: self._service(project, name) for name in sorted(names)}
         for name in sorted({name for slot in slots for name in slot.commands} - names):
@@ -120,19 +120,19 @@ class ClusterServices:
         return [name for name, job in jobs.items() if job.schedule and found_at(timed, name) is not None]
 
     def runs(self, project: str) -> list[RunInfo]:
-        """A project's running jobs and one-off containers, also of services that are not deployed."""
+        """Return a project's running jobs and one-off containers, also of services that are not deployed."""
         return list(list_runs(self.nodes, self.project(project).sandbox or project, self.services(project)))
 
     def is_setup_only(self, project: str) -> bool:
-        """Whether the project has only what `manor run` has started before its first deployment."""
+        """Return whether the project has only what `manor run` has started before its first deployment."""
         return found_at(self.schedule, "roles", project, "setup_only") is True
 
     def _service(self, project: str, name: str) -> ServiceStatus:
         role = self.projects[project]
-        instances = [one for one in self.instances if (one.role, one.daemon) == (project, name)]
-        states, unplaced = {one.state for one in instances}, role.unplaced.get(name, 0)
+        instances = [instance for instance in self.instances if (instance.role, instance.daemon) == (project, name)]
+        states, unplaced = {instance.state for instance in instances}, role.unplaced.get(name, 0)
         manual = manual_counts(self.schedule, project).get(name)
-        error = next((one.error for one in instances if one.error and one.state != "ready"), None)
+        error = next((instance.error for instance in instances if instance.error and instance.state != "ready"), None)
         state: ServiceState = "running" if instances else "stopped"
         if looping := [instance for instance in instances if instance.crash_loop]:
             state = "failing"
@@ -156,7 +156,7 @@ class ClusterServices:
             project=project,
             service=name,
             state=state,
-            ready=sum(one.state == "ready" for one in instances),
+            ready=sum(instance.state == "ready" for instance in instances),
             wanted=len(instances) + unplaced,
             manual_count=manual.count if manual else None,
             scaled_by=(manual.by or None) if manual else None,
@@ -167,13 +167,13 @@ class ClusterServices:
         )
 
     def reported_instances(self, project: str, service: str) -> dict[str, list[str]]:
-        """Node -> the service's instances that it reports, scheduled or not. Dead nodes are left out."""
+        """Return the service's reported instances by node, scheduled or not. Dead nodes are left out."""
         pattern = re.compile(re.escape(f"{self.project(project).sandbox}/{service}") + rf"{ENTRY_SUFFIX}\.\d+")
         reports = {host: node.report for host, node in self.nodes.items() if node.state != "dead" and node.report}
         found = {host: sorted(filter(pattern.fullmatch, report.instances or ())) for host, report in reports.items()}
         return {host: names for host, names in found.items() if names}
 
     def _has_surplus(self, project: str, service: str, scheduled: list[InstanceInfo]) -> bool:
-        """Whether a node still reports an instance of the service that is no longer scheduled."""
+        """Return whether a node still reports an instance of the service that is no longer scheduled."""
         reported = {(host, name) for host, names in self.reported_instances(project, service).items() for name in names}
-        return bool(reported - {(one.node, one.name) for one in scheduled})
+        return bool(reported - {(instance.node, instance.name) for instance in scheduled})

@@ -43,7 +43,10 @@ class StorageOverview(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def describe_storage(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> StorageOverview:
-    """Raises msgspec.ValidationError for a custom scheduler's own data."""
+    """Describe the pool and the replicated volumes.
+
+    Raises msgspec.ValidationError for a custom scheduler's own data.
+    """
     alive = {name: node.report for name, node in sorted(nodes.items()) if node.state == "alive" and node.report}
     reports = {name: report.storage for name, report in alive.items() if report.storage is not None}
     pools = [report.pool for report in reports.values() if report.pool is not None]

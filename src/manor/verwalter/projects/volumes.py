@@ -1,4 +1,4 @@
-"""Named volumes: where each is, who uses it, and its backups."""
+"""Named volumes: where each is, which services mount it, and its backups."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inv
 
 
 def users_of(schedule: ScheduleData, key: str) -> list[str]:
-    """The daemons and commands that mount a volume, whether or not it is pinned."""
+    """Return the daemons and commands that mount a volume, whether or not it is pinned."""
     inventory = Inventory({key: VolumeInfo(key)}, set())
     for role, part in (schedule.get("roles") or {}).items():
         _add_users(inventory, schedule, role, part.get("sandbox"))
@@ -85,7 +85,10 @@ def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
 
 
 def _stale_on_disk(node: NodeInfo, pins: Mapping[str, VolumePin]) -> list[str]:
-    """Copies of replicated volumes. During a conversion, such a copy may be the newest."""
+    """Return the replicated volumes that also have a copy on the node's own disk.
+
+    Those under conversion are left out, because that copy may be the newest.
+    """
     if node.report is None or node.report.storage is None:
         return []
     replications = {key: pins[key].replication for key in node.report.storage.on_disk if key in pins}

@@ -40,7 +40,7 @@ _REFERENCE: Final = re.compile(r"\{\{\s*(.*?)\s*\}\}", re.DOTALL)
 
 
 class UnknownName(Exception):
-    """`{{ nope }}` is unknown; known are `role`, `node`, `files.processes`"""
+    """A `{{ NAME }}` in a command names nothing that is defined."""
 
 
 def expand(text: str, names: Mapping[str, str]) -> str:
@@ -48,7 +48,7 @@ def expand(text: str, names: Mapping[str, str]) -> str:
 
     def value(match: re.Match[str]) -> str:
         if match[1] not in names:
-            known = ", ".join(f"`{one}`" for one in sorted(names))
+            known = ", ".join(f"`{name}`" for name in sorted(names))
             raise UnknownName(f"`{match[0]}` is unknown; known are {known}")
         return names[match[1]]
 
@@ -126,7 +126,7 @@ class Task:
             raise CommandFailed(f"`{shown}`: {how}{self._last_words(before)}")
 
     def _last_words(self, before: int) -> str:
-        """The last lines that the command wrote to the log after offset `before`, for the error message."""
+        """Return the last lines that the command wrote to the log after offset `before`, for the error message."""
         try:
             begin = max(before, os.fstat(self.output).st_size - LAST_WORDS_BYTES)
             text = os.pread(self.output, LAST_WORDS_BYTES, begin).decode(errors="replace")
@@ -138,7 +138,10 @@ class Task:
 
 @contextlib.contextmanager
 def _sigterm_deferred() -> Iterator[None]:
-    """SIGTERM raises an exception, which inside Popen would orphan the child. A signal mask would be inherited."""
+    """Hold back SIGTERM until the block ends.
+
+    SIGTERM raises an exception, which inside Popen would orphan the child. A signal mask would be inherited.
+    """
     if threading.current_thread() is not threading.main_thread():  # only that one runs signal handlers
         yield
         return
@@ -153,7 +156,10 @@ def _sigterm_deferred() -> Iterator[None]:
 
 
 def _wait(process: subprocess.Popen[bytes], timeout_s: float) -> int:
-    """`Popen.wait` with a timeout polls, and notices the exit up to 50 ms late."""
+    """Wait for the process and return its exit status.
+
+    `Popen.wait` with a timeout polls, and notices the exit up to 50 ms late.
+    """
     pidfd = pidfds.open_pidfd(process.pid)
     try:
         return process.wait(
@@ -174,29 +180,32 @@ class _Command(msgspec.Struct, frozen=True, kw_only=True):
     """The base class of most commands."""
 
     def texts(self) -> Iterable[str]:
-        """Every string that will be expanded."""
+        """Return every string that will be expanded."""
         raise NotImplementedError
 
     def directories(self) -> Iterable[str]:
-        """The directories to snapshot before the first command, unexpanded."""
+        """Return the directories to snapshot before the first command, unexpanded."""
         return ()
 
     def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
-        """Why this node forbids the command. Called before any command runs, with all names defined."""
+        """Return why this node forbids the command. Called before any command runs, with all names defined."""
         raise NotImplementedError
 
     def execute(self, task: Task) -> None:
-        """Announce, then do; with `dry_run` only announce. Raises CommandFailed."""
+        """Log the command and, unless this is a dry run, execute it. Raises CommandFailed."""
         raise NotImplementedError
 
     def _check_again(self, task: Task) -> None:
-        """An earlier command may have created a symlink since the check that precedes all commands."""
+        """Raise CommandFailed if the command is forbidden now.
+
+        An earlier command may have created a symlink since the check that precedes all commands.
+        """
         if refusal := self.refusal(task.names, task.limits):
             raise CommandFailed(refusal)
 
 
 class Cmd(_Command, frozen=True, kw_only=True, tag="Cmd"):
-    """`!Cmd [PROGRAM, ARGUMENT...]`: run it as we are."""
+    """`!Cmd [PROGRAM, ARGUMENT...]`: run a program, without sudo."""
 
     content: ClassVar[str] = "argv"
     argv: Annotated[tuple[str, ...], Length(1)]
@@ -214,7 +223,7 @@ class Cmd(_Command, frozen=True, kw_only=True, tag="Cmd"):
 
 
 class RootCommand(_Command, frozen=True, kw_only=True, tag="RootCommand"):
-    """`!RootCommand [PROGRAM, ARGUMENT...]`: run it as root, by sudo where we are not."""
+    """`!RootCommand [PROGRAM, ARGUMENT...]`: run a program as root, through sudo if necessary."""
 
     content: ClassVar[str] = "argv"
     argv: Annotated[tuple[str, ...], Length(1)]
@@ -232,7 +241,7 @@ class RootCommand(_Command, frozen=True, kw_only=True, tag="RootCommand"):
 
 
 class Sh(_Command, frozen=True, kw_only=True, tag="Sh"):
-    """`!Sh TEXT`: `sh -exc TEXT`."""
+    """`!Sh TEXT`: run `sh -exc TEXT`."""
 
     content: ClassVar[str] = "text"
     text: str
@@ -250,7 +259,7 @@ class Sh(_Command, frozen=True, kw_only=True, tag="Sh"):
 
 
 class Copy(_Command, frozen=True, kw_only=True, tag="Copy"):
-    """`!Copy {src, dest, mode}`. A reader of `dest` sees the old or the new file, never a mixture."""
+    """`!Copy {src, dest, mode}`: copy a file. A reader of `dest` sees the old or the new file, never a mixture."""
 
     src: str
     dest: str
@@ -326,7 +335,7 @@ class SplitText(_Command, frozen=True, kw_only=True, tag="SplitText"):
             task.say(f"{len(new)} of {len(wanted)} files written")
 
     def _cut(self, text: str) -> Iterator[tuple[str, str]]:
-        """Name and text of each section. Raises CommandFailed with the line."""
+        """Yield the name and text of each section. Raises CommandFailed with the line."""
         name, lines, seen = None, [], set()
         for number, line in enumerate(text.splitlines(keepends=True), 1):
             match = re.search(self.section, line.rstrip("\n"))
@@ -347,7 +356,7 @@ class SplitText(_Command, frozen=True, kw_only=True, tag="SplitText"):
             yield name, "".join(lines)
 
     def _replace(self, folder: Path, files: Mapping[str, bytes]) -> None:
-        """All are written beside, then all are renamed."""
+        """Write all files under temporary names, then rename them."""
         beside = {name: folder / f"{UNFINISHED}{name}" for name in files}
         try:
             for name, content in files.items():
@@ -380,12 +389,12 @@ class Condition(_Command, frozen=True, kw_only=True, tag="Condition"):
 
     def execute(self, task: Task) -> None:
         directories = [expand(text, task.names) for text in self.dirs_changed]
-        found = {} if task.dry_run else {one: signature(Path(one)) for one in directories}
-        changed = task.dry_run or any(found[one] != task.before[one] for one in directories)
+        signatures = {} if task.dry_run else {directory: signature(Path(directory)) for directory in directories}
+        changed = task.dry_run or any(signatures[directory] != task.before[directory] for directory in directories)
         task.announce("Condition", f"{{dirs-changed: {directories}}}{'' if changed else ' unchanged'}")
         for command in self.commands if changed else ():
             command.execute(task)
-        task.before.update(found)
+        task.before.update(signatures)
 
 
 AnyCommand: TypeAlias = PlainCommand | Condition
@@ -400,7 +409,10 @@ def is_up_to_date(dest: Path, content: bytes, mode: int) -> bool:
 
 
 def signature(directory: Path) -> str:
-    """Changes with every name, mode, content and link target below. Raises CommandFailed where it cannot be read."""
+    """Hash every name, mode, content and link target below the directory.
+
+    Raises CommandFailed where it cannot be read.
+    """
     digest = hashlib.blake2b(digest_size=16)
     left = WATCHED_BYTES_MAX
     with _told(f"`dirs-changed`: {directory}"):
@@ -423,11 +435,11 @@ def signature(directory: Path) -> str:
 
 
 @contextlib.contextmanager
-def _told(what: str) -> Iterator[None]:
+def _told(context: str) -> Iterator[None]:
     """Turn OS errors into CommandFailed, with the file name."""
     try:
         yield
     except (OSError, UnicodeDecodeError) as error:
         file = getattr(error, "filename", None)
         reason = getattr(error, "strerror", None) or str(error)
-        raise CommandFailed(f"{what}: {reason if file is None else f'{file}: {reason}'}") from error
+        raise CommandFailed(f"{context}: {reason if file is None else f'{file}: {reason}'}") from error

@@ -85,7 +85,10 @@ class Renderer:
         self._starting = asyncio.Lock()
 
     async def perform(self, order: RenderRequest, output: int) -> RenderResult:
-        """One order, with the descriptor of its log. Raises OSError where the renderer cannot be started."""
+        """Send a request with the descriptor of its log, and return the result.
+
+        Raises OSError where the renderer cannot be started.
+        """
         async with self._starting:  # several roles are rendered at once, by one program
             if self._channel is None:
                 await self._start()
@@ -154,10 +157,13 @@ class Deployer:
     """The deployments and jobs of one daemon. Give it schedules with `want`; `run` until cancelled."""
 
     def __init__(self, options: Options, storage: Storage, errors: Errors, changed: Callable[[], None]) -> None:
-        """`changed` is called after each deployment and job, to trigger a report to the leader."""
-        self.deployed, trouble = storage.read_deployed()
-        self.jobs, trouble_of_jobs = storage.read_jobs()
-        for text in filter(None, (trouble, trouble_of_jobs)):
+        """Load the stored deployments and jobs.
+
+        `changed` is called after each deployment and job, to trigger a report to the leader.
+        """
+        self.deployed, deployed_problem = storage.read_deployed()
+        self.jobs, jobs_problem = storage.read_jobs()
+        for text in filter(None, (deployed_problem, jobs_problem)):
             log.warning("state.unreadable reason=%s", text)
         self.orphaned: tuple[str, ...] = ()
         self.number_of_roles = 0
@@ -197,7 +203,7 @@ class Deployer:
         self._wake.set()
 
     def look_again(self) -> None:
-        """Templates or facts may have changed."""
+        """Check all roles again, because templates or facts may have changed."""
         self._templates.clear()
         self._wake.set()
 
@@ -220,7 +226,10 @@ class Deployer:
         return tuple(sorted(name for name, role in self.deployed.items() if not role.ok and name not in self.orphaned))
 
     def template_variables(self, envelope: Envelope) -> dict[str, dict[str, Any]]:
-        """Role -> the variables its templates get on this node. `deployment_id` is that of the last deployment."""
+        """Return the variables that each role's templates get on this node.
+
+        `deployment_id` is that of the last deployment.
+        """
         addresses, found = envelope.data.get("addresses") or {}, {}
         for role, variables in variables_of_node(envelope.data, self._options.identity.hostname).items():
             last = self.deployed.get(role)
@@ -241,7 +250,7 @@ class Deployer:
     # Deployments.
 
     async def run(self) -> None:
-        """Until cancelled; then the work in progress is waited for."""
+        """Render roles and run jobs until cancelled, then wait for the work in progress."""
         self._resume_jobs()
         try:
             while True:
@@ -255,7 +264,7 @@ class Deployer:
             await self._renderer.close()
 
     async def _wait(self) -> None:
-        """Until something happened, or a failed role is to be tried again."""
+        """Wait for a wake-up, or until a failed role is due for a retry."""
         if self._is_presumed_dead():
             await self._wake.wait()
             return
@@ -267,7 +276,10 @@ class Deployer:
                 await self._wake.wait()
 
     def _is_presumed_dead(self) -> bool:
-        """Such a schedule is outdated, and the next one gives this node its databases back. They keep running."""
+        """Return whether the schedule lists this node as dead or returning.
+
+        Such a schedule is outdated, and the next one gives this node its databases back. They keep running.
+        """
         cluster = found_at(self._wanted.data if self._wanted is not None else None, "state", "_cluster")
         absent = (found_at(cluster, key) for key in ("died", "returning"))
         return any(isinstance(hosts, dict | list) and self._options.identity.hostname in hosts for hosts in absent)
@@ -284,20 +296,20 @@ class Deployer:
         self._scheduled = {work.role for work in works}
         self._note_orphans({work.role for work in works if not work.removes})
         idle = [(work, self._asked(work.role)) for work in works if work.role not in self._busy]
-        hashes = await asyncio.to_thread(lambda: [self._inputs(work, envelope, asked) for work, asked in idle])
+        hashes = await asyncio.to_thread(lambda: [self._inputs(work, envelope, lookups) for work, lookups in idle])
         was_busy = len(self._busy)
         for (work, _), inputs in zip(idle, hashes, strict=True):
             known = self.deployed.get(work.role)
-            again = work.role in self._forced or known is None or known.boot != self._boot
+            is_forced = work.role in self._forced or known is None or known.boot != self._boot
             if (
-                not again
+                not is_forced
                 and known is not None
                 and known.inputs == inputs
                 and (known.ok or self._retry_at(known) > _now_ms())
             ):
                 continue
             self._forced.discard(work.role)
-            task = asyncio.create_task(self._deploy(work, envelope, run_anyway=again))
+            task = asyncio.create_task(self._deploy(work, envelope, run_anyway=is_forced))
             self._busy[work.role], self._rendering[work.role] = task, work
         if len(self._busy) > was_busy:
             self._write()  # before any of their commands runs
@@ -305,7 +317,7 @@ class Deployer:
         self._changed()
 
     def _works(self, envelope: Envelope) -> list[RoleWork]:
-        """The roles of this node, and removed ones whose templates have a `*.remove.yaml`."""
+        """Return the roles of this node, and removed ones whose templates have a `*.remove.yaml`."""
         hostname = self._options.identity.hostname
         roles = variables_of_node(envelope.data, hostname)
         self.number_of_roles = len(roles)
@@ -328,9 +340,9 @@ class Deployer:
         return known.asked if known is not None else ()
 
     def _inputs(self, work: RoleWork, envelope: Envelope, asked: tuple[str, ...]) -> str:
-        """A hash of everything that the rendering can see. Blocks: it reads the template directory."""
-        answers = {question: _answer(question, envelope.data) for question in asked}
-        depends = [work.variables, self._template_hash(work.template)[0], self.machine, answers]
+        """Return a hash of everything that the rendering can see. Blocks: it reads the template directory."""
+        results = {lookup: _answer(lookup, envelope.data) for lookup in asked}
+        depends = [work.variables, self._template_hash(work.template)[0], self.machine, results]
         text = json.dumps(depends, sort_keys=True, separators=(",", ":"))
         return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()
 
@@ -426,7 +438,10 @@ class Deployer:
             log.warning("role.failed role=%s deployment=%s error=%s", work.role, deployment, done.error)
 
     def _write(self) -> None:
-        """A role that is being rendered is stored as unknown, so that the next daemon repeats interrupted commands."""
+        """Store how each role was rendered.
+
+        A role that is being rendered is stored as unknown, so that the next daemon repeats interrupted commands.
+        """
         if self._options.dry_run:  # nothing of this happened
             return
         unknown = {name: self._as_interrupted(work) for name, work in self._rendering.items()}
@@ -438,7 +453,10 @@ class Deployer:
             self._errors.set("disk", None, "deployed")
 
     def _as_interrupted(self, work: RoleWork) -> Deployed:
-        """Baselines hold only for one attempt after a success. Without one, a condition runs its commands."""
+        """Return the record that stands for a role if its rendering is interrupted.
+
+        Baselines hold only for one attempt after a success. Without one, a condition runs its commands.
+        """
         role = self.deployed.get(work.role) or Deployed(
             inputs="", error="the first render was interrupted", variables=work.variables, template=work.template
         )
@@ -573,11 +591,11 @@ class Deployer:
         return done
 
     async def measure_volume(self, sandbox: str, volume: str) -> int:
-        """Its bytes on disk, which only root can read. Raises ManorError, OSError."""
+        """Return a volume's bytes on disk, which only root can measure. Raises ManorError, OSError."""
         return (await self._on_volume("measure", sandbox, volume, MEASURE_WITHIN_S)).size
 
     async def delete_volume(self, sandbox: str, volume: str) -> None:
-        """Raises ManorError, also if a process has it mounted, and OSError."""
+        """Delete this node's copy of a volume. Raises ManorError, also if a process has it mounted, and OSError."""
         await self._on_volume("delete_volume", sandbox, volume, DELETE_WITHIN_S)
 
     async def _on_volume(
@@ -608,7 +626,7 @@ class Deployer:
 
 
 def _is_removed(data: Mapping[str, Any], sandbox: str) -> bool:
-    """Whether the sandbox has roles, and all of them were removed."""
+    """Return whether the sandbox has roles, and all of them were removed."""
     roles = [role for role, part in (data.get("roles") or {}).items() if found_at(part, "sandbox") == sandbox]
     return bool(roles) and all(isinstance(found_at(data, "state", role, "removed"), list) for role in roles)
 
@@ -619,19 +637,25 @@ def _files_below(directory: Path) -> list[Path]:
 
 
 def variables_of_node(data: Mapping[str, Any], hostname: str) -> dict[str, dict[str, Any]]:
-    """Role -> its variables here. For role R on node H four mappings are joined; the first that has a key wins:
-    `nodes[H].roles[R]`, `nodes[H].vars`, `roles[R]`, `vars`."""
+    """Return each role's variables on the node.
+
+    For role R on node H four mappings are joined; the first that has a key wins: `nodes[H].roles[R]`, `nodes[H].vars`,
+    `roles[R]`, `vars`.
+    """
     node = (data.get("nodes") or {}).get(hostname) or {}
     roles = data.get("roles") or {}
     return {
-        role: merge(here, node.get("vars") or {}, roles.get(role) or {}, data.get("vars") or {})
-        for role, here in sorted((node.get("roles") or {}).items())
+        role: merge(placement, node.get("vars") or {}, roles.get(role) or {}, data.get("vars") or {})
+        for role, placement in sorted((node.get("roles") or {}).items())
     }
 
 
 def merge(*sources: Mapping[str, Any]) -> dict[str, Any]:
-    """Earlier sources win, and mappings of the same key are joined one level deep.
-    `{"a": {"x": 1}}`, `{"a": 5}`, `{"a": {"x": 2, "y": 3}}` -> `{"a": {"x": 1, "y": 3}}`."""
+    """Merge mappings of variables.
+
+    Earlier sources win, and mappings of the same key are joined one level deep. `{"a": {"x": 1}}`, `{"a": 5}`, `{"a":
+    {"x": 2, "y": 3}}` -> `{"a": {"x": 1, "y": 3}}`.
+    """
     merged: dict[str, Any] = {}
     for source in sources:
         for key, value in source.items():

@@ -17,24 +17,24 @@ class RenderFailed(ManorError):
 
 
 class BadInput(RenderFailed):
-    """`role` is missing in the variables, or not a string"""
+    """The renderer's arguments or variables are invalid."""
 
     exit_status = 3
 
 
 class BadTemplateName(RenderFailed):
-    """`template: ../x` is not safe; 1 to 4 plain names with `/` between them"""
+    """A template's name is not a safe relative path."""
 
     exit_status = 4
 
 
 class BadTemplate(RenderFailed):
-    """templates/site/v1/processes.yaml.j2:7:1: 'database' is undefined"""
+    """A template cannot be read, parsed or rendered."""
 
     exit_status = 10
 
 
 class CommandFailed(RenderFailed):
-    """`lithos_switch site /tmp/x`: exit status 1; and its last lines"""
+    """A command of a render file failed or was refused."""
 
     exit_status = 20

@@ -29,13 +29,13 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     run_as: str | None = None
 
     def command_refusal(self, program: str) -> str | None:
-        """Why the program may not be started; None if it may."""
+        """Return why the program may not be started; None if it may."""
         if self.allow_commands is None or program in self.allow_commands:
             return None
         return f"`{program}` is not in `allow-commands` below sandbox/; allowed: {_listed(self.allow_commands)}"
 
     def path_refusal(self, path: str) -> str | None:
-        """Why the file may not be written; None if it may."""
+        """Return why the file may not be written; None if it may."""
         *above, name = path.split("/")
         if not above or above[0] or name in ("", ".") or ".." in (*above, name):
             return f"`{path}` is not an absolute file path without `..`"
@@ -49,7 +49,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 def _resolved_patterns(glob: str) -> Iterator[tuple[str, ...]]:
-    """The pattern with symlinks resolved in its literal prefix: allowing `/var/run/app` allows `/run/app`."""
+    """Yield the pattern with symlinks resolved in its literal prefix: allowing `/var/run/app` allows `/run/app`."""
     parts = Path(glob).parts
     literal = next((number for number, part in enumerate(parts) if escape(part) != part), len(parts))
     for length in {literal, min(literal, len(parts) - 1)}:
@@ -58,12 +58,14 @@ def _resolved_patterns(glob: str) -> Iterator[tuple[str, ...]]:
 
 
 def _listed(allowed: Sequence[str]) -> str:
-    return ", ".join(f"`{one}`" for one in allowed) or "nothing"
+    return ", ".join(f"`{name}`" for name in allowed) or "nothing"
 
 
 def is_below(parts: Sequence[str], pattern: Sequence[str]) -> bool:
-    """Whether a path matches a pattern or lies below what matches it. `*`, `?`, `[…]` stay within a component, `**`
-    is any number of components; a leading dot must be written."""
+    """Return whether a path matches a pattern or lies below what matches it.
+
+    `*`, `?`, `[…]` stay within a component, `**` is any number of components; a leading dot must be written.
+    """
     if not pattern:
         return True
     if pattern[0] == "**":
@@ -119,7 +121,7 @@ def trusted_config_dir(asked: Path) -> Path:
 
 
 def by_sudo() -> bool:
-    """Whether this process became root through sudo; its arguments are then untrusted."""
+    """Return whether this process became root through sudo; its arguments are then untrusted."""
     return "SUDO_UID" in os.environ and os.geteuid() == 0
 
 

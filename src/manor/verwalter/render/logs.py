@@ -29,7 +29,7 @@ _SECRET: Final = re.compile(r"(?i)secret|password|token")
 
 
 def now_text(moment: float | None = None) -> str:
-    """`2026-03-14T09:15:02.123Z`"""
+    """Format a time, by default the present, as `2026-03-14T09:15:02.123Z`."""
     at = datetime.fromtimestamp(time.time() if moment is None else moment, UTC)
     return at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
@@ -71,11 +71,11 @@ class DeploymentLogs:
     def deployment(
         self, id: str, role: str, schedule: str, result: str, took_ms: float, error: str | None, log: str | None
     ) -> None:
-        there = log is not None and (self.directory / log).exists()
+        has_log = log is not None and (self.directory / log).exists()
         self._add(
             "deployments",
             {"at": now_text(), "id": id, "role": role, "schedule": schedule, "result": result, "took_ms": took_ms,
-             "error": error, "log": log if there else None},
+             "error": error, "log": log if has_log else None},
         )  # fmt: skip
 
     def changes(self, hash: str, lines: Iterable[str]) -> None:
@@ -84,11 +84,11 @@ class DeploymentLogs:
             self._append(f"changes/{datetime.now(UTC):%Y%m%d}.log", text)
 
     def audit(self, entry: dict[str, Any]) -> None:
-        """Values under names that sound secret are left out."""
+        """Append an entry to the audit log. `audit_document` masks the secrets of a request's body."""
         self._add("audit", {"at": now_text(), **entry})
 
     def audit_document(self, body: bytes) -> Any:
-        """A request's document as the audit shows it; those that are no documents, such as manifests, are not shown."""
+        """Return a request's JSON body for the audit log, with secrets masked; None if it is too long or not JSON."""
         if len(body) > DOCUMENT_READ_MAX:
             return None
         try:
@@ -98,7 +98,7 @@ class DeploymentLogs:
         return json.loads(shown) if len(shown) <= DOCUMENT_BYTES_MAX else f"{shown[:DOCUMENT_BYTES_MAX]}…"
 
     def entries(self, kind: str, *, since_ms: int = 0, **wanted: str | None) -> list[dict[str, Any]]:
-        """Lines of `deployments` or `audit` that fit, newest last."""
+        """Return the matching entries of the `deployments` or `audit` log, newest last."""
         first_day = datetime.fromtimestamp(since_ms / 1000, UTC).strftime("%Y%m%d")
         since = now_text(since_ms / 1000)
         found = []
@@ -135,5 +135,5 @@ class DeploymentLogs:
 
 def _without_secrets(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: "***" if _SECRET.search(key) else _without_secrets(one) for key, one in value.items()}
-    return [_without_secrets(one) for one in value] if isinstance(value, list) else value
+        return {key: "***" if _SECRET.search(key) else _without_secrets(item) for key, item in value.items()}
+    return [_without_secrets(item) for item in value] if isinstance(value, list) else value

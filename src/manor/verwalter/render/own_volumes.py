@@ -72,7 +72,10 @@ class OwnVolumesWriter:
             self._changed.set()
 
     def _is_off_this_disk(self, pin: VolumePin) -> bool:
-        """If a node dies during a switch, the others must be able to restore the volume to their own disks."""
+        """Return whether the volume's data is on replicated storage instead of this node's disk.
+
+        If a node dies during a switch, the others must be able to restore the volume to their own disks.
+        """
         if pin.replication is None:
             return False
         return pin.is_movable or (pin.host == self._hostname and not pin.replication.is_local)

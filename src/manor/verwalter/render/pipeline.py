@@ -89,7 +89,7 @@ def remove_abandoned_directories() -> None:
 
 
 def check_names(variables: Mapping[str, Any]) -> None:
-    """Raises BadInput, BadTemplateName."""
+    """Validate the `role` and `template` variables. Raises BadInput, BadTemplateName."""
     role = variables.get("role")
     if not isinstance(role, str):
         raise BadInput("`role` is missing in the variables, or not a string")
@@ -109,14 +109,14 @@ def render_role(work: Work) -> str:
     templates = Templates(work.template_dir, work.root)
     with tempfile.TemporaryDirectory(prefix=f"{PRIVATE_PREFIX}{os.getpid()}.") as private:
         ready = list(_prepared(work, templates, Path(private)))
-        texts = "".join(f"{one.path.read_text()}\0{one.shown}\0" for one in ready)
-        found = hashlib.sha256(texts.encode(errors="replace")).hexdigest()
-        if found == work.known_text:
-            return found
+        texts = "".join(f"{render_file.path.read_text()}\0{render_file.shown}\0" for render_file in ready)
+        digest = hashlib.sha256(texts.encode(errors="replace")).hexdigest()
+        if digest == work.known_text:
+            return digest
         _give_to(work.limits.run_as, Path(private))
-        for one in ready:
-            _execute(work, one)
-    return found
+        for render_file in ready:
+            _execute(work, render_file)
+    return digest
 
 
 def _prepared(work: Work, templates: Templates, private: Path) -> Iterator[_Ready]:
@@ -161,33 +161,39 @@ def _check(file: RenderFile, names: Mapping[str, str], limits: Limits, at: Any) 
             raise CommandFailed(f"{position}: {refusal}")
 
 
-def _execute(work: Work, one: _Ready) -> None:
+def _execute(work: Work, ready: _Ready) -> None:
     watched = [
-        {f"{one.name} {number} {path}": path for path in (expand(text, one.names) for text in command.directories())}
-        for number, command in enumerate(one.file.commands)
+        {
+            f"{ready.name} {number} {path}": path
+            for path in (expand(text, ready.names) for text in command.directories())
+        }
+        for number, command in enumerate(ready.file.commands)
     ]
     if not work.dry_run:
         _record_baselines(work, {key: path for paths in watched for key, path in paths.items()})
     task = Task(
         role=work.role,
         deployment=work.deployment,
-        names=one.names,
-        directory=one.path.parent,
+        names=ready.names,
+        directory=ready.path.parent,
         dry_run=work.dry_run,
         output=work.output,
         timeout_s=work.command_timeout_s,
         limits=work.limits,
         before={},
     )
-    task.say(f"--- {one.name}\n{one.shown}")
-    for command, paths in zip(one.file.commands, watched, strict=True):
+    task.say(f"--- {ready.name}\n{ready.shown}")
+    for command, paths in zip(ready.file.commands, watched, strict=True):
         before = {path: work.baselines.get(key, PENDING) for key, path in paths.items()}
         command.execute(replace(task, before=before))
         work.baselines.update({key: before[path] for key, path in paths.items()})
 
 
 def _record_baselines(work: Work, watched: Mapping[str, str]) -> None:
-    """If a directory has changed since its condition last saw it, the condition must run, whatever is written next."""
+    """Record the signatures of the watched directories.
+
+    If a directory has changed since its condition last saw it, the condition must run, whatever is written next.
+    """
     found = {path: signature(Path(path)) for path in set(watched.values())}
     for key, path in watched.items():
         earlier = work.earlier_baselines.get(key) or work.earlier_baselines.get(OTHERS)
@@ -195,7 +201,7 @@ def _record_baselines(work: Work, watched: Mapping[str, str]) -> None:
 
 
 def _shown(template: str, text: str) -> str:
-    """A rendered file as a block of the log; of a secret one only its size and hash."""
+    """Format a rendered file as a block of the log; of a secret one, show only its size and hash."""
     if template.endswith(SECRET_SUFFIX):
         text = f"({len(text.encode())} bytes, SHA-256 {hashlib.sha256(text.encode()).hexdigest()})"
     end = "" if text.endswith("\n") or not text else "\n"
@@ -224,7 +230,7 @@ def _give_to(user: str | None, private: Path) -> None:
 
 
 def template_problems(templates: Path) -> Iterator[str]:
-    """One line a problem, for every directory below `templates/` that holds render files."""
+    """Yield a line for each problem in the directories below `templates/` that hold render files."""
     for folder, folders, names in os.walk(templates, followlinks=True):
         folders[:] = sorted(name for name in folders if not name.startswith("."))
         if any(name.endswith((RENDER_SUFFIX, REMOVE_SUFFIX)) for name in names):

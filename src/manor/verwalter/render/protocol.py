@@ -74,7 +74,10 @@ def template_problem(template: object) -> str | None:
 
 
 def locate_template(config_dir: Path, template: str) -> tuple[Path, Path]:
-    """A template's directory, and the root that its symlinks must stay in. A local `lithos` overrides the built-in."""
+    """Return a template's directory, and the root that its symlinks must stay in.
+
+    A local `lithos` overrides the built-in.
+    """
     root = config_dir / "templates"
     if template == LITHOS and not (root / template).exists():
         root = BUILT_IN
@@ -93,16 +96,16 @@ def resolve_addresses(variables: Mapping[str, Any], address_of: Callable[[str], 
         if not isinstance(entry, dict) or not isinstance(entry.get("variables"), dict):
             return entry
         values = {
-            name: resolve_text(one, address_of) if isinstance(one, str) else one
-            for name, one in entry["variables"].items()
+            name: resolve_text(value, address_of) if isinstance(value, str) else value
+            for name, value in entry["variables"].items()
         }
         return {**entry, "variables": values}
 
-    found = dict(variables)
+    resolved = dict(variables)
     for kind in ("daemons", "commands"):
-        if isinstance(found.get(kind), dict):
-            found[kind] = {name: resolve_entry(entry) for name, entry in found[kind].items()}
-    return found
+        if isinstance(resolved.get(kind), dict):
+            resolved[kind] = {name: resolve_entry(entry) for name, entry in resolved[kind].items()}
+    return resolved
 
 
 def resolve_text(text: str, address_of: Callable[[str], str | None]) -> str:

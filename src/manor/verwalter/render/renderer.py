@@ -82,7 +82,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def render_by_hand(options: argparse.Namespace) -> None:
-    """Raises RenderFailed."""
+    """Render one role from the command line's variables. Raises RenderFailed."""
     if options.variables is None:
         raise BadInput('no variables; pass a JSON object such as \'{"role": "site", "template": "site/v1"}\'')
     given = options.variables
@@ -120,13 +120,13 @@ def _read(path: Path) -> bytes:
         raise BadInput(f"cannot read {path}: {error.strerror}") from error
 
 
-def _object(text: bytes, what: str) -> dict[str, Any]:
+def _object(text: bytes, label: str) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise BadInput(f"the {what} are not JSON: {error}") from error
+        raise BadInput(f"the {label} are not JSON: {error}") from error
     if not isinstance(value, dict):
-        raise BadInput(f"the {what} are not a JSON object")
+        raise BadInput(f"the {label} are not a JSON object")
     return value
 
 
@@ -134,7 +134,7 @@ def _object(text: bytes, what: str) -> dict[str, Any]:
 
 
 def serve(channel: socket.socket) -> int:
-    """Until the daemon closes its end, and the work in progress is done."""
+    """Fork a child for each request, until the daemon closes its end and the work in progress is done."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # systemd signals the whole group; the daemon decides
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     remove_abandoned_directories()
@@ -165,8 +165,8 @@ def serve(channel: socket.socket) -> int:
             pid = os.fork()
             if pid == 0:
                 _work(channel, number, *descriptors)
-            for one in descriptors:
-                os.close(one)
+            for received in descriptors:
+                os.close(received)
             watched = os.pidfd_open(pid)
             running[watched] = (number, pid, time.monotonic() + timeout_s, signal.SIGTERM)
             waiting.register(watched, select.POLLIN)
@@ -197,9 +197,9 @@ def _work(channel: socket.socket, number: int, order_file: int, output: int) -> 
 
 
 def _perform(order: RenderRequest, number: int) -> RenderResult:
-    asked = ScheduleLookups(order.instances, order.addresses, order.full_schedule)
+    lookups = ScheduleLookups(order.instances, order.addresses, order.full_schedule)
     baselines: dict[str, str] = {}
-    text, status, said = "", 0, None
+    text, status, message = "", 0, None
     try:
         if order.version != VERSION:
             raise BadInput(f"this program is v{VERSION}, the daemon v{order.version}; restart verwalter")
@@ -220,7 +220,7 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
                 role=order.variables["role"],
                 deployment=order.variables["deployment_id"],
                 variables=order.variables,
-                asked=asked,
+                asked=lookups,
                 template_dir=template_dir,
                 root=root,
                 limits=read_limits(config_dir / "sandbox"),
@@ -233,19 +233,19 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
             )
         )
     except (ManorError, OSError) as error:
-        said = str(error).strip().encode(errors="backslashreplace").decode()  # a file's name may be no text
+        message = str(error).strip().encode(errors="backslashreplace").decode()  # a file's name may be no text
         with contextlib.suppress(OSError):  # the error may be that this disk is full
-            os.write(2, f"ERROR: {said}\n".encode())
-        status, said = error.exit_status if isinstance(error, ManorError) else 1, said[:ERROR_CHARACTERS_MAX]
+            os.write(2, f"ERROR: {message}\n".encode())
+        status, message = error.exit_status if isinstance(error, ManorError) else 1, message[:ERROR_CHARACTERS_MAX]
     if len(msgspec.json.encode(baselines)) > MESSAGE_BYTES_MAX // 4:  # a hundred directories: they do not fit
         baselines = {}
     return RenderResult(
-        number=number, status=status, error=said, text=text, asked=_questions(asked), baselines=baselines
+        number=number, status=status, error=message, text=text, asked=_questions(lookups), baselines=baselines
     )
 
 
 def _questions(asked: ScheduleLookups) -> tuple[str, ...]:
-    """The schedule lookups that templates made; `full_schedule` if they do not fit into a message."""
+    """Return the schedule lookups that templates made; `full_schedule` if they do not fit into a message."""
     found = tuple(sorted(asked.questions))
     return found if len(msgspec.json.encode(found)) < MESSAGE_BYTES_MAX // 2 else ("full_schedule",)
 
@@ -271,7 +271,10 @@ def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderRe
 
 
 def _delete_volume(order: RenderRequest) -> None:
-    """It does not wait for the lock: by the end of a backup, the project may have been deployed again."""
+    """Delete a volume without waiting for its lock.
+
+    By the end of a backup, the project may have been deployed again.
+    """
     from manor.verwalter.volume_files import delete_volume
 
     try:
@@ -287,7 +290,10 @@ def _find_volume(order: RenderRequest) -> Volume:
 
 
 def _lithos_master(order: RenderRequest) -> Path:
-    """Only this child imports lithos' formats, which the resident process would have to keep in memory."""
+    """Return the path of lithos' master config; under sudo, always the default.
+
+    Only this child imports lithos' formats, which the resident process would have to keep in memory.
+    """
     from manor.lithos.process_config import DEFAULT_MASTER_CONFIG
 
     return Path(DEFAULT_MASTER_CONFIG if by_sudo() else order.lithos_master)
@@ -299,7 +305,10 @@ def _program(name: str) -> str:
 
 
 def _run_lithos(order: RenderRequest) -> int:
-    """The exit status of `lithos_cmd` or `lithos_clean`. Names that could be options are none."""
+    """Run `lithos_cmd` or `lithos_clean` and return its exit status.
+
+    A job's names are checked, so that they cannot be taken for options.
+    """
     master = [] if by_sudo() else [order.lithos_master]  # its config says what containers may do
     words = ["lithos_clean", *(f"--config={path}" for path in master), "--delete-unused", "--verbose"]
     if order.resume:

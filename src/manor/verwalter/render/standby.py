@@ -11,7 +11,7 @@ from manor.verwalter.storage import Deployed
 
 
 def standby_schedule(envelope: Envelope, hostname: str, deployed: Mapping[str, Deployed]) -> Envelope:
-    """A schedule without services or routes, in which each role that was rendered here has no daemons.
+    """Return a schedule without services or routes, in which each role that was rendered here has no daemons.
 
     Leaving the roles out would not do: their containers would keep running as orphans.
     """

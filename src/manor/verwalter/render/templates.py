@@ -41,7 +41,7 @@ class LimitReached(Exception):
 
 
 class _CountingGenerator(jinja2.compiler.CodeGenerator):
-    """Every loop counts its steps."""
+    """A code generator that makes every loop count its steps."""
 
     def visit_Template(self, node: jinja2.nodes.Template, frame: jinja2.compiler.Frame | None = None) -> None:
         for loop in list(node.find_all(jinja2.nodes.For)):
@@ -54,7 +54,7 @@ class _Environment(jinja2.sandbox.ImmutableSandboxedEnvironment):
     intercepted_binops = frozenset({"*", "**"})
 
     def call_binop(self, context: Any, operator: str, left: Any, right: Any) -> Any:
-        """Products and powers whose mere size would exhaust the machine."""
+        """Evaluate a product or power, unless its mere size would exhaust the machine."""
         if operator == "**":
             if isinstance(left, int) and isinstance(right, int) and left.bit_length() * right > POWER_BITS_MAX:
                 raise LimitReached(f"a number of more than {POWER_BITS_MAX} bits")
@@ -77,12 +77,12 @@ class ScheduleLookups:
         self._full_schedule = full_schedule
 
     def instances(self, role: str, daemon: str) -> list[Any]:
-        """`instances("site", "web")`: the daemon's endpoints, possibly none."""
+        """Return a daemon's endpoints, possibly none: `instances("site", "web")`."""
         self.questions.add(f"instances {role} {daemon}")
         return answer_instances(self._instances, role, daemon)
 
     def address(self, name: str) -> str | None:
-        """Of `ROLE/DAEMON`, once it has run somewhere."""
+        """Return the address of `ROLE/DAEMON`, or None until it has run somewhere."""
         self.questions.add(f"address {name}")
         return self._addresses.get(name)
 
@@ -131,7 +131,7 @@ class Templates:
         return name in self._sources
 
     def render(self, name: str, variables: Mapping[str, Any], asked: ScheduleLookups) -> str:
-        """The text of one template. Raises BadTemplate.
+        """Render one template. Raises BadTemplate.
 
         Args:
             name: its path in the directory.
@@ -176,7 +176,7 @@ class Templates:
     def _place(self, error: BaseException, name: str) -> str:
         """Locate an error by its innermost template frame. Columns are not available."""
         place = f"{self._directory / name}:1:1"
-        known = {str(self._directory / one) for one in self._sources}
+        known = {str(self._directory / source) for source in self._sources}
         trace = error.__traceback__
         while trace is not None:
             if trace.tb_frame.f_code.co_filename in known:
@@ -254,7 +254,7 @@ class TemplateError(Exception):
 
 
 def fail(text: str) -> None:
-    """`{{ fail("no node has a database") }}`"""
+    """Fail the rendering with a template's own message: `{{ fail("no node has a database") }}`."""
     raise TemplateError(text)
 
 
@@ -268,14 +268,14 @@ def _refuse(value: object) -> Any:
 
 
 def _to_yaml(value: object) -> str:
-    """On one line, so that it fits behind any key."""
+    """Format a value as YAML on one line, so that it fits after any key."""
     _to_json(value)  # refuses what is not plain data
     text = yaml.safe_dump(value, default_flow_style=True, allow_unicode=True, width=2**31)
     return text.removesuffix("\n").removesuffix("\n...")
 
 
 def _nginx_quote(value: object) -> str:
-    """One parameter of a directive. nginx has no way to write a dollar sign before a name."""
+    """Quote a value as one parameter of an nginx directive. nginx has no way to write a dollar sign before a name."""
     text = str(value)
     if re.search(r"[\n\0]|\$[A-Za-z0-9_{]", text):
         raise TemplateError(f"{text!r} cannot be written into nginx's configuration")

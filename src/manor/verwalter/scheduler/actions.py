@@ -17,7 +17,7 @@ PENDING_MAX: Final = 1_000
 
 
 class TooManyActions(ManorError):
-    """1000 actions wait for a round that succeeds; look at the scheduler's error first"""
+    """The queue of actions is full."""
 
 
 class Ending(Enum):
@@ -55,7 +55,7 @@ class PendingActions:
         return self._last_id
 
     def documents(self) -> dict[str, Any]:
-        """For a round and for people, in the order of arrival."""
+        """Return the pending actions by id, in the order of arrival."""
         return {str(id): document for id, (document, _) in sorted(self._pending.items())}
 
     def succeeded(self, given: Mapping[str, Any], answers: Mapping[str, Any]) -> tuple[str, ...]:
@@ -68,7 +68,7 @@ class PendingActions:
         return tuple(sorted(answers.keys() - given.keys()))
 
     def lose_all(self) -> None:
-        """The leadership ended."""
+        """Complete all pending actions as lost, because the leadership has ended."""
         pending, self._pending = self._pending, {}
-        for _, tell in pending.values():
-            tell(Answer(Ending.LOST))
+        for _, notify in pending.values():
+            notify(Answer(Ending.LOST))

@@ -24,19 +24,26 @@ def add_instances(data: dict[str, Any], document: Mapping[str, Any]) -> dict[str
 
 
 def _addresses(data: Mapping[str, Any], instances: Instances, parents: Sequence[Any]) -> dict[str, str]:
-    """`ROLE/DAEMON` -> its address. It is kept while the daemon is down, because each change restarts its clients."""
+    """Return the address of each `ROLE/DAEMON`.
+
+    It is kept while the daemon is down, because each change restarts its clients.
+    """
     known = (parents[0].get("addresses") or {}) if parents and isinstance(parents[0], Mapping) else {}
-    found = {name: address for name, address in known.items() if name.partition("/")[0] in (data.get("roles") or {})}
+    addresses = {
+        name: address for name, address in known.items() if name.partition("/")[0] in (data.get("roles") or {})
+    }
     for role, daemons in instances.items():
-        for daemon, elements in daemons.items():
-            there = [str(one["address"]) for one in elements if one.get("address")]
-            if there and found.get(f"{role}/{daemon}") not in there:
-                found[f"{role}/{daemon}"] = there[0]
-    return dict(sorted(found.items()))
+        for daemon, endpoints in daemons.items():
+            current = [str(endpoint["address"]) for endpoint in endpoints if endpoint.get("address")]
+            if current and addresses.get(f"{role}/{daemon}") not in current:
+                addresses[f"{role}/{daemon}"] = current[0]
+    return dict(sorted(addresses.items()))
 
 
 def instances_of(data: Mapping[str, Any], document: Mapping[str, Any]) -> Instances:
-    """One element for each address and port. Fails open: if no instance is ready, all are listed as ready.
+    """Return each daemon's endpoints, one for each address and port.
+
+    Fails open: if no instance is ready, all are listed as ready.
 
     Args:
         document: the round's input: `nodes` with their reports, `parents` for nodes without one.
@@ -51,7 +58,7 @@ def instances_of(data: Mapping[str, Any], document: Mapping[str, Any]) -> Instan
     parents = document.get("parents") or []
     before = cache(lambda: _before(parents[0]) if parents and isinstance(parents[0], Mapping) else frozenset())
     sandboxes = {role: (part or {}).get("sandbox", role) for role, part in data.get("roles", {}).items()}
-    elements: dict[tuple[str, str], dict[tuple[str, int, str], dict[str, Any]]] = defaultdict(dict)
+    endpoints: dict[tuple[str, str], dict[tuple[str, int, str], dict[str, Any]]] = defaultdict(dict)
     for role, host, name, entry in entries(data):
         hidden = data["nodes"][host]["roles"][role].get("hidden")
         if hidden is not None and hidden == entry.get("slot"):
@@ -60,20 +67,20 @@ def instances_of(data: Mapping[str, Any], document: Mapping[str, Any]) -> Instan
         daemon, port = str(entry.get("daemon") or name), _port(entry)
         for number in range(count_of(entry)):
             address, is_ready = seen(node, sandboxes.get(role, role), f"{name}.{number}")
-            one = elements[role, daemon].setdefault(
+            endpoint = endpoints[role, daemon].setdefault(
                 (host, port or 0, address or ""),
                 {"node": host, "address": address or node.get("address"), "port": port, "ready": False, "count": 0},
             )
-            one["count"] += 1
+            endpoint["count"] += 1
             if is_ready is None:
                 is_ready = (role, daemon, host, str(port)) in before()
-            one["ready"] |= is_ready and host in serving
+            endpoint["ready"] |= is_ready and host in serving
     found: Instances = {}
-    for (role, daemon), by_place in sorted(elements.items()):
+    for (role, daemon), by_place in sorted(endpoints.items()):
         listed = found.setdefault(role, {})[daemon] = [by_place[key] for key in sorted(by_place)]
-        if not any(one["ready"] for one in listed):
-            for one in listed:
-                one["ready"] = True
+        if not any(endpoint["ready"] for endpoint in listed):
+            for endpoint in listed:
+                endpoint["ready"] = True
     return found
 
 
@@ -86,23 +93,25 @@ def _port(entry: Mapping[str, Any]) -> int | None:
 
 
 def seen(node: Mapping[str, Any], sandbox: str | None, name: str) -> tuple[str | None, bool | None]:
-    """An instance as its node reports it: its own address, if it has one, and whether it is ready, None if unknown."""
+    """Return an instance as its node reports it: its own address, if it has one, and whether it is ready, None if
+    unknown.
+    """
     report = node.get("report")
     if report is None:
         return None, None
     if sandbox is None or report.get("instances") is None:  # without lithos: always
         return None, True
-    one = report["instances"].get(f"{sandbox}/{name}")
-    return (one.get("address"), one.get("state") == "ready") if one is not None else (None, False)
+    instance = report["instances"].get(f"{sandbox}/{name}")
+    return (instance.get("address"), instance.get("state") == "ready") if instance is not None else (None, False)
 
 
 def _before(parent: Mapping[str, Any]) -> frozenset[tuple[str, str, str, str]]:
-    """Role, daemon, node and port of the endpoints that were ready in the parent schedule."""
+    """Return the role, daemon, node and port of each endpoint that was ready in the parent schedule."""
     listed = parent.get("instances")
     return frozenset(
-        (role, daemon, str(one.get("node")), str(one.get("port")))
+        (role, daemon, str(endpoint.get("node")), str(endpoint.get("port")))
         for role, daemons in (listed.items() if isinstance(listed, Mapping) else ())
-        for daemon, elements in daemons.items()
-        for one in elements
-        if one.get("ready") is True
+        for daemon, endpoints in daemons.items()
+        for endpoint in endpoints
+        if endpoint.get("ready") is True
     )

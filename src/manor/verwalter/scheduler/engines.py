@@ -22,13 +22,13 @@ LOG_BYTES_MAX: Final = 1024 * 1024
 
 
 class SchedulerLoadFailed(ManorError):
-    """cannot load scheduler/v1: roles.yaml:3:1: …; the scheduler that worked before goes on"""
+    """A scheduler could not be loaded. The one that worked before stays in use."""
 
     exit_status = 7
 
 
 class SchedulerFailed(ManorError):
-    """scheduler raised: … One round gives no schedule."""
+    """A run of the scheduler failed, so its round gives no schedule."""
 
     exit_status = 7
 
@@ -66,7 +66,10 @@ class Sources(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """`module` has a function `load(sources) -> Run`, imported when it is needed."""
+    """A kind of scheduler, recognised by its main file.
+
+    `module` has a function `load(sources) -> Run`, imported when it is needed.
+    """
 
     name: str
     file: str
@@ -85,7 +88,10 @@ BUILT_IN: Final = Sources(directory="built-in", files={"roles.yaml": b"schema: 1
 
 
 def read_sources(directory: Path) -> Sources:
-    """Raises SchedulerLoadFailed if the sources are missing, unreadable or too large."""
+    """Read the files of a scheduler's directory.
+
+    Raises SchedulerLoadFailed if the sources are missing, unreadable or too large.
+    """
     files: dict[str, bytes] = {}
     left = SOURCES_BYTES_MAX
     try:
@@ -111,7 +117,7 @@ def read_sources(directory: Path) -> Sources:
 
 
 def engine_of(sources: Sources) -> tuple[Engine, tuple[str, ...]]:
-    """The engine that decides, and a warning for each file of another one. Raises SchedulerLoadFailed."""
+    """Return the engine that decides, and a warning for each file of another one. Raises SchedulerLoadFailed."""
     found = [engine for engine in ENGINES if engine.file in sources.files]
     if not found:
         names = ", ".join(f"`{engine.file}`" for engine in ENGINES)
@@ -152,7 +158,7 @@ def checked(schedule: Any, log: Any = "", answers: Any = None) -> Result:
 
 
 def _find_non_finite(value: object) -> str | None:
-    """The path of the first NaN or infinity, which the JSON encoder would silently turn into `null`."""
+    """Return the path of the first NaN or infinity, which the JSON encoder would silently turn into `null`."""
     if isinstance(value, float):
         return None if math.isfinite(value) else ""
     if isinstance(value, dict | list | tuple):
@@ -170,7 +176,7 @@ class Log:
         self._left = LOG_BYTES_MAX
 
     def write(self, text: str) -> int:
-        """As a file does, so that `print` can write here."""
+        """Append text up to the limit, with a file's interface, so that `print` can write here."""
         kept = text[: max(0, self._left)]
         self._left -= len(text)
         if kept:

@@ -18,9 +18,9 @@ from manor.verwalter.scheduler.history import Round
 
 
 def difference(old: Mapping[str, Any], new: Mapping[str, Any], *, state: bool = False) -> dict[str, Any]:
-    """The diff of two schedules, as a summary and as a list of changes."""
+    """Return the diff of two schedules, as a summary and as a list of changes."""
     found = differences(old, new, state=state)
-    changes = [{"path": one.path, "op": one.op, "old": one.old, "new": one.new} for one in found]
+    changes = [{"path": change.path, "op": change.op, "old": change.old, "new": change.new} for change in found]
     return {"summary": summary(old, new), "changes": changes}
 
 
@@ -36,7 +36,7 @@ async def replay(round: Round, run: Callable[[msgspec.Raw], Awaitable[Result]]) 
 
 
 def planned(last: Round, result: Result, in_force: Mapping[str, Any]) -> dict[str, Any]:
-    """The difference of a result to the schedule in force."""
+    """Return how a result differs from the schedule in force."""
     data = add_instances(parse_result(result.schedule).data, msgspec.json.decode(last.input))
     return difference(in_force, data)
 
@@ -63,8 +63,8 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, Any], re
                 {"name": full, "node": host, "why": why, **_reported(nodes.get(host) or {}, full, entry, sandbox)}
             )
     shown = {
-        daemon: {key: one[key] for key in ("wanted", "why", "versions", "per_node") if key in one}
-        for daemon, one in daemons.items()
+        daemon: {key: details[key] for key in ("wanted", "why", "versions", "per_node") if key in details}
+        for daemon, details in daemons.items()
     } or {
         daemon: {"wanted": sum(versions.values()), "why": "as the scheduler says", "versions": versions}
         for daemon, versions in counted.items()
@@ -75,9 +75,9 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, Any], re
         "daemons": shown,
         "instances": instances,
         "missing": [
-            {"daemon": daemon, "count": one["unplaced"], "nodes": one["excluded"]}
-            for daemon, one in daemons.items()
-            if one["unplaced"]
+            {"daemon": daemon, "count": details["unplaced"], "nodes": details["excluded"]}
+            for daemon, details in daemons.items()
+            if details["unplaced"]
         ],
         "update": text or (f"waits for {waits_for}" if waits_for else None),
         "bad_versions": part.get("bad_versions") or {},
@@ -86,27 +86,29 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, Any], re
 
 
 def counted(data: Mapping[str, Any], nodes: Mapping[str, Any]) -> dict[str, dict[str, int]]:
-    """Role -> how many instances it should have, and how many of them are ready."""
-    found = {
+    """Count each role's wanted and ready instances."""
+    by_role = {
         name: {"wanted": sum((role.get("unplaced") or {}).values()), "ready": 0}
         for name, role in (data.get("roles") or {}).items()
     }
     for role, host, name, entry in entries(data):
-        sandbox = (data["roles"].get(role) or {}).get("sandbox", role) if role in found else role
-        one = found.setdefault(role, {"wanted": 0, "ready": 0})
-        one["wanted"] += count_of(entry)
-        one["ready"] += sum(_is_up(nodes.get(host) or {}, sandbox, f"{name}.{n}") for n in range(count_of(entry)))
-    return found
+        sandbox = (data["roles"].get(role) or {}).get("sandbox", role) if role in by_role else role
+        counts = by_role.setdefault(role, {"wanted": 0, "ready": 0})
+        counts["wanted"] += count_of(entry)
+        counts["ready"] += sum(
+            _is_up(nodes.get(host) or {}, sandbox, f"{name}.{number}") for number in range(count_of(entry))
+        )
+    return by_role
 
 
 def _is_up(node: Mapping[str, Any], sandbox: str | None, name: str) -> bool:
-    """Whether an instance is ready, or has completed."""
+    """Return whether an instance is ready, or has completed."""
     instances = (node.get("report") or {}).get("instances") or {}
     return seen(node, sandbox, name)[1] is True or instances.get(f"{sandbox}/{name}", {}).get("state") == "completed"
 
 
 def _reported(node: Mapping[str, Any], name: str, entry: Mapping[str, Any], sandbox: str | None) -> dict[str, Any]:
-    """An instance's status according to its node's lithos, or why it is unavailable."""
+    """Return an instance's status according to its node's lithos, or why it is unavailable."""
     report = node.get("report")
     found = ((report or {}).get("instances") or {}).get(name)
     if found is not None:

@@ -32,7 +32,10 @@ def _has_come_up(before: lithos.Service, after: lithos.Service | None) -> bool:
 
 
 def _affects_draining(before: lithos.Service, after: lithos.Service | None) -> bool:
-    """Other changes keep the generation, because each new one costs a report from every node."""
+    """Return whether a service's change takes traffic away from an instance.
+
+    Other changes keep the generation, because each new one costs a report from every node.
+    """
     if after is None:
         return True
     if before.backends == after.backends:

@@ -40,7 +40,7 @@ class Round(msgspec.Struct, frozen=True, kw_only=True):
     shadows: dict[str, Any] = {}
 
     def summary(self) -> dict[str, Any]:
-        """One line of the index."""
+        """Return the round's entry in the index."""
         changes = self.schedule.get("changes") if self.schedule is not None else None
         return {
             "id": self.id,
@@ -67,7 +67,10 @@ class History:
         self._written: tuple[Any, ...] | None = None
 
     def add(self, round: Round, sources: Sources) -> None:
-        """Raises OSError when the disk does not take it."""
+        """Store a round, but only every so often if it decided the same as the last.
+
+        Raises OSError when the disk does not take it.
+        """
         self.last = round
         decided = {**(round.schedule or {}), "next_run": None}  # it moves with the clock, and decides nothing
         essence = (decided, round.error, round.answers, round.sources)
@@ -84,11 +87,11 @@ class History:
         self._prune()
 
     def ids(self) -> list[str]:
-        """Newest first."""
+        """Return the ids of the stored rounds, newest first."""
         return [path.name.removesuffix(".zst") for path in self._rounds()]
 
     def summaries(self, count: int) -> list[dict[str, Any]]:
-        """The newest rounds in short, newest first."""
+        """Return the summaries of the last `count` rounds, newest first."""
         try:
             lines = (self.directory / INDEX).read_bytes().splitlines()[-count:]
         except OSError:

@@ -31,7 +31,7 @@ NODES_AT_ONCE: Final = 16
 
 
 def own_report(node: Node, reports: Reports) -> dict[str, Any]:
-    """This node's report, with the present time, from which the receiver derives the clock offset."""
+    """Return this node's report, with the present time, from which the receiver derives the clock offset."""
     if (report := reports.by_id.get(node.identity.id)) is None:
         raise HttpProblem(503, "this node is starting and has no report yet")
     return {**report, "at": node.outside.wall_ms()}
@@ -42,7 +42,10 @@ class IndirectReports:
         self._node, self._reports, self._peers, self._wake_round = node, reports, peers, wake_round
 
     async def run(self) -> None:
-        """Until cancelled. A cluster above the limit is left alone: a report would admit a surplus node."""
+        """Fetch reports through followers while this node leads, until cancelled.
+
+        A cluster above the limit is left alone: a report would admit a surplus node.
+        """
         while True:
             await asyncio.sleep(FETCH_EVERY_S)
             if self._node.is_leader and len(self._node.membership.known) < NODES_MAX:

@@ -16,7 +16,7 @@ CLOCK_AHEAD_MAX_MS: Final = 3_600_000
 
 
 def moment(wall_ms: int, parents: Sequence[Envelope]) -> tuple[int, str | None]:
-    """A round's `now`, and a warning. It never precedes the newest parent, unless that is over an hour ahead."""
+    """Return a round's `now`, and a warning. It never precedes the newest parent, unless that is over an hour ahead."""
     newest_ms = max((parent.timestamp for parent in parents), default=0)
     if newest_ms - wall_ms > CLOCK_AHEAD_MAX_MS:
         return wall_ms, f"the newest schedule is {(newest_ms - wall_ms) // 60_000} minutes ahead of this node's clock"
@@ -36,7 +36,7 @@ def scheduler_input(
     metrics: Mapping[str, Any],
     metrics_errors: Mapping[str, str],
 ) -> dict[str, Any]:
-    """The input of one round; it is not modified afterwards."""
+    """Build the input of one round; it is not modified afterwards."""
     identity = node.identity
     hosts = {member.id: member.hostname for member in node.membership.members.values()} | {
         identity.id: identity.hostname
@@ -64,7 +64,7 @@ def scheduler_input(
         "actions": dict(actions),
         "runtime": runtime.values,
         "roles_from_releases": node.settings.roles_from_releases,
-        "runtime_errors": [{"path": trouble.path, "message": trouble.message} for trouble in runtime.troubles],
+        "runtime_errors": [{"path": skipped.path, "message": skipped.message} for skipped in runtime.troubles],
         "nodes": nodes_document(node, reports),
         "metrics": dict(metrics),
         "metrics_errors": dict(metrics_errors),
@@ -76,7 +76,7 @@ def scheduler_input(
 
 
 def _volume_state(in_force: Envelope | None) -> dict[str, Any]:
-    """Where the volumes are now. Restoring an earlier schedule does not move their data back."""
+    """Return where the volumes are now. Restoring an earlier schedule does not move their data back."""
     data = None if in_force is None else in_force.data
     return {
         key: found_at(data, "state", "_cluster", key) or {}
@@ -96,7 +96,10 @@ def partition(node: Node) -> dict[str, Any]:
 
 
 def nodes_document(node: Node, reports: Reports) -> dict[str, Any]:
-    """All nodes by host name, this one included. Of two with one name the living one has it, else the lower id."""
+    """Return all nodes by host name, this one included.
+
+    Of two with one name the living one has it, else the lower id.
+    """
     identity = node.identity
     found: dict[str, dict[str, Any]] = {
         identity.hostname: {
@@ -136,6 +139,6 @@ def _node(member: Member, node: Node, reports: Reports) -> dict[str, Any]:
         "self": False,
         "state": node.membership.state(member.id, now, since),
         "silence_ms": None if silence_s == float("inf") else int(1000 * silence_s),
-        "errors": said.errors if (said := node.heard.get(member.id)) is not None else 0,
+        "errors": packet.errors if (packet := node.heard.get(member.id)) is not None else 0,
         "report": reports.by_id.get(member.id),
     }

@@ -166,7 +166,7 @@ def load(sources: Sources) -> Run:
             if text.partition("\n")[0] == "not enough memory":  # a script's own error starts with its position
                 raise MemoryError
             raise SchedulerFailed(f"scheduler raised {sources.directory}/{text}", str(log))
-        schedule, said, answers = (*returned, None, None, None)[:3]
+        schedule, returned_log, answers = (*returned, None, None, None)[:3]
         if isinstance(schedule, str):
             try:
                 plain = json.loads(schedule)
@@ -174,7 +174,7 @@ def load(sources: Sources) -> Run:
                 raise SchedulerFailed(f"scheduler returned a text that is not JSON: {error}", str(log)) from error
         else:
             plain = _plain(schedule, 0)
-        return checked(plain, f"{log}{said or ''}", _plain(answers, 0))
+        return checked(plain, f"{log}{returned_log or ''}", _plain(answers, 0))
 
     return run
 
@@ -188,14 +188,17 @@ def _text(value: str | bytes) -> str:
 
 
 def _without_null(value: Any) -> Any:
-    """Lua's `nil` is an absent field."""
+    """Drop the fields that are None, because Lua's `nil` is an absent field."""
     if isinstance(value, dict):
-        return {key: _without_null(one) for key, one in value.items() if one is not None}
-    return [_without_null(one) for one in value] if isinstance(value, list) else value
+        return {key: _without_null(item) for key, item in value.items() if item is not None}
+    return [_without_null(item) for item in value] if isinstance(value, list) else value
 
 
 def _plain(value: Any, depth: int) -> Any:
-    """A table with the keys 1…n is a list; an empty one is an object, which fits where a list is expected too."""
+    """Convert a Lua value to JSON data.
+
+    A table with the keys 1…n is a list; an empty one is an object, which fits where a list is expected too.
+    """
     if lua54.lua_type(value) != "table":
         if value is None or isinstance(value, bool | int | float | str):
             return value
@@ -207,4 +210,4 @@ def _plain(value: Any, depth: int) -> Any:
         return [_plain(items[number], depth + 1) for number in range(1, len(items) + 1)]
     if not all(isinstance(key, str | int) for key in items):
         raise SchedulerFailed("scheduler returned a table with keys that are not strings")
-    return {str(key): _plain(one, depth + 1) for key, one in items.items()}
+    return {str(key): _plain(item, depth + 1) for key, item in items.items()}

@@ -28,11 +28,11 @@ class Metrics:
 
     async def ask(self, queries: Mapping[str, Any], now: float) -> None:
         """Run the queries concurrently, and record results and errors."""
-        asked = dict(list(queries.items())[:QUERIES_MAX])
-        places = asyncio.Semaphore(PARALLEL)
+        selected = dict(list(queries.items())[:QUERIES_MAX])
+        slots = asyncio.Semaphore(PARALLEL)
 
         async def one(name: str, text: str) -> None:
-            async with places:
+            async with slots:
                 try:
                     samples, missing = await self._query(text)
                 except CantalError as error:
@@ -43,18 +43,21 @@ class Metrics:
                 if missing:
                     self._errors[name] = missing
 
-        for name in self._values.keys() - asked.keys():
+        for name in self._values.keys() - selected.keys():
             del self._values[name]
-        for name in self._errors.keys() - asked.keys():
+        for name in self._errors.keys() - selected.keys():
             del self._errors[name]
-        await asyncio.gather(*(one(name, text) for name, text in asked.items()))
+        await asyncio.gather(*(one(name, text) for name, text in selected.items()))
 
     def clear(self) -> None:
         self._values.clear()
         self._errors.clear()
 
     def values(self, now: float, queries: Mapping[str, str] | None = None) -> dict[str, Samples]:
-        """Results that are not stale. With `queries`, only results of exactly those: a name may be reused."""
+        """Return the results that are not stale.
+
+        With `queries`, only results of exactly those: a name may be reused.
+        """
         return {
             name: samples
             for name, (at, text, samples) in self._values.items()
@@ -65,8 +68,8 @@ class Metrics:
         return dict(sorted(self._errors.items()))
 
     async def _query(self, text: str) -> tuple[Samples, str | None]:
-        """The finite samples, and an error naming nodes that did not respond. Raises CantalError."""
-        found = await self.cantal.query(text)
-        missing = [one.name for one in found.missing if one.state != "dead"]
-        samples = [{"labels": labels, "value": value} for labels, value in found[:SAMPLES_MAX] if math.isfinite(value)]
+        """Return the finite samples, and an error naming nodes that did not respond. Raises CantalError."""
+        result = await self.cantal.query(text)
+        missing = [node.name for node in result.missing if node.state != "dead"]
+        samples = [{"labels": labels, "value": value} for labels, value in result[:SAMPLES_MAX] if math.isfinite(value)]
         return samples, f"no answer from {', '.join(missing)}" if missing else None

@@ -71,15 +71,19 @@ def load(sources: Sources) -> Run:
             raise
         except BaseException as error:
             raise SchedulerFailed(f"scheduler raised {_told(error, sources)}", str(log)) from error
-        schedule, said, answers = (*returned, None, None)[:3] if isinstance(returned, tuple) else (returned, None, None)
-        return checked(schedule, f"{log}{said or ''}", answers)
+        schedule, returned_log, answers = (
+            (*returned, None, None)[:3] if isinstance(returned, tuple) else (returned, None, None)
+        )
+        return checked(schedule, f"{log}{returned_log or ''}", answers)
 
     return run
 
 
 def _told(error: BaseException, sources: Sources) -> str:
     """Format an error as `scheduler/v1/main.py:12: KeyError: 'site'`, followed by its traceback."""
-    frames = [one for one in traceback.extract_tb(error.__traceback__) if one.filename.startswith(sources.directory)]
+    frames = [
+        frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename.startswith(sources.directory)
+    ]
     place = f"{frames[-1].filename}:{frames[-1].lineno}: " if frames else f"{sources.directory}/main.py: "
     if isinstance(error, SyntaxError):
         place = f"{error.filename}:{error.lineno}:{error.offset}: "

@@ -76,7 +76,7 @@ class RoundTimes:
     failures_in_row: int = 0
 
     def wake(self, reason: str, at: float) -> None:
-        """A reason to run one at this moment."""
+        """Request a round at the time `at`."""
         self.reasons[reason] = min(at, self.reasons.get(reason, at))
 
     def next_at(self) -> float:
@@ -185,7 +185,7 @@ class Rounds:
                     await known.runner.close()
 
     async def _loaded(self, directory: Path | None, source: str, known: Runner | None) -> Runner | None:
-        """The scheduler of a directory; the known one if nothing has changed."""
+        """Return the scheduler of a directory; the known one if nothing has changed."""
         errors = self.node.errors
         runner = None
         try:
@@ -214,7 +214,7 @@ class Rounds:
     # Events.
 
     def begin(self, parents: tuple[Envelope, ...]) -> None:
-        """This node leads, and rounds may be run."""
+        """Start running rounds, now that this node leads."""
         now = time.monotonic()
         wait_s = FIRST_ROUND_WAITS_S if parents else FIRST_SCHEDULE_WAITS_S
         first_at = now + scaled_timeout(wait_s, len(self.node.membership.known))
@@ -230,7 +230,7 @@ class Rounds:
         self.node.errors.set("config", None, "clock")
 
     def wake(self, reason: str, *, after_s: float = 0.0) -> None:
-        """Something happened that a round should see."""
+        """Request a round soon, if this node leads."""
         if self.leadership is not None:
             together_s = min(TOGETHER_S, TOGETHER_PER_NODE_S * (1 + len(self.node.membership.known)))
             at = time.monotonic() + together_s + after_s
@@ -239,7 +239,10 @@ class Rounds:
             self.leadership.times.wake(reason, at)
 
     def wake_for_report(self, reason: str = "report") -> None:
-        """A report has changed. If it only acknowledges a schedule, wait for the other nodes to do the same."""
+        """Request a round for a changed report.
+
+        If it only acknowledges a schedule, wait for the other nodes to do the same.
+        """
         is_urgent, self._reports_revision = self._reports_revision != self.reports.revision, self.reports.revision
         self.wake(reason, after_s=0.0 if is_urgent else ACKNOWLEDGEMENT_S * len(self.node.membership.known))
 
@@ -252,7 +255,7 @@ class Rounds:
     # Rounds.
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run each round when it is due, until cancelled."""
         while True:
             leadership, runner = self.leadership, self.runner
             due_at = float("inf") if leadership is None or runner is None else self._due_at(leadership)
@@ -279,13 +282,13 @@ class Rounds:
                 await self.metrics.ask(leadership.queries, began)
                 if self.leadership is not leadership:  # deposed meanwhile: nothing would clear the error
                     continue
-                troubles = self.metrics.errors()
-                required = (name for name in troubles if not name.startswith(OPTIONAL_QUERY))
-                shown = "; ".join(f"{name}: {troubles[name]}" for name in required)
+                errors = self.metrics.errors()
+                required = (name for name in errors if not name.startswith(OPTIONAL_QUERY))
+                shown = "; ".join(f"{name}: {errors[name]}" for name in required)
                 self.node.errors.set("metrics", shown or None)
-                found = (self.metrics.values(began), troubles)
-                if found != known or began - woken_at >= SAME_METRICS_S:
-                    known, woken_at = found, began
+                results = (self.metrics.values(began), errors)
+                if results != known or began - woken_at >= SAME_METRICS_S:
+                    known, woken_at = results, began
                     self.wake("metrics")
             else:  # the next update may have the same health query, and must not get this one's result
                 self.metrics.clear()
@@ -293,7 +296,7 @@ class Rounds:
             await asyncio.sleep(_metrics_pause_s(self.node.settings.scheduler.round_interval, time.monotonic() - began))
 
     def _due_at(self, leadership: Leadership) -> float:
-        """The first round also waits briefly for the reports of responsive nodes."""
+        """Return when the next round is due. The first round also waits briefly for the reports of responsive nodes."""
         due_at = leadership.times.next_at()
         if leadership.number == 0:
             answered = {id for id in self.node.heard if id in self.node.membership.responsive}
@@ -305,7 +308,7 @@ class Rounds:
         return due_at
 
     def _look_at_nodes(self) -> None:
-        """A node whose state has changed is a reason for a round."""
+        """Request a round if a node's state has changed."""
         leadership = self.leadership
         if leadership is None:
             return
@@ -377,7 +380,11 @@ class Rounds:
             self._beside = asyncio.create_task(self._run_beside(leadership.number, runner, round.input, result))
 
     def _parents(self, leadership: Leadership) -> tuple[Envelope, ...]:
-        """Those found after the election in the first successful round; then the own last one and late ones."""
+        """Return the next round's parents.
+
+        Until a round succeeds, they are the schedules found after the election; then this leader's last one, and late
+        ones.
+        """
         transport = self.node.transport
         if leadership.restored:
             return leadership.parents
@@ -436,14 +443,14 @@ class Rounds:
             log.error("leader.resigns reason=%s", reason)
             self.node.resign()
 
-    async def _note(self, round: Round, runner: Runner, began: float, **what: Any) -> None:
+    async def _note(self, round: Round, runner: Runner, began: float, **fields: Any) -> None:
         engine = runner.loaded.engine if runner.loaded is not None else ""
         shadows = {
             name: {"error": shadow.error, "last_ms": shadow.last_ms} for name, shadow in sorted(self.shadows.items())
         }
         took_ms = round_ms(time.monotonic() - began)
         done = msgspec.structs.replace(
-            round, took_ms=took_ms, engine=engine, sources=runner.hash, shadows=shadows, **what
+            round, took_ms=took_ms, engine=engine, sources=runner.hash, shadows=shadows, **fields
         )
         try:
             await asyncio.to_thread(self.history.add, done, runner.sources)
@@ -487,7 +494,10 @@ class Rounds:
 
 
 def _metrics_pause_s(interval_s: float, took_s: float) -> float:
-    """A slow cantal is queried less often, because it also has to report the membership in time."""
+    """Return the pause before the next queries.
+
+    A slow cantal is queried less often, because it also has to report the membership in time.
+    """
     return max(interval_s - took_s, min(PAUSE * took_s, _METRICS_PAUSE_MAX_S))
 
 
@@ -503,7 +513,7 @@ def round_ms(seconds: float) -> float:
 
 
 def active_directory(config_dir: Path, active: str | None) -> Path | None:
-    """The scheduler to run: as set, else `v1`, else the highest version."""
+    """Return the scheduler to run: as set, else `v1`, else the highest version."""
     schedulers = config_dir / "scheduler"
     if active is not None:
         return schedulers / active

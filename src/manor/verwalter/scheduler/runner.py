@@ -91,8 +91,10 @@ class Runner:
         return answer
 
     async def run(self, document: msgspec.Raw | dict[str, Any]) -> Result:
-        """One round: whatever else runs is stopped. Raises SchedulerFailed, and SchedulerLoadFailed if the process had
-        to be started again and could not."""
+        """Run the scheduler for a round, preempting any other run.
+
+        Raises SchedulerFailed, and SchedulerLoadFailed if the process had to be started again and could not.
+        """
         self._urgent += 1
         self._idle.clear()
         try:
@@ -167,7 +169,10 @@ class Runner:
         return child
 
     async def _ask(self, message: ToWorker, within_s: float) -> ToDaemon:
-        """Raises SchedulerFailed after having killed a process that died, is late or talks nonsense."""
+        """Send a message to the process and return its response.
+
+        Raises SchedulerFailed, after killing the process, if it exits, times out or sends an invalid response.
+        """
         child = self._child
         assert child is not None
         answer: asyncio.Future[ToDaemon] = asyncio.get_running_loop().create_future()

@@ -94,27 +94,27 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     parents = _previous_maps(document.get("parents") or ())
     previous = _first_wins(parent.services for parent in parents)
     declared = {name: _with_moves(service, previous.get(name), document["now"]) for name, service in declared.items()}
-    has_overlay = any(one.networks for one in declared.values())
-    numbers = allocate(declared, {name: one.number for name, one in previous.items()}, lithos.SERVICE_NUMBERS)
+    has_overlay = any(spec.networks for spec in declared.values())
+    numbers = allocate(declared, {name: service.number for name, service in previous.items()}, lithos.SERVICE_NUMBERS)
     node_ports = allocate(
-        [*[TUNNEL] * has_overlay, *(f"{name}:{port}" for name, one in declared.items() for port in one.ports)],
+        [*[TUNNEL] * has_overlay, *(f"{name}:{port}" for name, spec in declared.items() for port in spec.ports)],
         _first_wins({TUNNEL: parent.tunnel_port} for parent in parents if parent.tunnel_port)
-        | {f"{name}:{port}": number for name, one in previous.items() for port, number in one.ports.items()},
+        | {f"{name}:{port}": number for name, service in previous.items() for port, number in service.ports.items()},
         lithos.NODE_PORTS,
     )
     placed, services, hosts = _placed(data), {}, _living_hosts(data, document)
     dead = (document.get("nodes") or {}).keys() - hosts.keys()
-    for name, one in declared.items():
-        ports = {port: node_ports[key] for port in one.ports if (key := f"{name}:{port}") in node_ports}
-        if len(ports) < len(one.ports):
+    for name, declaration in declared.items():
+        ports = {port: node_ports[key] for port in declaration.ports if (key := f"{name}:{port}") in node_ports}
+        if len(ports) < len(declaration.ports):
             errors[name] = f"all {len(lithos.NODE_PORTS)} node ports are in use; remove unused `listen` ports"
-        if (ports or one.networks) and name in numbers:
+        if (ports or declaration.networks) and name in numbers:
             before = previous[name].backends if name in previous else {}
-            backends = _backends(one.sandbox, placed.get(name, {}), before, hosts, document["now"])
-            if one.networks:
+            backends = _backends(declaration.sandbox, placed.get(name, {}), before, hosts, document["now"])
+            if declaration.networks:
                 backends = {
                     host: _with_addresses(
-                        backend, one.sandbox, placed.get(name, {}).get(host, {}), before.get(host), hosts[host]
+                        backend, declaration.sandbox, placed.get(name, {}).get(host, {}), before.get(host), hosts[host]
                     )
                     for host, backend in backends.items()
                 }
@@ -125,17 +125,18 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
                 if host in dead
             }
             services[name] = lithos.Service(
-                sandbox=one.sandbox,
+                sandbox=declaration.sandbox,
                 number=numbers[name],
                 ports=ports,
-                aliases=one.aliases,
+                aliases=declaration.aliases,
                 backends=backends,
-                networks=one.networks,
-                listens=bool(one.networks) and _listens(one.sandbox, backends, hosts, previous.get(name)),
-                request_ports=_request_ports(one),
-                moved_ports=one.moved_ports,
-                expected_ports=one.expected_ports,
-                never_ready=bool(one.networks) and _was_never_ready(backends, previous.get(name)),
+                networks=declaration.networks,
+                listens=bool(declaration.networks)
+                and _listens(declaration.sandbox, backends, hosts, previous.get(name)),
+                request_ports=_request_ports(declaration),
+                moved_ports=declaration.moved_ports,
+                expected_ports=declaration.expected_ports,
+                never_ready=bool(declaration.networks) and _was_never_ready(backends, previous.get(name)),
             )
     reports = {name: host.instances for name, host in hosts.items()}
     for name, service in services.items():
@@ -163,7 +164,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     # An older node would drop all of them for an option that it does not know.
     compressed = [index for index, route in enumerate(extended) if (route.get("options") or {}).pop("compress", False)]
     extra = {"ingress": plain, "extended_ingress": extended, "compressed_ingress": compressed, "errors": errors}
-    return {**msgspec.json.decode(msgspec.json.encode(result)), **{key: one for key, one in extra.items() if one}}
+    return {**msgspec.json.decode(msgspec.json.encode(result)), **{key: value for key, value in extra.items() if value}}
 
 
 def _with_moves(service: _Declared, previous: lithos.Service | None, now: int) -> _Declared:
@@ -212,7 +213,10 @@ def _nodes(
 
 
 def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _Declared]:
-    """Raises ValueError. A `services` of another shape is a template variable of the same name, and is ignored."""
+    """Return the services that a role declares.
+
+    Raises ValueError. A `services` of another shape is a template variable of the same name, and is ignored.
+    """
     found = {}
     for daemon, service in sorted(services.items()) if isinstance(services, Mapping) else ():
         listen = found_at(service, "listen")
@@ -231,7 +235,7 @@ def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _
             expected = msgspec.convert(service.get("expected_ports") or {}, dict[str, ExpectedPorts])
             moves = msgspec.convert(service.get("moved_ports") or (), tuple[lithos.MovedPort, ...])
             found[name] = _Declared(sandbox, ports, aliases, routes, networks, standby, expected, moves)
-    if (count := sum(len(one.ports) for one in found.values())) > PORTS_PER_ROLE_MAX:
+    if (count := sum(len(declared.ports) for declared in found.values())) > PORTS_PER_ROLE_MAX:
         raise ValueError(f"{count} `listen` ports; a role may have at most {PORTS_PER_ROLE_MAX}")
     return found
 
@@ -284,7 +288,7 @@ def allocate(names: Iterable[str], previous: Mapping[str, int], pool: range) -> 
 
 
 def _placed(data: Mapping[str, Any]) -> dict[str, dict[str, dict[str, int]]]:
-    """Service -> node -> entry -> instances, without the idle side of a blue-green update."""
+    """Count the instances by service, node and entry, without the idle side of a blue-green update."""
     found: dict[str, dict[str, dict[str, int]]] = defaultdict(lambda: defaultdict(dict))
     for role, host, name, entry in entries(data):
         hidden = data["nodes"][host]["roles"][role].get("hidden")
@@ -312,7 +316,10 @@ def _backends(
     hosts: Mapping[str, _Host],
     now: int,
 ) -> dict[str, lithos.Backend]:
-    """The backends of one service. A node that is suspect or in maintenance gets traffic only if no other is ready."""
+    """Return the backends of one service.
+
+    A node that is suspect or in maintenance gets traffic only if no other is ready.
+    """
     found, fallbacks, has_preferred = {}, [], False
     for name in sorted(placed.keys() | previous.keys()):
         if (host := hosts.get(name)) is None:
@@ -332,7 +339,10 @@ def _backends(
 def _backend(
     sandbox: str, counts: Mapping[str, int], previous: lithos.Backend, instances: Mapping[str, Any] | None, now: int
 ) -> lithos.Backend:
-    """A node without a report, as after a leader election, is assumed to be unchanged."""
+    """Return a service's backend on one node.
+
+    A node without a report, as after a leader election, is assumed to be unchanged.
+    """
     names, ready = tuple(counts), 0
     if instances is None:
         ready = min(previous.ready or previous.standby, sum(counts.values()))
@@ -374,7 +384,7 @@ def _with_addresses(
 def _listens(
     sandbox: str, backends: Mapping[str, lithos.Backend], hosts: Mapping[str, _Host], previous: lithos.Service | None
 ) -> bool:
-    """Whether an instance has a listening port. The first of each entry stands for all."""
+    """Return whether an instance has a listening port. The first of each entry stands for all."""
     for name, backend in backends.items():
         if (instances := hosts[name].instances if name in hosts else None) is None:
             if previous is not None and previous.listens:
@@ -387,12 +397,17 @@ def _listens(
 
 
 def _was_never_ready(backends: Mapping[str, lithos.Backend], previous: lithos.Service | None) -> bool:
-    """A service in the map of an older leader counts as having been ready."""
+    """Return whether no instance of the service has been ready yet.
+
+    A service in the map of an older leader counts as having been ready.
+    """
     was_ready = previous is not None and not previous.never_ready
     return not was_ready and not any(backend.ready for backend in backends.values())
 
 
 def _addresses(instances: Mapping[str, Any], names: Iterable[str], states: tuple[str, ...]) -> tuple[str, ...]:
     reported = (instances.get(name, {}) for name in names)
-    addresses = (routable_ipv4(one.get("overlay_address")) for one in reported if one.get("state") in states)
+    addresses = (
+        routable_ipv4(instance.get("overlay_address")) for instance in reported if instance.get("state") in states
+    )
     return tuple(sorted(filter(None, addresses)))

@@ -92,7 +92,7 @@ class ClusterFile(_Options, frozen=True, kw_only=True):
 
 
 def read_cluster(path: Path) -> ClusterFile:
-    """Raises ConfigError."""
+    """Read a cluster file. Raises ConfigError."""
     return load_file(path, ClusterFile, VERWALTER).value
 
 
@@ -148,11 +148,11 @@ class ClusterSimulation:
         self._hash, self._timestamp = "", START_MS
 
     def act(self, **action: Any) -> None:
-        """For the next round."""
+        """Queue an action for the next round."""
         self.actions[str(self.now + len(self.actions))] = action
 
     def rounds(self, minutes: float) -> Iterator[SimulatedRound]:
-        """All rounds until so many minutes have passed."""
+        """Run and yield rounds until `minutes` of virtual time have passed."""
         end = self.now + int(minutes * 60_000)
         while True:
             self._happen()
@@ -179,7 +179,7 @@ class ClusterSimulation:
         return SimulatedRound(self.now - START_MS, outcome, self._ready(), wanted, result.answers)
 
     def _next(self, outcome: Outcome) -> int:
-        """When something happens next that is a reason for a round."""
+        """Return when something happens next that is a reason for a round."""
         moments: list[float] = [self.now + IDLE_MS, self._stopped_at + APPLY_MS]
         if outcome.next_run is not None:
             moments.append(outcome.next_run)
@@ -258,12 +258,12 @@ class ClusterSimulation:
             "sandboxes": self._sandboxes(machine),
             "instances": {
                 name: {
-                    "state": "ready" if self.now >= one.ready_at else "starting",
-                    "since": int(one.ready_at) if self.now >= one.ready_at else one.since,
-                    "restarts": 0, "image": one.image, "address": None,
-                    "error": "it is broken" if one.ready_at == float("inf") else None,
+                    "state": "ready" if self.now >= instance.ready_at else "starting",
+                    "since": int(instance.ready_at) if self.now >= instance.ready_at else instance.since,
+                    "restarts": 0, "image": instance.image, "address": None,
+                    "error": "it is broken" if instance.ready_at == float("inf") else None,
                 }
-                for name, one in machine.instances.items()
+                for name, instance in machine.instances.items()
             },
             "jobs": {
                 id: {"status": "done" if self.now >= started + JOB_MS else "running", "exit": 0, "last_line": "",
@@ -277,7 +277,7 @@ class ClusterSimulation:
         }  # fmt: skip
 
     def _sandboxes(self, machine: _Machine) -> dict[str, Any]:
-        """Every image of a sandbox is on every node, but for those that were taken away."""
+        """Return a node's sandboxes as it reports them: with every image, except those that were taken away."""
         lacks = self.images.get(machine.host, set())
         found: dict[str, Any] = {}
         for role, versions in self.runtime.items():
@@ -289,17 +289,24 @@ class ClusterSimulation:
         seconds = (self.now - START_MS) / 1000
         ready = sum(self._ready().values())
         found = {}
-        asked = set((self.schedule or {}).get("query_metrics", {}))
-        for name in sorted(asked):
+        queried = set((self.schedule or {}).get("query_metrics", {}))
+        for name in sorted(queried):
             declared = self._cluster.metrics.get(name)
             if name in self._loads:
                 value = self._loads[name]
             elif isinstance(declared, str):
                 value = _formula(declared)({"ready": ready, "time": seconds})
             elif declared is not None:
-                value = [one for at, one in _over_time(declared) if at <= seconds][-1]
+                value = [level for at, level in _over_time(declared) if at <= seconds][-1]
             elif name.endswith(".health"):
-                value = max((one.failures for m in self.machines.values() for one in m.instances.values()), default=0.0)
+                value = max(
+                    (
+                        instance.failures
+                        for machine in self.machines.values()
+                        for instance in machine.instances.values()
+                    ),
+                    default=0.0,
+                )
             else:
                 continue
             found[name] = [{"labels": {}, "value": float(value)}]
@@ -308,15 +315,15 @@ class ClusterSimulation:
     # Simulated cluster behaviour.
 
     def _apply(self, data: Mapping[str, Any]) -> dict[str, int]:
-        """Start and stop instances on nodes that live; role/daemon -> how many are wanted."""
+        """Start and stop instances on live nodes, and return the wanted count of each `ROLE/DAEMON`."""
         wanted: dict[str, int] = {}
-        there: dict[str, dict[str, str]] = {host: {} for host in self.machines}
+        scheduled: dict[str, dict[str, str]] = {host: {} for host in self.machines}
         for role, host, name, entry in entries(data):
             key = f"{role}/{entry.get('daemon') or name}"
             wanted[key] = wanted.get(key, 0) + count_of(entry)
             sandbox = (data["roles"].get(role) or {}).get("sandbox", role)
             for number in range(count_of(entry)):
-                there[host][f"{sandbox}/{name}.{number}"] = str(entry.get("image"))
+                scheduled[host][f"{sandbox}/{name}.{number}"] = str(entry.get("image"))
         for host, machine in self.machines.items():
             if machine.off_since is not None:
                 continue
@@ -324,9 +331,9 @@ class ClusterSimulation:
                 machine.jobs.setdefault(job["id"], self.now + APPLY_MS)
             known = machine.instances
             machine.instances = {}
-            if known.keys() - there[host].keys():
+            if known.keys() - scheduled[host].keys():
                 self._stopped_at = self.now
-            for name, image in there[host].items():
+            for name, image in scheduled[host].items():
                 same = known.get(name)
                 machine.instances[name] = same if same is not None and same.image == image else self._start(image)
         return dict(sorted(wanted.items()))
@@ -338,17 +345,17 @@ class ClusterSimulation:
         return _Instance(image, self.now + APPLY_MS, ready_at, special.failures if special is not None else 0.0)
 
     def _ready(self) -> dict[str, int]:
-        """role/daemon -> instances that serve."""
-        found: dict[str, int] = {}
+        """Count the ready instances of each `ROLE/DAEMON`."""
+        counts: dict[str, int] = {}
         for role, host, name, entry in entries(self.schedule or {}):
             key = f"{role}/{entry.get('daemon') or name}"
             sandbox = ((self.schedule or {})["roles"].get(role) or {}).get("sandbox", role)
             names = [f"{sandbox}/{name}.{number}" for number in range(count_of(entry))]
             instances = self.machines[host].instances
-            found[key] = found.get(key, 0) + sum(
-                one in instances and instances[one].ready_at <= self.now for one in names
+            counts[key] = counts.get(key, 0) + sum(
+                instance in instances and instances[instance].ready_at <= self.now for instance in names
             )
-        return dict(sorted(found.items()))
+        return dict(sorted(counts.items()))
 
 
 def _over_time(values: Mapping[str, float]) -> list[tuple[float, float]]:
@@ -364,7 +371,10 @@ _OPERATORS: Final[Mapping[type[ast.AST], Callable[..., float]]] = {
 
 
 def _formula(text: str) -> Callable[[Mapping[str, float]], float]:
-    """`ready * 50 + time / 60`: numbers, the two names, and the four operations. Raises ValueError, SyntaxError."""
+    """Compile a formula such as `ready * 50 + time / 60`: numbers, these two names, and the four operations.
+
+    Raises ValueError, SyntaxError.
+    """
 
     def value(node: ast.AST, names: Mapping[str, float]) -> float:
         match node:

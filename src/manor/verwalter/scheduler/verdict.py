@@ -76,7 +76,10 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def has_higher_share(old: Counts, new: Counts, exposure: float = 1.0) -> bool:
-    """Whether the share of errors has risen enough to matter. `exposure`: the share of the instances that are new."""
+    """Return whether the share of errors has risen enough to matter.
+
+    `exposure`: the share of the instances that are new.
+    """
     margin = max(ERROR_MARGIN * exposure, ERROR_MARGIN_MIN)
     return new.error_share >= max(ERROR_FACTOR * old.error_share, old.error_share + margin)
 
@@ -106,7 +109,7 @@ def review_errors(old: Counts, later: Counts, waited_ms: int, exposure: float = 
 
 
 def has_more_repeats(evidence: Evidence) -> bool:
-    """Whether it would look worse if repeats counted. That is no reason to roll back, but one not to pass."""
+    """Return whether it would look worse if repeats counted. That is no reason to roll back, but one not to pass."""
     old, new = (
         Counts(requests=counts.requests + counts.repeats, errors=counts.errors + counts.repeats)
         for counts in (evidence.old, evidence.new)
@@ -115,13 +118,16 @@ def has_more_repeats(evidence: Evidence) -> bool:
 
 
 def has_more_abandoned(evidence: Evidence) -> bool:
-    """By the rule for errors. Clients can cause this at will, so it rolls nothing back."""
+    """Return whether clearly more requests are abandoned, by the rule for errors.
+
+    Clients can cause this at will, so it rolls nothing back.
+    """
     old, new = (Counts(requests=counts.requests, errors=counts.abandoned) for counts in (evidence.old, evidence.new))
     return judge_errors(Evidence(service=evidence.service, old=old, new=new), Counts()) is not None
 
 
 def is_doubtful(evidence: Evidence) -> bool:
-    """Whether the service looks worse, however little evidence there is."""
+    """Return whether the service looks worse, however little evidence there is."""
     return has_more_errors(evidence.old, evidence.new) or (evidence.new.crashes > 0 and not evidence.old.crashes)
 
 
@@ -146,7 +152,7 @@ def _describe_crashes(counts: Counts) -> str:
 
 
 def _chance_of_errors(old: Counts, new: Counts) -> float:
-    """Fisher's exact test: how likely the new release gets so many of the errors if both are equally good."""
+    """Return how likely the new release gets so many of the errors if both are equally good (Fisher's exact test)."""
     errors = old.errors + new.errors
     ways = _log_choose(old.requests + new.requests, errors)
     chance = 0.0
@@ -159,7 +165,7 @@ def _chance_of_errors(old: Counts, new: Counts) -> float:
 
 
 def _chance_of_crashes(old: int, new: int, time_share: float) -> float:
-    """The binomial test: how likely so many of the crashes fall into the new release's share of the time."""
+    """Return how likely so many of the crashes fall into the new release's share of the time (binomial test)."""
     total = old + new
     inside = math.log(time_share)
     outside = math.log1p(-time_share)

@@ -29,7 +29,7 @@ _DEV, _PRE_RELEASE, _END, _DIRTY, _COMMITS, _POST_RELEASE, _NUMBER, _WORD = rang
 
 
 def version_key(name: str) -> list[tuple[int, int, str]]:
-    """Sort key for version names in the styles of SemVer, PEP 440 and `git describe`.
+    """Return the sort key of a version name in the style of SemVer, PEP 440 or `git describe`.
 
     `v2-rc.1 < v2-rc.1-3-g93e889d < v2 < v2-dirty < v2-10-g93e889d < v2.post1 < v2.0 < v10`. The first word after the
     numbers marks a pre-release, unless it is a known post-release word or a final letter, as in `v1.1.1a`.
@@ -147,8 +147,8 @@ def read_versions(metadata: object) -> Versions:
 def _complete(version: Version) -> Version:
     def with_config(processes: dict[str, Process]) -> dict[str, Process]:
         return {
-            name: one if one.config else msgspec.structs.replace(one, config=f"/config/{name}.yaml")
-            for name, one in processes.items()
+            name: process if process.config else msgspec.structs.replace(process, config=f"/config/{name}.yaml")
+            for name, process in processes.items()
         }
 
     return msgspec.structs.replace(
@@ -157,7 +157,7 @@ def _complete(version: Version) -> Version:
 
 
 def version_problem(value: Any) -> str | None:
-    """Why the value is not a valid release, or None."""
+    """Return why the value is not a valid release, or None."""
     try:
         msgspec.convert(value or {}, Version)
     except msgspec.ValidationError as error:

@@ -152,7 +152,10 @@ def _run_forked(channel: socket.socket, run: Run, ask: RunRequest, limits: Load)
 
 
 def _is_overdue(pid: int, ends_at: float) -> bool:
-    """An overloaded node must still schedule: the round may be the rollback that ends the overload."""
+    """Return whether a run is past its deadline, allowing for the time that it waited for a CPU.
+
+    An overloaded node must still schedule: the round may be the rollback that ends the overload.
+    """
     late_s = time.monotonic() - ends_at
     return late_s > 0 and late_s > min(_cpu_wait_s(pid), CPU_WAIT_MAX_S)
 
@@ -165,8 +168,8 @@ def _cpu_wait_s(pid: int) -> float:
         return 0.0
 
 
-def _child(run: Run, ask: RunRequest, limits: Load, result: int) -> None:
-    """Runs, and never returns."""
+def _child(run: Run, request: RunRequest, limits: Load, result: int) -> None:
+    """Perform one run in the forked child, write its result, and exit."""
     status = 1
     alive: list[object] = []  # exiting is faster than freeing the documents
     gc.disable()  # it would rescan millions of objects; the process exits after the run
@@ -174,8 +177,8 @@ def _child(run: Run, ask: RunRequest, limits: Load, result: int) -> None:
         process.set_parent_death_signal(signal.SIGKILL)
         address_space = _address_space_bytes() + 2 * limits.memory_bytes  # for code that allocates faster than we poll
         resource.setrlimit(resource.RLIMIT_AS, (address_space, address_space))
-        answer = _answer(run, ask, limits, alive)
-        content = memoryview(answer if isinstance(answer, bytes) else msgspec.json.encode(answer))
+        response = _answer(run, request, limits, alive)
+        content = memoryview(response if isinstance(response, bytes) else msgspec.json.encode(response))
         while content:
             content = content[os.write(result, content) :]
         status = 0
@@ -230,7 +233,10 @@ def _address_space_bytes() -> int:
 
 
 def _give_up_rights(order: Load) -> None:
-    """Raises KeyError for a user that does not exist, OSError where the kernel refuses."""
+    """Drop privileges and set the resource limits.
+
+    Raises KeyError for a user that does not exist, OSError where the kernel refuses.
+    """
     if os.geteuid() == 0:
         user = pwd.getpwnam(USER)
         namespaces.unshare(namespaces.NEWNET)  # an empty one: not even loopback is up
@@ -245,7 +251,7 @@ def _give_up_rights(order: Load) -> None:
 
 
 def _receive(channel: socket.socket) -> ToWorker | None:
-    """None when the other side closed."""
+    """Read the next message, or return None if the daemon has closed the channel."""
     header = _read_exactly(channel, LENGTH_BYTES)
     body = None if header is None else _read_exactly(channel, int.from_bytes(header, "big"))
     return None if body is None else msgspec.json.decode(body, type=ToWorker)
@@ -262,7 +268,7 @@ def _read_exactly(channel: socket.socket, size: int) -> bytearray | None:
 
 
 def as_json(document: Any) -> msgspec.Raw:
-    """Raises ValueError for lone surrogates and the like."""
+    """Encode a document as JSON. Raises ValueError for lone surrogates and the like."""
     return msgspec.Raw(msgspec.json.encode(document))
 
 
