@@ -7,7 +7,10 @@ from collections.abc import Iterable
 
 
 class Agenda:
-    """An instance is due when it has changed, its deadline has passed, or an entry that it waits for is released."""
+    """The instances that the supervisor has to examine.
+
+    An instance is due when it has changed, its deadline has passed, or an entry that it waits for is released.
+    """
 
     def __init__(self, names: Iterable[str]) -> None:
         self._changed = dict.fromkeys(names)  # an ordered set

@@ -40,7 +40,7 @@ def _is_ready_elsewhere(services: ServiceMap, service: Service) -> bool:
 
 
 def _is_stale(services: ServiceMap, sandbox: str, ready: Mapping[str, int]) -> bool:
-    """A map from before a reboot gives itself away: it counts instances on this node that are not ready."""
+    """Return whether the map counts more ready instances on this node than there are, as after a reboot."""
     return any(
         service.backends[services.node].ready > _ready_here(services, service, ready)
         for service in services.services.values()

@@ -40,7 +40,7 @@ def begin_pre_stop(slot: Slot, now: float) -> list[e.Action]:
 
 
 def finish(slot: Slot, event: e.HookDone, now: float) -> list[e.Action]:
-    """Take a result. One that comes twice, or too late, is ignored."""
+    """Record a hook's result. One that comes twice, or too late, is ignored."""
     request = _current(slot)
     if request is None or request.run != event.run:
         return []

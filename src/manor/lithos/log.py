@@ -24,7 +24,7 @@ LEVELS: Final = {"error": 40, "warn": 30, "info": 20, "debug": 10, "trace": 5}
 
 
 def level_number(name: str) -> int:
-    """`warning` is `warn`, in any case of letters. Raises KeyError."""
+    """Return the number of a log level, ignoring case; `warning` means `warn`. Raises KeyError."""
     return LEVELS[name.lower().removesuffix("ing")]
 
 

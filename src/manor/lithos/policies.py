@@ -14,7 +14,7 @@ _ENDLESS_START_PERIOD_S: Final = 86400.0  # the maximum, which serves only to sh
 
 
 def probe_interval_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool) -> float:
-    """The time between two runs of a probe."""
+    """Return the time between two runs of a probe."""
     probe = settled.probe
     if starting and uptime_s < probe.start_period:
         return probe.start_interval
@@ -25,7 +25,10 @@ def probe_interval_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool)
 
 
 def first_probe_in_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool) -> float:
-    """The time until a probe's first run. Readiness counts from the process's start, so that no reload delays it."""
+    """Return the time until a probe's first run.
+
+    Readiness counts from the process's start, so that no reload delays it.
+    """
     if not starting:
         return settled.interval_s
     if settled.probe.timing == "eager":
@@ -34,7 +37,7 @@ def first_probe_in_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool)
 
 
 def is_probe_program_due(settled: ResolvedProbe, uptime_s: float) -> bool:
-    """Whether a probe's program must exist by now.
+    """Return whether a probe's program must exist by now.
 
     An entrypoint may install it during `start-period`, and an eager probe runs before the entrypoint has done anything.
     """
@@ -47,7 +50,7 @@ def longest_stop_s(record: Record) -> float:
 
 
 def is_restarted(config: ContainerConfig, record: Record, ending: Ending, restarts: int) -> bool:
-    """Whether a container that has exited by itself starts again, after that many restarts."""
+    """Return whether a container that has exited by itself starts again, after that many restarts."""
     if config.restart == "auto":
         return ending.code != 0 or _has_listened(config, record)
     if config.restart == "on-failure":
@@ -56,7 +59,7 @@ def is_restarted(config: ContainerConfig, record: Record, ending: Ending, restar
 
 
 def _has_listened(config: ContainerConfig, record: Record) -> bool:
-    """Whether it became ready by accepting a connection, and not merely at the deadline. Then it is no job."""
+    """Return whether it became ready by accepting a connection, and not merely at the deadline. Then it is no job."""
     probe = config.readiness
     if probe is None or probe.port is None or record.ready_at is None:
         return False

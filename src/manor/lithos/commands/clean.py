@@ -36,32 +36,34 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
-    made = parser(PROGRAM, "Show or delete the images that no sandbox uses any more.")
-    add_config(made, "-C", "--config")
-    what = made.add_mutually_exclusive_group()
-    what.add_argument("--used", action="store_true", help="list the images in use (the default)")
-    what.add_argument("--unused", action="store_true", help="list unused images")
-    what.add_argument("--delete-unused", action="store_true", help="delete unused images")
-    made.add_argument("-D", "--history-days", type=float, metavar="DAYS", help="keep images used in the last DAYS days")
-    made.add_argument(
+    arguments = parser(PROGRAM, "Show or delete the images that no sandbox uses any more.")
+    add_config(arguments, "-C", "--config")
+    modes = arguments.add_mutually_exclusive_group()
+    modes.add_argument("--used", action="store_true", help="list the images in use (the default)")
+    modes.add_argument("--unused", action="store_true", help="list unused images")
+    modes.add_argument("--delete-unused", action="store_true", help="delete unused images")
+    arguments.add_argument(
+        "-D", "--history-days", type=float, metavar="DAYS", help="keep images used in the last DAYS days"
+    )
+    arguments.add_argument(
         "--versions-min", type=int, default=0, metavar="NUM", help="keep the images of the last NUM processes files"
     )
-    made.add_argument(
+    arguments.add_argument(
         "--versions-max",
         type=int,
         default=1000,
         metavar="NUM",
         help="consider only the last NUM processes files (default: 1000)",
     )
-    made.add_argument(
+    arguments.add_argument(
         "--keep-recent",
         type=_seconds,
         default=0.0,
         metavar="DELTA",
         help="keep images changed within this time, such as 1h or 30min",
     )
-    made.add_argument("-v", "--verbose", action="store_true", help="print each deleted image")
-    return made.parse_args(argv)
+    arguments.add_argument("-v", "--verbose", action="store_true", help="print each deleted image")
+    return arguments.parse_args(argv)
 
 
 def _seconds(text: str) -> float:
@@ -100,13 +102,16 @@ def run(options: argparse.Namespace) -> int:
     failed = 1 if any(images.problem is not None for images in directories.values()) else 0
     if options.delete_unused:
         return _delete(unused, leftovers, verbose=options.verbose or is_verbose()) or failed
-    for path in unused if options.unused else sorted(path for one in directories.values() for path in one.used):
+    for path in unused if options.unused else sorted(path for listed in directories.values() for path in listed.used):
         print(json.dumps(str(path), ensure_ascii=False))
     return failed
 
 
 def _delete(images: Sequence[Path], leftovers: Sequence[Path], *, verbose: bool) -> int:
-    """Images lose their names first: deliveries and containers take whatever has an image's name for complete."""
+    """Delete images and leftovers, and return the exit status.
+
+    Images are renamed first, because deliveries and containers take whatever has an image's name for complete.
+    """
     hidden, errors = list(leftovers), dict[Path, OSError]()
     for path in images:
         if verbose:
@@ -129,7 +134,10 @@ def _delete(images: Sequence[Path], leftovers: Sequence[Path], *, verbose: bool)
 
 
 def _images_in(directory: Path, levels: int, *, deleted: bool = False) -> Iterator[Path]:
-    """Real directories, not hidden, exactly so many levels below. With `deleted`, what an interrupted run left."""
+    """Yield the directories exactly `levels` below, without symlinks and hidden ones.
+
+    With `deleted`, yield what an interrupted run has left instead.
+    """
     for path in directory.iterdir():
         is_wanted = path.name.startswith(DELETED) if deleted and levels == 1 else not path.name.startswith(".")
         if is_wanted and path.is_dir() and not path.is_symlink():
@@ -177,12 +185,12 @@ def read_images(places: Places, options: argparse.Namespace, now: float) -> dict
             continue
         used, problems = set(), []
         for name, limits in sandboxes.items():
-            images, trouble = _used_by(places, name, limits, options, now)
+            images, sandbox_problem = _used_by(places, name, limits, options, now)
             used |= {directory / image for image in images}
-            problems += [trouble] if trouble else []
+            problems += [sandbox_problem] if sandbox_problem else []
         bases = (directory, directory.resolve())  # records have the resolved path, and an image may be named by a link
-        there = {*(Path(record.image) for record in records), *(path.resolve() for path in used)}
-        used |= {directory / path.relative_to(base) for path in there for base in bases if path.is_relative_to(base)}
+        resolved = {*(Path(record.image) for record in records), *(path.resolve() for path in used)}
+        used |= {directory / path.relative_to(base) for path in resolved for base in bases if path.is_relative_to(base)}
         found[directory] = Images(levels, _with_layers(used), "; ".join(problems) or None)
     return found
 
@@ -215,7 +223,7 @@ def _used_by(
 
 
 def _listed_at(limits: SandboxConfig) -> float | None:
-    """When the sandbox's list of used images was written; None if it has none."""
+    """Return when the sandbox's list of used images was written; None if it has none."""
     try:
         return None if limits.used_images_list is None else os.stat(limits.used_images_list).st_mtime
     except OSError:
@@ -223,7 +231,7 @@ def _listed_at(limits: SandboxConfig) -> float | None:
 
 
 def _arrived_since(directory: Path, levels: int, moment: float) -> set[str]:
-    """Images that were delivered too late for the list to name them."""
+    """Return the images that were delivered after `moment`, too late for the list to name them."""
     return {str(path.relative_to(directory)) for path in _images_in(directory, levels) if path.stat().st_ctime > moment}
 
 

@@ -60,7 +60,7 @@ def require_sandbox(places: Places, name: str) -> None:
 
 
 def is_verbose() -> bool:
-    """Does MANOR_LOG ask a short-lived command for more than warnings?"""
+    """Return whether MANOR_LOG asks for more than warnings."""
     try:
         return level_number(os.environ.get("MANOR_LOG", "warn")) <= logging.INFO
     except KeyError:

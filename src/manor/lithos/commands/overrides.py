@@ -54,7 +54,7 @@ def _variable(text: str) -> str:
 
 @dataclasses.dataclass(frozen=True)
 class Overrides:
-    """`--env`, `--workdir` and `--user`. Empty values leave the container's own."""
+    """The values of `--env`, `--workdir` and `--user`. Empty values leave the container's own."""
 
     variables: tuple[str, ...] = ()
     workdir: str = ""
@@ -65,7 +65,7 @@ class Overrides:
         return cls(tuple(options.env), options.workdir, options.user)
 
     def exec_request(self, init_pid: int, command: Sequence[str]) -> list[str]:
-        """The words that make a container's manor-init run `command` with these overrides. Raises ManorError."""
+        """Return the words that make a container's manor-init run `command` with these overrides. Raises ManorError."""
         if self == Overrides():
             return list(command)
         ids, variables = "", list(self.variables)
@@ -87,8 +87,8 @@ def find_program(root: Path, program: str, variables: Sequence[str], locate: Loc
     """Look up a name without a slash in the first PATH of `variables` and the usual directories. Raises Fatal."""
     if "/" in program:
         return program
-    given = next((one.partition("=")[2] for one in variables if one.startswith("PATH=")), "")
-    for directory in [*given.split(":"), "/usr/local/bin", "/usr/bin", "/bin", "/usr/sbin", "/sbin"]:
+    search_path = next((variable.partition("=")[2] for variable in variables if variable.startswith("PATH=")), "")
+    for directory in [*search_path.split(":"), "/usr/local/bin", "/usr/bin", "/bin", "/usr/sbin", "/sbin"]:
         path = f"{directory}/{program}"
         with contextlib.suppress(OSError):
             if directory.startswith("/") and stat_inside(*locate(root, path)).st_mode & 0o111:
@@ -99,7 +99,7 @@ def find_program(root: Path, program: str, variables: Sequence[str], locate: Loc
 def one_off_instance(
     sandbox: ConfiguredSandbox, name: str, command: Sequence[str], options: argparse.Namespace
 ) -> Instance:
-    """A Command with the image, volumes and environment of an entry, but no ports and no health checks.
+    """Return a Command with the image, volumes and environment of an entry, but no ports and no health checks.
 
     It passes the same sandbox rules as any instance. Raises ManorError.
     """
@@ -180,7 +180,7 @@ def _as_command(config: ContainerConfig) -> ContainerConfig:
 
 
 def _entrypoint_length(document: Document[ContainerConfig]) -> int:
-    """How many of the config's words are an OCI entrypoint, which vagga notes beside `executable`."""
+    """Return how many of the config's words are an OCI entrypoint, which vagga notes beside `executable`."""
     for key, value in document.root.entries if isinstance(document.root, nodes.Mapping) else ():
         if key.text == "_entrypoint" and isinstance(value, nodes.Sequence):
             return len(value.items) if value.at.file == document.at("executable").file else 0

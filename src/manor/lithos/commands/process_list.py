@@ -23,7 +23,7 @@ class ContainerProcess(msgspec.Struct, kw_only=True):
 
 
 def list_processes(instance: str, init_pid: int) -> list[ContainerProcess]:
-    """Everything below a container's init, except lithos's own helpers and what exits meanwhile."""
+    """List the processes below a container's init, except lithos' own helpers and those that exit meanwhile."""
     found = []
     for pid in process.descendants(init_pid):
         directory = Path("/proc", str(pid))

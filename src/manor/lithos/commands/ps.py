@@ -49,14 +49,14 @@ def run(options: argparse.Namespace) -> int:
     except OSError as error:
         raise LithosError(f"{error.filename}: {error.strerror}") from error
     if options.pid is not None:
-        for one in (one for tree in trees for one in tree.instances):
-            if str(one.name) == options.pid and one.main_pid is not None and one.heads:
-                print(one.main_pid)
+        for instance in (instance for tree in trees for instance in tree.instances):
+            if str(instance.name) == options.pid and instance.main_pid is not None and instance.heads:
+                print(instance.main_pid)
                 return 0
         raise LithosError(f"{options.pid} is not running")
     if options.processes is not None:
-        named = [one for tree in trees for one in tree.instances if str(one.name) in options.processes]
-        processes = [process for one in named for process in list_processes(str(one.name), one.init_pid)]
+        named = [instance for tree in trees for instance in tree.instances if str(instance.name) in options.processes]
+        processes = [process for instance in named for process in list_processes(str(instance.name), instance.init_pid)]
         print(json.dumps(msgspec.to_builtins(processes)))
         return 0
     if options.json:
@@ -100,22 +100,22 @@ class Paint:
 
 
 def tree_lines(tree: Tree, paint: Paint, now: float) -> Iterator[str]:
-    """One master: sandboxes, entries, instances."""
+    """Yield the lines that show one master's sandboxes, entries and instances."""
     pid = paint(RED, "(down)") if tree.pid is None else paint(GREEN, tree.pid)
     yield f"{pid} tree {tree.config} {_sums(tree.instances, paint)}"
-    sandboxes = [(name, list(group)) for name, group in groupby(tree.instances, lambda one: one.name.sandbox)]
+    sandboxes = [(name, list(group)) for name, group in groupby(tree.instances, lambda instance: instance.name.sandbox)]
     for is_last, (sandbox, instances) in _with_last(sandboxes):
         yield f"  {_branch(is_last)}{sandbox} {_sums(instances, paint)}"
         below = f"  {_stem(is_last)}"
-        entries = [list(group) for _, group in groupby(instances, lambda one: one.name.process)]
+        entries = [list(group) for _, group in groupby(instances, lambda instance: instance.name.process)]
         for is_last_entry, members in _with_last(entries):
-            if [one.name.index for one in members] == [0] or members[0].name.is_command:
-                for one in members:
-                    yield f"{below}{_branch(is_last_entry)}{_instance(one, paint, now)}"
+            if [instance.name.index for instance in members] == [0] or members[0].name.is_command:
+                for instance in members:
+                    yield f"{below}{_branch(is_last_entry)}{_instance(instance, paint, now)}"
                 continue
             yield f"{below}{_branch(is_last_entry)}{members[0].name.process} {_sums(members, paint)}"
-            for is_last_member, one in _with_last(members):
-                yield f"{below}{_stem(is_last_entry)}{_branch(is_last_member)}{_instance(one, paint, now)}"
+            for is_last_member, instance in _with_last(members):
+                yield f"{below}{_stem(is_last_entry)}{_branch(is_last_member)}{_instance(instance, paint, now)}"
 
 
 def _branch(is_last: bool) -> str:
@@ -131,20 +131,21 @@ def _with_last(items: Sequence[T]) -> Iterator[tuple[bool, T]]:
         yield index == len(items) - 1, item
 
 
-def _instance(one: RunningInstance, paint: Paint, now: float) -> str:
-    if not one.heads:
-        return f"({paint(RED, one.init_pid)}) {one.name} {paint(RED, '<failing>')}"
-    if not one.ok:
-        return f"({paint(GREEN, one.init_pid)}) {one.name} <{len(one.heads)}> {_figures(one.heads, paint)}"
-    head = one.heads[0]
+def _instance(instance: RunningInstance, paint: Paint, now: float) -> str:
+    if not instance.heads:
+        return f"({paint(RED, instance.init_pid)}) {instance.name} {paint(RED, '<failing>')}"
+    if not instance.ok:
+        figures = _figures(instance.heads, paint)
+        return f"({paint(GREEN, instance.init_pid)}) {instance.name} <{len(instance.heads)}> {figures}"
+    head = instance.heads[0]
     age_s = max(0, int(now - head.start_time))
     age = paint(RED, uptime(age_s)) if age_s < YOUNG_S else uptime(age_s)
-    pending = f" {paint(RED, one.pending)}" if one.pending else ""
-    return f"{paint(GREEN, head.pid)} {one.name} {age} {_figures(one.heads, paint)}{pending}"
+    pending = f" {paint(RED, instance.pending)}" if instance.pending else ""
+    return f"{paint(GREEN, head.pid)} {instance.name} {age} {_figures(instance.heads, paint)}{pending}"
 
 
 def _sums(instances: Iterable[RunningInstance], paint: Paint) -> str:
-    return _figures([head for one in instances for head in one.heads], paint)
+    return _figures([head for instance in instances for head in instance.heads], paint)
 
 
 def _figures(heads: Sequence[Usage], paint: Paint) -> str:
@@ -173,45 +174,55 @@ def uptime(seconds: int) -> str:
 
 
 def json_document(trees: Iterable[Tree]) -> dict[str, object]:
-    """For programs. `pid` of a child is that of its init."""
+    """Return the document that `--json` prints. `pid` of a child is that of its init."""
     return {
         "trees": [
-            {"pid": tree.pid, "config": tree.config, "children": [_child(one) for one in tree.instances]}
+            {"pid": tree.pid, "config": tree.config, "children": [_child(instance) for instance in tree.instances]}
             for tree in trees
         ]
     }
 
 
-def _child(one: RunningInstance) -> dict[str, object]:
-    processes = [{name: getattr(head, name) for name in Usage.__dataclass_fields__} for head in one.heads]
+def _child(instance: RunningInstance) -> dict[str, object]:
+    processes = [{name: getattr(head, name) for name in Usage.__dataclass_fields__} for head in instance.heads]
     return {
-        "name": str(one.name),
-        "pid": one.init_pid,
-        "ok": one.ok,
-        "state": one.state,
+        "name": str(instance.name),
+        "pid": instance.init_pid,
+        "ok": instance.ok,
+        "state": instance.state,
         "processes": processes,
     }
 
 
 def table(trees: Iterable[Tree], earlier: Mapping[int, int], passed_s: float) -> tuple[list[str], dict[int, int]]:
-    """The lines of --watch, and the ticks per init to be given next time. CPU is percent of one core since then."""
-    instances = sorted((one for tree in trees for one in tree.instances), key=lambda one: str(one.name))
-    ticks = {one.init_pid: sum(h.user_time + h.system_time for h in one.heads) for one in instances}
+    """Return the lines of `--watch`, and each init's CPU ticks to pass as `earlier` next time.
+
+    CPU is in percent of one core since the previous call.
+    """
+    instances = sorted(
+        (instance for tree in trees for instance in tree.instances), key=lambda instance: str(instance.name)
+    )
+    ticks = {
+        instance.init_pid: sum(head.user_time + head.system_time for head in instance.heads) for instance in instances
+    }
     unit, factor = _common_unit(instances)
-    width = max([4, *(len(str(one.name)) for one in instances)])
+    width = max([4, *(len(str(instance.name)) for instance in instances)])
     lines = [f"{'PID':>8} {'NAME':<{width}} {'CPU':>6} {'THR':>5} {'PRC':>5} {'MEM(' + unit + ')':>10}"]
-    for one in instances:
-        used = ticks[one.init_pid] - earlier.get(one.init_pid, ticks[one.init_pid])
+    for instance in instances:
+        used = ticks[instance.init_pid] - earlier.get(instance.init_pid, ticks[instance.init_pid])
         cpu = 100 * used / TICKS_PER_S / passed_s if passed_s > 0 else 0.0
-        pid = one.heads[0].pid if one.ok else 0
-        threads, processes = sum(h.threads for h in one.heads), sum(h.processes for h in one.heads)
-        memory = sum(h.mem_rss + h.mem_swap for h in one.heads) / factor
-        lines.append(f"{pid:>8} {one.name!s:<{width}} {cpu:>6.1f} {threads:>5} {processes:>5} {memory:>10.1f}")
+        pid = instance.heads[0].pid if instance.ok else 0
+        threads, processes = (
+            sum(head.threads for head in instance.heads),
+            sum(head.processes for head in instance.heads),
+        )
+        memory = sum(head.mem_rss + head.mem_swap for head in instance.heads) / factor
+        lines.append(f"{pid:>8} {instance.name!s:<{width}} {cpu:>6.1f} {threads:>5} {processes:>5} {memory:>10.1f}")
     return lines, ticks
 
 
 def _common_unit(instances: Iterable[RunningInstance]) -> tuple[str, int]:
-    largest = max((sum(h.mem_rss + h.mem_swap for h in one.heads) for one in instances), default=0)
+    largest = max((sum(head.mem_rss + head.mem_swap for head in instance.heads) for instance in instances), default=0)
     return next(((unit, factor) for unit, factor in UNITS if largest >= factor), ("B", 1))
 
 

@@ -62,7 +62,10 @@ class Tree:
 
 
 def scan(only: Path | None) -> list[Tree]:
-    """All masters found, or the one of a config. Raises OSError when /proc cannot be read, ConfigError for `only`."""
+    """Return a snapshot of every master, or of the one with the config `only`.
+
+    Raises OSError when /proc cannot be read, ConfigError for `only`.
+    """
     masters = {config: pid for pid, config in _masters()}
     if only is not None:
         config = only.absolute()
@@ -87,14 +90,14 @@ def _masters() -> Iterator[tuple[int, Path]]:
 
 
 def _is_master(directory: Path) -> bool:
-    """Require root and our PID namespace, because any process can name itself lithos_tree."""
+    """Return whether a process runs as root in our PID namespace. Any process can name itself lithos_tree."""
     status = (directory / "status").read_text(errors="replace").splitlines()
     fields = {name: words.split() for name, _, words in (line.partition(":") for line in status)}
     return fields["Uid"][0] == "0" and len(fields.get("NSpid", "1")) == 1
 
 
 def _config_of(words: Sequence[str], directory: Path) -> Path:
-    """The master config a command line names."""
+    """Return the master config a command line names."""
     for index, word in enumerate(words):
         if word in ("-C", "--config") and index + 1 < len(words):
             return directory / words[index + 1]
@@ -111,7 +114,7 @@ def _tree(pid: int | None, config: Path) -> Tree:
     states = _states(places)
     boot_id, booted_at = process.boot_id(), _booted_at()
     shown = [_shown(record, states, booted_at) for record in records if _lives(record, boot_id)]
-    return Tree(pid=pid, config=str(config), instances=tuple(sorted(shown, key=lambda one: one.name)))
+    return Tree(pid=pid, config=str(config), instances=tuple(sorted(shown, key=lambda instance: instance.name)))
 
 
 def _states(places: Places) -> dict[str, InstanceStatus]:
@@ -119,7 +122,7 @@ def _states(places: Places) -> dict[str, InstanceStatus]:
         status = read_status(places.status_file)
     except (OSError, ValueError, ManorError):
         return {}
-    return {one.name: one for one in status.instances} if status is not None else {}
+    return {instance.name: instance for instance in status.instances} if status is not None else {}
 
 
 def _lives(record: Record, boot_id: str) -> bool:
@@ -153,20 +156,20 @@ def _is_helper(pid: int) -> bool:
 
 
 def usage(pid: int, booted_at: int) -> Usage | None:
-    """Usage of a process and its readable descendants; None if it has exited."""
-    read = [fields for one in (pid, *process.descendants(pid)) if (fields := _fields(one)) is not None]
-    if not read or read[0][0] != pid:
+    """Return the usage of a process and its readable descendants; None if it has exited."""
+    readings = [fields for member in (pid, *process.descendants(pid)) if (fields := _fields(member)) is not None]
+    if not readings or readings[0][0] != pid:
         return None
-    own = read[0]
+    own = readings[0]
     return Usage(
         pid=pid,
-        processes=len(read),
+        processes=len(readings),
         start_time=booted_at + own[6] // TICKS_PER_S,
-        threads=_total(read, 1),
-        mem_rss=_total(read, 2),
-        mem_swap=_total(read, 3),
-        user_time=_total(read, 4),
-        system_time=_total(read, 5),
+        threads=_total(readings, 1),
+        mem_rss=_total(readings, 2),
+        mem_swap=_total(readings, 3),
+        user_time=_total(readings, 4),
+        system_time=_total(readings, 5),
     )
 
 
@@ -175,7 +178,7 @@ def _total(rows: Iterable[Sequence[int]], column: int) -> int:
 
 
 def _fields(pid: int) -> tuple[int, ...] | None:
-    """pid, threads, rss, swap, utime, stime, starttime; None for what is gone or not yet reaped.
+    """Return a process's pid, threads, rss, swap, utime, stime and starttime; None if it has exited.
 
     Source: proc_pid_stat(5), proc_pid_status(5). Memory in bytes, times in clock ticks.
     """
@@ -193,6 +196,6 @@ def _fields(pid: int) -> tuple[int, ...] | None:
 
 
 def _booted_at() -> int:
-    """Seconds since 1970. Source: proc_stat(5), btime."""
+    """Return the boot time in seconds since 1970. Source: proc_stat(5), btime."""
     lines = Path("/proc/stat").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("btime "))

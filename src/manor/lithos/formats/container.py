@@ -49,11 +49,11 @@ class ChoiceVariable(msgspec.Struct, frozen=True, kw_only=True, tag="Choice"):
 
 
 class NameVariable(msgspec.Struct, frozen=True, kw_only=True, tag="Name"):
-    """Letters, digits, `-` and `_`."""
+    """A variable of letters, digits, `-` and `_`."""
 
 
 class DottedNameVariable(msgspec.Struct, frozen=True, kw_only=True, tag="DottedName"):
-    """Labels joined by single dots."""
+    """A variable of labels joined by single dots."""
 
 
 VariableType = TcpPortVariable | ChoiceVariable | NameVariable | DottedNameVariable
@@ -67,7 +67,7 @@ VolumeMode = Annotated[Mode, Range(0, 0o1777)]
 
 
 class Readonly(msgspec.Struct, frozen=True, kw_only=True, tag="Readonly"):
-    """`!Readonly /virtual/path`"""
+    """`!Readonly /virtual/path`: a path of the host, read-only."""
 
     content: ClassVar[str] = "path"
     path: PlainAbsolute
@@ -240,7 +240,7 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
         return ("http", "port") if self.http is not None else ("tcp",)
 
     def describe(self) -> str:
-        """The probe's name in error messages."""
+        """Return the probe's name in error messages."""
         kind = next(kind for kind in PROBE_KINDS if getattr(self, kind) is not None)
         value = self.http.port + self.http.path if self.http else getattr(self, kind)
         return f"{kind} probe {value if isinstance(value, str) else json.dumps(value)}"

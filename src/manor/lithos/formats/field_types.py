@@ -59,7 +59,7 @@ class InstanceName:
 
     @classmethod
     def parse(cls, text: str) -> InstanceName:
-        """Raises ValueError when the text is no instance name."""
+        """Parse `SANDBOX/PROCESS.INDEX`. Raises ValueError when the text is no instance name."""
         sandbox, slash, rest = text.partition("/")
         process, dot, index = rest.rpartition(".")
         legal = is_plain_name(sandbox) and is_plain_name(process.removeprefix(COMMAND_PREFIX))
@@ -93,7 +93,7 @@ class Span(msgspec.Struct, frozen=True, order=True):
 
 
 def span_up_to(largest: int) -> Parse:
-    """The reader of `N` and `A-B`, with a bound."""
+    """Return a parser of `N` and `A-B` that accepts numbers up to `largest`."""
 
     def parse(text: str) -> Span:
         found = _SPAN.fullmatch(text.strip())
@@ -123,12 +123,12 @@ def shown(spans: Sequence[Span]) -> str:
 
 
 def normal(path: str) -> str:
-    """An absolute path without doubled, trailing or single-dot components."""
+    """Return an absolute path without doubled, trailing or single-dot components."""
     return "/" + "/".join(part for part in path.split("/") if part not in ("", "."))
 
 
 def is_below(path: str, directory: str) -> bool:
-    """Whether the path is the directory or is inside it. Both must be normalised."""
+    """Return whether the path is the directory or is inside it. Both must be normalised."""
     return directory == "/" or path == directory or path.startswith(directory + "/")
 
 

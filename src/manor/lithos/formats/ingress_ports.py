@@ -31,7 +31,7 @@ class IngressPort(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_ingress_ports(path: Path) -> list[IngressPort]:
-    """A missing or invalid file lists no ports."""
+    """Read ports.json. A missing or invalid file lists no ports."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as file:
             return msgspec.json.decode(file.read(BYTES_MAX) or b"", type=list[IngressPort])

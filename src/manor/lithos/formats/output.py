@@ -55,7 +55,7 @@ def output_files(directory: Path, sandbox: str, process: str | None = None) -> l
 
 
 def log_of(name: InstanceName, output_to: str, directory: Path) -> str:
-    """The log of an instance or command, or JOURNAL."""
+    """Return the log of an instance or command, or JOURNAL."""
     if output_to == JOURNAL:
         return JOURNAL
     own = name.process if name.is_command else f"{name.process}.{name.index}"
@@ -63,7 +63,7 @@ def log_of(name: InstanceName, output_to: str, directory: Path) -> str:
 
 
 def part(path: Path, number: int) -> Path:
-    """The path of a rotated `.log` or `.times` file; 0 is the live one."""
+    """Return the path of a rotated `.log` or `.times` file; 0 is the live one."""
     return path.with_name(f"{path.name}.{number}") if number else path
 
 
@@ -88,7 +88,7 @@ class Piece(NamedTuple):
 
 
 def first_time(log: Path, number: int) -> int | None:
-    """When one part of a log was first written to, in ms since 1970; None if there is no such part."""
+    """Return when one part of a log was first written to, in ms since 1970; None if there is no such part."""
     times = _Times.open(log, number)
     return None if times is None else times.at(0)
 
@@ -120,7 +120,7 @@ class OutputReader:
         return [Line(piece.at, piece.text) for piece in self.read_pieces()]
 
     def read_pieces(self, wanted: Callable[[str], bool] | None = None, *, margin: int = 1) -> list[Piece]:
-        """Like `read`, but marks partial lines.
+        """Return the next lines like `read`, with partial ones marked.
 
         Args:
             wanted: speeds up searches. Of a run of lines that it rejects, only `margin` at each end are returned.
@@ -151,12 +151,12 @@ class OutputReader:
         return [piece] if piece.text else []
 
     def take_gap(self) -> bool:
-        """Whether rotation has deleted the part being read since the last call."""
+        """Return whether rotation has deleted the part being read since the last call."""
         gap, self._gap = self._gap, False
         return gap
 
     def _number(self) -> int | None:
-        """The current number of the part being read. If it was deleted, continue with the oldest one."""
+        """Return the current number of the part being read. If it was deleted, continue with the oldest one."""
         if self._times is None:
             self._enter(0, self._rest)
             return None if self._times is None else 0
@@ -189,7 +189,10 @@ class OutputReader:
                 return
 
     def _split(self, block: bytes, wanted: Callable[[str], bool] | None, margin: int, latest: int) -> list[Piece]:
-        """`latest` is the time of lines that the `.times` file does not cover."""
+        """Split a block into timestamped pieces, and keep its unfinished line.
+
+        `latest` is the time of lines that the `.times` file does not cover.
+        """
         assert self._times is not None
         self._times.update()
         data = self._rest + block
@@ -251,12 +254,12 @@ class _Times:
         return self._ms[-1] if self._ms else 0
 
     def at(self, length: int) -> int | None:
-        """When the log first reached this size."""
+        """Return when the log first reached this size."""
         index = bisect.bisect_left(self._bytes, length)
         return self._ms[index] if index < len(self._ms) else None
 
     def before(self, at: int) -> int:
-        """The last recorded size before this time."""
+        """Return the last recorded size before this time."""
         index = bisect.bisect_left(self._ms, at)
         return self._bytes[index - 1] if index else 0
 
@@ -281,7 +284,10 @@ def _candidates(
 
 
 def _oldest_part(log: Path) -> int:
-    """Parts are always scanned upwards, the way that a rotation moves them, so that none is missed."""
+    """Return the number of the oldest rotated part, or 0.
+
+    Parts are always scanned upwards, the way that a rotation moves them, so that none is missed.
+    """
     times = times_of(log)
     return max((number for number in range(1, PARTS_MAX) if os.path.exists(f"{times}.{number}")), default=0)
 
@@ -310,7 +316,7 @@ def _ended_before(log: Path, number: int, at: int) -> bool:
 
 
 def _written_by(log: Path) -> int:
-    """A time in ms by which the log had its present content. File times are coarse, so a second is added."""
+    """Return a time in ms by which the log had its present content. File times are coarse, so a second is added."""
     now = time.time_ns()
     with contextlib.suppress(FileNotFoundError):
         return min(now, log.stat().st_mtime_ns + 10**9) // 1_000_000
@@ -343,7 +349,7 @@ def _blocks_backwards(fd: int, end: int, least: int) -> Iterator[tuple[int, byte
 
 
 def _line_start(path: Path, offset: int) -> int:
-    """The start of the line that contains this offset, at most LINE_BYTES_MAX back."""
+    """Return the start of the line that contains this offset, at most LINE_BYTES_MAX back."""
     least = max(0, offset - LINE_BYTES_MAX)
     with contextlib.suppress(*NOTHING_THERE), open(path, "rb", opener=_without_waiting) as file:
         return least + os.pread(file.fileno(), offset - least, least).rfind(b"\n") + 1
@@ -351,7 +357,7 @@ def _line_start(path: Path, offset: int) -> int:
 
 
 def _last_lines(path: Path, count: int, least: int) -> tuple[int, int]:
-    """Where the last `count` lines begin, not before `least`, and how many they are.
+    """Return where the last `count` lines begin, not before `least`, and how many they are.
 
     A log can be a huge sparse file, so each block without a newline counts as a line.
     """

@@ -53,7 +53,7 @@ def name_problems(entries: Mapping[str, ProcessEntry]) -> Iterable[tuple[OptionP
 
 
 def entry_of_instance(instance_config: str) -> ProcessEntry:
-    """The entry of one instance, from the canonical JSON in its record. Raises ValueError for anything else."""
+    """Decode an instance's entry from the canonical JSON in its record. Raises ValueError for anything else."""
     try:
         return msgspec.json.decode(instance_config, type=ProcessEntry)
     except msgspec.MsgspecError as error:
@@ -61,7 +61,7 @@ def entry_of_instance(instance_config: str) -> ProcessEntry:
 
 
 def config_log_document(entries: Mapping[str, ProcessEntry]) -> str:
-    """The compact JSON of a whole file, as the config log keeps it."""
+    """Return the compact JSON of a whole file, as the config log keeps it."""
     return _compact({name: _log_entry(entry) for name, entry in sorted(entries.items())})
 
 

@@ -21,13 +21,13 @@ class RunningCommand(msgspec.Struct, kw_only=True):
 
 
 def command_records(directory: Path) -> list[Record]:
-    """The records of the commands that are starting, running or being removed. Needs no root."""
+    """Return the records of the commands that are starting, running or being removed. Needs no root."""
     records = RecordStore(directory).read_all(f"*+{COMMAND_PREFIX}*")[0]
     return [record for record in records if not record.scratch and _has_process(record)]
 
 
 def running_commands(directory: Path) -> dict[str, RunningCommand]:
-    """By instance name."""
+    """Return the running commands by instance name."""
     found = {}
     for record in command_records(directory):
         with contextlib.suppress(FileNotFoundError):  # it has just exited

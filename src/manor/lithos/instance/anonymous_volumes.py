@@ -50,7 +50,7 @@ def _adopt(place: HostPath, name: InstanceName, mount_point: str, logs: Path) ->
 
 
 def _changed_at(top: Path) -> int:
-    """The time of the last change to a file or in a tree; 0 if it is missing."""
+    """Return the time of the last change to a file or in a tree; 0 if it is missing."""
     below = (os.path.join(parent, name) for parent, directories, files in os.walk(top) for name in directories + files)
     latest = 0
     for path in itertools.chain([str(top)], below):

@@ -88,17 +88,17 @@ class Databases:
 
 
 def _is_text(start: bytes) -> bool:
-    """Tells a script called `rotate-journal` from a journal."""
+    """Return whether a file starts like text, which tells a script called `rotate-journal` from a journal."""
     return bool(start) and b"\0" not in start
 
 
 def marks_database_directory(path: str) -> bool:
-    """Whether this file shows that its whole directory is one database."""
+    """Return whether this file shows that its whole directory is one database."""
     return _DIRECTORY_MARKER.fullmatch(posixpath.basename(path)) is not None
 
 
 def is_open_in_wal_mode(top: int, path: str) -> bool:
-    """Whether this is a SQLite database in WAL mode with a connection, which holds a lock for as long as it is open."""
+    """Return whether this is an open SQLite database in WAL mode. Each connection holds a lock on it."""
     with opened_file(top, path) as fd:
         if fd is None:
             return False

@@ -85,57 +85,59 @@ class Prober:
             failure = getattr(error, "strerror", None) or str(error)
         return ProbeDone(container_id, None if failure is None else f"{probe.describe()}: {failure}")
 
-    async def _run_in_slot(self, asked: RunProbe) -> ProbeDone:
-        probe, container_id = asked.probe.probe, asked.record.id
-        place = self._places.setdefault(asked.instance.name.sandbox, asyncio.Semaphore(CONCURRENT_PROBES_PER_SANDBOX))
+    async def _run_in_slot(self, request: RunProbe) -> ProbeDone:
+        probe, container_id = request.probe.probe, request.record.id
+        slots = self._places.setdefault(request.instance.name.sandbox, asyncio.Semaphore(CONCURRENT_PROBES_PER_SANDBOX))
         try:
             async with asyncio.timeout(probe.timeout):
-                await place.acquire()
+                await slots.acquire()
         except TimeoutError:
             return ProbeDone(container_id, None, waited=True)
         hang_up = asyncio.Event()
-        work = self._execute(asked, hang_up) if probe.exec is not None else self._look_at_file(asked)
-        gone = asyncio.ensure_future(work)
-        gone.add_done_callback(lambda _: place.release())
-        gone.add_done_callback(lambda _: gone.cancelled() or gone.exception())  # after a timeout, nobody reads it
-        await asyncio.wait({gone}, timeout=probe.timeout)
-        if not gone.done():
+        work = self._execute(request, hang_up) if probe.exec is not None else self._look_at_file(request)
+        task = asyncio.ensure_future(work)
+        task.add_done_callback(lambda _: slots.release())
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # after a timeout, nobody reads it
+        await asyncio.wait({task}, timeout=probe.timeout)
+        if not task.done():
             hang_up.set()  # kills it; the slot stays taken until it is gone
             return ProbeDone(container_id, f"{probe.describe()}: still running after {probe.timeout:g} s")
-        failure = gone.result()
+        failure = task.result()
         return ProbeDone(container_id, None if failure is None else f"{probe.describe()}: {failure}")
 
-    async def _look_at_file(self, asked: RunProbe) -> str | None:
-        path, within_s = asked.probe.probe.file, asked.probe.interval_s if asked.is_health else None
+    async def _look_at_file(self, request: RunProbe) -> str | None:
+        path, within_s = request.probe.probe.file, request.probe.interval_s if request.is_health else None
         assert path is not None
-        return await self._in_thread(lambda: _file_failure(asked.record, path, within_s))
+        return await self._in_thread(lambda: _file_failure(request.record, path, within_s))
 
-    async def _execute(self, asked: RunProbe, hang_up: asyncio.Event) -> str | None:
+    async def _execute(self, request: RunProbe, hang_up: asyncio.Event) -> str | None:
         """Let the container's init run the command, as the main process's user."""
-        command, loop = asked.probe.probe.exec, asyncio.get_running_loop()
-        with_secrets = asked.probe.probe.with_secrets
+        command, loop = request.probe.probe.exec, asyncio.get_running_loop()
+        with_secrets = request.probe.probe.with_secrets
         assert command is not None
         with contextlib.ExitStack() as opened:
             # The pipe bounds the output: a command that fills it blocks and times out.
-            said, output = os.pipe2(os.O_CLOEXEC)
-            opened.callback(os.close, said)
+            output_reader, output = os.pipe2(os.O_CLOEXEC)
+            opened.callback(os.close, output_reader)
             empty = os.open("/dev/null", os.O_RDONLY | os.O_CLOEXEC)
             opened.callback(os.close, empty)
             try:
-                variables = (MAIN_ENVIRON,) if with_secrets else environment(asked.instance, term="dumb", secrets={})
-                files = self._host.places.files_of(asked.record.id)
+                variables = (MAIN_ENVIRON,) if with_secrets else environment(request.instance, term="dumb", secrets={})
+                files = self._host.places.files_of(request.record.id)
                 connection = opened.enter_context(request_exec(files, command, variables, (empty, output, output)))
             except OSError as error:
                 return error.strerror
             finally:
                 os.close(output)
             answer = asyncio.ensure_future(loop.sock_recv(connection, ANSWER_BYTES_MAX))
-            running = _RunningCommand(connection.fileno(), said, time.monotonic() + asked.probe.probe.timeout, answer)
+            running = _RunningCommand(
+                connection.fileno(), output_reader, time.monotonic() + request.probe.probe.timeout, answer
+            )
             self._running.add(running)
             opened.callback(self._running.discard, running)
-            asked_to_end = asyncio.ensure_future(hang_up.wait())
-            await asyncio.wait({answer, asked_to_end}, return_when=asyncio.FIRST_COMPLETED)
-            asked_to_end.cancel()
+            hung_up = asyncio.ensure_future(hang_up.wait())
+            await asyncio.wait({answer, hung_up}, return_when=asyncio.FIRST_COMPLETED)
+            hung_up.cancel()
             if hang_up.is_set():
                 connection.shutdown(socket.SHUT_WR)
             status = await answer
@@ -143,7 +145,9 @@ class Prober:
                 return "the container's init has ended, or has no task left under `pids-limit` to run it"
             if status == b"0":
                 return None
-            return _describe_exit(reveal_arguments(files, command), int(status), said, with_secrets=with_secrets)
+            return _describe_exit(
+                reveal_arguments(files, command), int(status), output_reader, with_secrets=with_secrets
+            )
 
 
 class _NotExecuted(Exception):
@@ -179,22 +183,22 @@ def _file_failure(record: Record, path: str, modified_within_s: float | None) ->
 # --- ports ------------------------------------------------------------------------------------------------------------
 
 
-async def _check_ports(asked: RunProbe, in_thread: InThread) -> str | None:
+async def _check_ports(request: RunProbe, in_thread: InThread) -> str | None:
     """Check the probe's port, unless one of its `other-ports` is open."""
-    assert asked.probe.port is not None
-    if boottime() - asked.record.process_started_at >= OTHER_PORTS_AFTER_S:
-        for port in asked.probe.probe.other_ports:
+    assert request.probe.port is not None
+    if boottime() - request.record.process_started_at >= OTHER_PORTS_AFTER_S:
+        for port in request.probe.probe.other_ports:
             with contextlib.suppress(OSError):  # including TimeoutError
-                if await _check_port(asked, port, in_thread) is None:
+                if await _check_port(request, port, in_thread) is None:
                     return None
-    return await _check_port(asked, asked.probe.port, in_thread)
+    return await _check_port(request, request.probe.port, in_thread)
 
 
-async def _check_port(asked: RunProbe, port: int, in_thread: InThread) -> str | None:
-    http = asked.probe.probe.http
-    deadline = asyncio.get_running_loop().time() + asked.probe.probe.timeout
+async def _check_port(request: RunProbe, port: int, in_thread: InThread) -> str | None:
+    http = request.probe.probe.http
+    deadline = asyncio.get_running_loop().time() + request.probe.probe.timeout
     async with asyncio.timeout_at(deadline):
-        host, reader, writer = await _connect(_hosts_to_try(asked, port), port)
+        host, reader, writer = await _connect(_hosts_to_try(request, port), port)
     try:
         if http is not None:
             from manor.lithos.instance.http_check import fetch_status  # h11 takes 10 ms to import
@@ -204,19 +208,22 @@ async def _check_port(asked: RunProbe, port: int, in_thread: InThread) -> str | 
         # The kernel completes the handshake even for a hung process, so wait until the process has accepted.
         own_port = writer.get_extra_info("sockname")[1]
         async with asyncio.timeout_at(deadline):
-            while await in_thread(lambda: _queued(asked.record, port, own_port)):  # noqa: ASYNC110 - there is no event
+            while await in_thread(lambda: _queued(request.record, port, own_port)):  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(ACCEPTED_POLL_S)
         return None
     finally:
         writer.close()
 
 
-def _hosts_to_try(asked: RunProbe, port: int) -> tuple[str, ...]:
-    """The address of a socket that lithos holds, else the container's own, else both meanings of `localhost`."""
-    held = next((one.address.host for one in asked.instance.ports if one.address.port == port), None)
+def _hosts_to_try(request: RunProbe, port: int) -> tuple[str, ...]:
+    """Return the addresses to probe.
+
+    That is the address of a socket that lithos holds, else the container's own, else both meanings of `localhost`.
+    """
+    held = next((listener.address.host for listener in request.instance.ports if listener.address.port == port), None)
     if held is not None:
         return ({"0.0.0.0": LOOPBACK, "::": LOOPBACK_V6}.get(held, held),)
-    return (asked.record.address,) if asked.record.address else (LOOPBACK, LOOPBACK_V6)
+    return (request.record.address,) if request.record.address else (LOOPBACK, LOOPBACK_V6)
 
 
 async def _connect(hosts: tuple[str, ...], port: int) -> tuple[str, asyncio.StreamReader, asyncio.StreamWriter]:
@@ -238,7 +245,7 @@ def _queued(record: Record, port: int, remote_port: int) -> str | None:
 
 
 def is_in_accept_queue(table: str, port: int, remote_port: int) -> bool:
-    """Is the server's end of a connection still in the queue? It then has no inode. Source: proc_pid_net(5), tcp."""
+    """Return whether the server has yet to accept a connection. It then has no inode. Source: proc_pid_net(5), tcp."""
     local, remote = f":{port:04X} ", f":{remote_port:04X} "
     at = -1
     while (at := table.find(remote, at + 1)) >= 0:

@@ -38,7 +38,10 @@ def start_logged_hook(hook: Hook, files: Path, init_pid: int | None) -> socket.s
 
 
 def describe_result(hook: Hook, result: bytes | Exception) -> str | None:
-    """Why a hook has failed, from its response or the error that kept it from starting. None if it has succeeded."""
+    """Return why a hook has failed, from its response or the error that kept it from starting.
+
+    None if it has succeeded.
+    """
     if isinstance(result, Exception):
         return f"`{hook.exec[0]}` cannot start: {getattr(result, 'strerror', None) or result}"
     if not result.isdigit():
@@ -47,5 +50,5 @@ def describe_result(hook: Hook, result: bytes | Exception) -> str | None:
 
 
 def may_be_cut_short(result: bytes | Exception) -> bool:
-    """Whether the exit of its container could have given a hook this result."""
+    """Return whether the exit of its container could have given a hook this result."""
     return isinstance(result, Exception) or result in (b"", b"137")

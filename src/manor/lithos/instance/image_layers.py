@@ -121,7 +121,7 @@ def prepared_layers(cache: Path, image: Path, first_id: int) -> Iterator[list[La
     """Yield the image and the layers below it, topmost first. Raises StartRefused, OSError."""
     with contextlib.ExitStack() as stack:
         images = (image, *map(resolve_image, lower_layers(image)))
-        yield [Layer(one, stack.enter_context(attributes_layer(cache, one, first_id))) for one in images]
+        yield [Layer(layer, stack.enter_context(attributes_layer(cache, layer, first_id))) for layer in images]
 
 
 @contextlib.contextmanager
@@ -140,7 +140,7 @@ def attributes_layer(cache: Path, image: Path, first_id: int) -> Iterator[Path |
 
 
 def _image_stamp(image: Path) -> str:
-    """Changes when the image is replaced under its name."""
+    """Return a stamp that changes when the image is replaced under its name."""
     try:
         status = os.lstat(image / ATTRIBUTES_FILE)
     except FileNotFoundError:
@@ -171,7 +171,10 @@ def _refusing_malformed() -> Iterator[None]:
 
 
 def _write_whiteouts(directory: Path, paths: Iterable[bytes]) -> None:
-    """The directory is new and gets no symlink, so untrusted relative paths stay inside it."""
+    """Create an overlay whiteout for each path.
+
+    The directory is new and gets no symlink, so untrusted relative paths stay inside it.
+    """
     for path in paths:
         whiteout = directory / os.fsdecode(path)
         whiteout.parent.mkdir(parents=True, exist_ok=True)

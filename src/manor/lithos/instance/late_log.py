@@ -20,9 +20,12 @@ SOCKET: Final = "late-log"
 
 def open_placeholder(files: Path) -> int:
     """Bind the socket in a container's private directory. Raises OSError."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as made, closing_fd(os.open(files, os.O_PATH)) as directory:
-        made.bind(f"/proc/self/fd/{directory}/{SOCKET}")  # socket paths are limited to 107 bytes
-        return made.detach()
+    with (
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as placeholder,
+        closing_fd(os.open(files, os.O_PATH)) as directory,
+    ):
+        placeholder.bind(f"/proc/self/fd/{directory}/{SOCKET}")  # socket paths are limited to 107 bytes
+        return placeholder.detach()
 
 
 def awaits_log(files: Path) -> bool:

@@ -29,7 +29,7 @@ def walk_tree(top: int) -> Iterator[tuple[str, os.stat_result]]:
 
 @contextlib.contextmanager
 def opened_path(top: int, path: str) -> Iterator[int | None]:
-    """An O_PATH descriptor, or None if the path is missing or leads through a symlink."""
+    """Yield an O_PATH descriptor, or None if the path is missing or leads through a symlink."""
     try:
         fd = open_beneath_no_symlinks(top, path, os.O_PATH | os.O_NOFOLLOW)
     except OSError as error:
@@ -43,7 +43,7 @@ def opened_path(top: int, path: str) -> Iterator[int | None]:
 
 @contextlib.contextmanager
 def opened_file(top: int, path: str) -> Iterator[int | None]:
-    """A descriptor for reading, or None unless the path is a regular file."""
+    """Yield a descriptor for reading, or None unless the path is a regular file."""
     with opened_path(top, path) as found:
         if found is None or not os.path.isfile(found):
             yield None

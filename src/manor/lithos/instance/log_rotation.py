@@ -55,7 +55,7 @@ def _open_owned(path: Path, uid: int, gid: int) -> int:
 
 
 def _open_journal(name: str) -> int:
-    """A stream to journald. Source: systemd's `sd_journal_stream_fd`, whose header this is."""
+    """Open a stream to journald. Source: systemd's `sd_journal_stream_fd`, whose header this is."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as stream:
         stream.setblocking(False)  # a hung journald must not block the master
         try:
@@ -88,7 +88,7 @@ def write_line(log: str, name: str, text: str, fd: int | None = None) -> None:
 
 
 def _ends_with_newline(log: str) -> bool:
-    """False if the log ends in an unfinished line."""
+    """Return False if the log ends in an unfinished line."""
     with contextlib.suppress(OSError):
         fd = os.open(log, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:

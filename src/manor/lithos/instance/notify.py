@@ -35,17 +35,17 @@ class NotifySockets:
         place = self._directory / container_id
         place.mkdir(mode=0o755, exist_ok=True)
         (place / SOCKET).unlink(missing_ok=True)
-        made = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
+        receiver = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
         directory = os.open(place, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            made.bind(f"/proc/self/fd/{directory}/{SOCKET}")  # socket paths are limited to 107 bytes
+            receiver.bind(f"/proc/self/fd/{directory}/{SOCKET}")  # socket paths are limited to 107 bytes
         except OSError:
-            made.close()
+            receiver.close()
             raise
         finally:
             os.close(directory)
         (place / SOCKET).chmod(0o666)  # for any user inside
-        self._sockets[container_id] = made
+        self._sockets[container_id] = receiver
         return place
 
     def descriptor(self, container_id: str) -> int | None:

@@ -45,8 +45,10 @@ def with_allocated_ids(instance: Instance, host: Host) -> Instance:
     if not instance.volumes:
         return replace(instance, identity=identity)
     volumes = tuple(
-        replace(one, owner=(one.volume.user, one.volume.group)) if isinstance(one.volume, Persistent) else one
-        for one in planned_volumes(instance.container, instance.limits, identity, instance.name)[0]
+        replace(planned, owner=(planned.volume.user, planned.volume.group))
+        if isinstance(planned.volume, Persistent)
+        else planned
+        for planned in planned_volumes(instance.container, instance.limits, identity, instance.name)[0]
     )
     return replace(instance, identity=identity, volumes=volumes)
 
@@ -95,7 +97,7 @@ def closing_fd(fd: int) -> Iterator[int]:
 
 
 def _open_source(source: Source) -> int:
-    """`open_source` with one lookup instead of one per component. It is still asked for the error message."""
+    """Open a source with one lookup instead of one per component. On failure, `open_source` provides the error."""
     try:
         return open_beneath_no_symlinks(*source, os.O_PATH)
     except OSError:

@@ -88,26 +88,26 @@ def _listen_again(held: socket.socket) -> None:
 
 
 def open_listening(port: Port, owner: tuple[int, int]) -> socket.socket:
-    """A close-on-exec listening socket made with the file-system ids `owner` (uid, gid). Raises StartRefused."""
+    """Open a close-on-exec listening socket with the file-system ids `owner` (uid, gid). Raises StartRefused."""
     family = socket.AF_INET6 if ":" in port.address.host else socket.AF_INET
     try:
         with _file_system_ids(owner):
-            made = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+            listener = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
         try:
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if port.reuse_port:
-                made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             if family == socket.AF_INET6:
-                made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # `::` must not take 0.0.0.0 as well
-            made.bind((port.address.host, port.address.port))
-            made.listen(port.backlog)
-            made.setblocking(not port.non_block)
+                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # `::` must not take 0.0.0.0 as well
+            listener.bind((port.address.host, port.address.port))
+            listener.listen(port.backlog)
+            listener.setblocking(not port.non_block)
         except OSError:
-            made.close()
+            listener.close()
             raise
     except OSError as error:
         raise StartRefused(f"`tcp-ports`: cannot listen at {port.address}: {error.strerror}") from error
-    return made
+    return listener
 
 
 @contextlib.contextmanager
@@ -136,7 +136,7 @@ def _inherited_listening() -> Iterator[socket.socket]:
 
 
 def listening(fd: int) -> socket.socket | None:
-    """The descriptor as a socket if it is a listening TCP one; else it is left as it is."""
+    """Return the descriptor as a socket if it is a listening TCP one; else it is left as it is."""
     try:
         found = socket.socket(fileno=fd)
     except OSError:
@@ -152,7 +152,7 @@ def listening(fd: int) -> socket.socket | None:
 
 
 def _listening_of_container(record: Record, fd: int) -> Iterator[socket.socket]:
-    """First the descriptor the main process was given, then every socket of every process of the container."""
+    """Yield copies of a container's listening sockets: first `fd` of the main process, then those of all others."""
     if record.main_pid is not None:
         yield from _taken(record.main_pid, [fd])
     for pid in cgroups.processes(record.cgroup) if record.cgroup else ():

@@ -61,15 +61,15 @@ class FileWatcher:
             else:
                 self._look(record.id, kept)
 
-    async def _open_late(self, record: Record, kept: _WatchedLog, files: Path) -> None:
+    async def _open_late(self, record: Record, watched: _WatchedLog, files: Path) -> None:
         """Keep trying to open the log of a container that started without one."""
-        while self._logs.get(record.id) is kept:
+        while self._logs.get(record.id) is watched:
             if not awaits_log(files):
                 log.warning("The output of %s is logged again", record.name)
-                self._look(record.id, kept)
+                self._look(record.id, watched)
                 return
             try:
-                await in_thread(partial(hand_over_log, files, str(kept.log), record.name, kept.limits))
+                await in_thread(partial(hand_over_log, files, str(watched.log), record.name, watched.limits))
             except OSError:
                 await asyncio.sleep(LOOK_EVERY_S)
 
@@ -137,20 +137,22 @@ class FileWatcher:
         watch = self._watch(life, inotify.MODIFY | inotify.ONESHOT, fired)
         self._lives[container_id] = watch or loop.call_later(LOOK_EVERY_S, again)
 
-    def _look(self, container_id: str, kept: _WatchedLog) -> None:
+    def _look(self, container_id: str, watched: _WatchedLog) -> None:
         """Timestamp the log and schedule another check if it has grown; otherwise wait for it to change."""
-        if kept.watch is not None:
-            self._by_watch.pop(kept.watch, None)  # it has fired, and is gone
-            kept.watch = None
-        if self._note(kept):
-            kept.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, kept)
+        if watched.watch is not None:
+            self._by_watch.pop(watched.watch, None)  # it has fired, and is gone
+            watched.watch = None
+        if self._note(watched):
+            watched.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, watched)
             return
-        kept.watch = self._watch(kept.log, inotify.MODIFY | inotify.ONESHOT, partial(self._look, container_id, kept))
-        if kept.watch is None:
-            kept.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, kept)
-        elif self._length(kept) != kept.noted:  # just before we watched
-            self._forget(kept.watch)
-            self._look(container_id, kept)
+        watched.watch = self._watch(
+            watched.log, inotify.MODIFY | inotify.ONESHOT, partial(self._look, container_id, watched)
+        )
+        if watched.watch is None:
+            watched.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, watched)
+        elif self._length(watched) != watched.noted:  # just before we watched
+            self._forget(watched.watch)
+            self._look(container_id, watched)
 
     def _look_again(self, container_id: str, kept: _WatchedLog) -> None:
         kept.timer = None
@@ -172,15 +174,15 @@ class FileWatcher:
         if self._logs.get(container_id) is kept:
             kept.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, kept)
 
-    def _note(self, kept: _WatchedLog) -> bool:
-        """Whether the log has changed since the last check."""
-        if self._length(kept) == kept.noted:
+    def _note(self, watched: _WatchedLog) -> bool:
+        """Timestamp the log if its length has changed, and return whether it has."""
+        if self._length(watched) == watched.noted:
             return False
         try:
-            kept.noted = note_time(kept.log)
+            watched.noted = note_time(watched.log)
         except OSError as error:
-            kept.noted = self._length(kept)  # on a full disk, only timestamps are lost
-            log.error("cannot write the times of %s: %s", kept.log, error.strerror)
+            watched.noted = self._length(watched)  # on a full disk, only timestamps are lost
+            log.error("cannot write the times of %s: %s", watched.log, error.strerror)
         return True
 
     @staticmethod

@@ -21,7 +21,7 @@ POLL_S: Final = 0.05
 
 
 async def run_hook(request: RunHook, files: Path) -> HookDone:
-    """`files` is the container's runtime directory."""
+    """Run a hook, or wait for the run that an earlier master started. `files` is the container's runtime directory."""
     path = files / f"hook.{request.run}"
     result: bytes | Exception
     try:
@@ -35,7 +35,10 @@ async def run_hook(request: RunHook, files: Path) -> HookDone:
 
 
 def _start_once(request: RunHook, path: Path) -> None:
-    """A run that has neither a holder nor a status was killed with its master, and starts again."""
+    """Start a hook, unless it is running or has finished.
+
+    A run that has neither a holder nor a status was killed with its master, and starts again.
+    """
     with open(path, "ab") as status:
         if not _try_lock(status) or os.fstat(status.fileno()).st_size:
             return

@@ -72,7 +72,7 @@ class MasterProcess:
             log.warning("runtime-dir %s is not on tmpfs: no container with secrets can start", places.runtime)
 
     def live(self) -> bool:
-        """Supervise; False after a clean stop, True when the process is to execute itself again."""
+        """Supervise containers. Return False after a clean stop, and True if the process is to re-execute."""
         host = self._host
         configured = self._configured = read_configured(self._places)
         _log_problems(configured, self._places)
@@ -81,10 +81,10 @@ class MasterProcess:
         self._notices.find_inherited()
         groups = self._groups()
         records, leftovers = self._take_over()
-        aims = wanted(configured, [record for record in records if record.boot_id == process.boot_id()])
-        self._clear_groups(groups, aims)
-        grow_descriptor_table(1024 + 4 * len(aims.instances))
-        self._make_ready(configured, aims)
+        desired = wanted(configured, [record for record in records if record.boot_id == process.boot_id()])
+        self._clear_groups(groups, desired)
+        grow_descriptor_table(1024 + 4 * len(desired.instances))
+        self._make_ready(configured, desired)
         if _has_bridge(configured):
             try:
                 make_bridge(host.config)
@@ -93,7 +93,7 @@ class MasterProcess:
         metrics = self._metrics = Metrics(self._places.metrics, _count_entries(configured))
         master = Master(
             host,
-            aims,
+            desired,
             metrics=metrics,
             sockets=self._sockets,
             notices=self._notices,
@@ -102,7 +102,9 @@ class MasterProcess:
             check_restart=self._check_restart,
             reconfigure=self._reconfigure,
             sandboxes={
-                name: one.document.value for name, one in configured.sandboxes.items() if one.document and one.processes
+                name: sandbox.document.value
+                for name, sandbox in configured.sandboxes.items()
+                if sandbox.document and sandbox.processes
             },
         )
         drop_unused_layers(self._places.layers, [*master.images_needed(), *(record.image for record in records)])
@@ -137,8 +139,8 @@ class MasterProcess:
         """Raise Fatal unless a re-executed master could start and find the running containers."""
         _, places = read_master_config(self._places.config_file)
         if places.records != self._places.records:
-            what = f"`runtime-dir` was {self._places.runtime}, which holds the records of running containers"
-            raise Fatal(f"{what}; stop lithos and start it, or change it back")
+            cause = f"`runtime-dir` was {self._places.runtime}, which holds the records of running containers"
+            raise Fatal(f"{cause}; stop lithos and start it, or change it back")
         if _installation() is not None:  # otherwise manor-init has moved too
             find_programs()
 
@@ -177,19 +179,19 @@ class MasterProcess:
             return None
         return (configured, records) if configured.differs_only_in_processes(self._configured) else None
 
-    def _make_ready(self, configured: Configured, aims: DesiredState) -> None:
+    def _make_ready(self, configured: Configured, desired: DesiredState) -> None:
         """Import lazy modules now, so that a package upgrade cannot mix two versions."""
         import manor.container.plan
 
-        entries = [entry for one in configured.sandboxes.values() for entry in one.entries.values()]
+        entries = [entry for sandbox in configured.sandboxes.values() for entry in sandbox.entries.values()]
         if any(entry.container is not None and has_secrets(entry.container.value) for entry in entries):
             import pyrage
 
             assert pyrage
-        instances = aims.instances.values()
-        if self._compiler.ident is None and any(one.limits.seccomp_profile == "default" for one in instances):
+        instances = desired.instances.values()
+        if self._compiler.ident is None and any(instance.limits.seccomp_profile == "default" for instance in instances):
             self._compiler.start()
-        if any(probe and probe.probe.http for one in instances for probe in (one.readiness, one.health)):
+        if any(probe and probe.probe.http for instance in instances for probe in (instance.readiness, instance.health)):
             import manor.lithos.instance.http_check
         assert manor.container.plan
 
@@ -202,7 +204,7 @@ class MasterProcess:
             return {}
         if status is None or status.boot_id != process.boot_id():
             return {}
-        return {one.name: one for one in status.instances}
+        return {instance.name: instance for instance in status.instances}
 
     # --- adoption -----------------------------------------------------------------------------------------------------
 
@@ -256,7 +258,10 @@ class MasterProcess:
 
 
 def _installation() -> tuple[int, int] | None:
-    """Changes when the package is upgraded. None after one for another Python, which has other paths."""
+    """Return a stamp that changes when the package is upgraded.
+
+    It is None after an upgrade for another Python, which has other paths.
+    """
     try:
         status = os.stat(__file__)
     except FileNotFoundError:
@@ -269,19 +274,19 @@ def _count_entries(configured: Configured) -> int:
 
 
 def _is_abandoned(record: Record) -> bool:
-    """Whether it is what a killed lithos_cmd has left."""
+    """Return whether the record was left by a killed lithos_cmd."""
     processes = (record.init_pid, record.init_start_time), (record.owner_pid, record.owner_start_time)
-    return record.owner != "master" and not any(is_alive(*one) for one in processes)
+    return record.owner != "master" and not any(is_alive(*pid_and_start) for pid_and_start in processes)
 
 
 def _compile_default_filter(directory: Path) -> None:
-    """Runs beside the rest of startup, so that the first containers need not wait for it."""
+    """Compile the default seccomp filter during startup, so that the first containers need not wait for it."""
     with contextlib.suppress(OSError, seccomp.BadProfile):  # a start tries again, and reports it
         seccomp.filter_file(seccomp_allowlist.DEFAULT_PROFILE, directory)
 
 
 def _has_bridge(configured: Configured) -> bool:
-    documents = (one.document for one in configured.sandboxes.values())
+    documents = (sandbox.document for sandbox in configured.sandboxes.values())
     return any(document is not None and document.value.network == "bridged" for document in documents)
 
 

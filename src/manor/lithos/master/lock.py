@@ -21,7 +21,7 @@ class MasterLock:
 
     @classmethod
     def take(cls, path: Path) -> MasterLock:
-        """Raises Fatal when another master holds it."""
+        """Take the lock and write this process's PID. Raises Fatal when another master holds it."""
         while True:
             fd = _inherited(path)
             if fd is None:
@@ -51,7 +51,7 @@ class MasterLock:
 
 
 def _is_shared(fd: int) -> bool:
-    """Whether only shared locks are held, as taken by `running_master`."""
+    """Return whether only shared locks are held, as taken by `running_master`."""
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -60,7 +60,7 @@ def _is_shared(fd: int) -> bool:
 
 
 def running_master(path: Path) -> int | None:
-    """The pid of the master that holds the lock; None when there is none."""
+    """Return the pid of the master that holds the lock; None when there is none."""
     try:
         fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError:

@@ -32,7 +32,7 @@ async def watch_shipped_volumes(watched: Path) -> None:
 
 
 async def _wait_until_created(path: Path) -> None:
-    """A node that has never had such a volume polls nothing. Raises OSError."""
+    """Wait for the path with inotify, so that a node without such volumes polls nothing. Raises OSError."""
     loop, changed = asyncio.get_running_loop(), asyncio.Event()
     with contextlib.closing(inotify.Watches()) as watches:
         watches.add(path.parent, inotify.CREATE)

@@ -14,7 +14,10 @@ from manor.lithos.network.routing import virtual_ip
 
 
 class Access(NamedTuple):
-    """Containers with equal access share a link group, which identifies them to nftables."""
+    """What a container may reach.
+
+    Containers with equal access share a link group, which identifies them to nftables.
+    """
 
     sandbox: str
     networks: tuple[str, ...] = ()
@@ -32,7 +35,7 @@ class Access(NamedTuple):
 def container_zone(
     config: MasterConfig, services: ServiceMap, record: Record, names: Mapping[str, str], tasks: Mapping[str, list[str]]
 ) -> Zone:
-    """The names of a container with `networks`. `tasks`: virtual IP -> the addresses of its instances.
+    """Return the names of a container with `networks`. `tasks`: virtual IP -> the addresses of its instances.
 
     The names of its own service lead to its own address, so that it can bind to them.
     """
@@ -48,7 +51,7 @@ def _own_virtual_ip(config: MasterConfig, services: ServiceMap, instance: Instan
     entry = instance.entry.partition("/")[2]
     for service in services.services.values():
         if service.sandbox == instance.sandbox:
-            here = service.backends.get(services.node, Backend())
-            if entry in here.entries or entry in here.draining:
+            backend = service.backends.get(services.node, Backend())
+            if entry in backend.entries or entry in backend.draining:
                 return virtual_ip(config, service)
     return None

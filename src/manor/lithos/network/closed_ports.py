@@ -21,7 +21,7 @@ _PORT_OPTIONS: Final = ("--dport", "--dports")
 
 
 class Connection(NamedTuple):
-    """`links`: those on which it may arrive."""
+    """An inbound connection to a port, and the links on which it may arrive."""
 
     port: int
     protocol: str
@@ -38,7 +38,7 @@ class _Verdict(NamedTuple):
 
 
 def find_closed_ports(ports: Sequence[tuple[str, int]]) -> list[ClosedPort]:
-    """Blocking. `ports`: protocol and number."""
+    """Return those of `ports`, each a protocol and a number, that the firewall closes. Blocks."""
     if not ports:
         return []
     routes = [
@@ -75,7 +75,10 @@ def closed_by_iptables(program: str, saved: str, connection: Connection) -> Clos
 
 
 def _networks_among(sources: Sequence[str]) -> str | None:
-    """Leave out single hosts, which are usually the other nodes, and the node's inner links."""
+    """Join the sources that are outside networks, or return None.
+
+    Single hosts, which are usually the other nodes, and the node's inner links are left out.
+    """
     inner = ("lo", "127.", LINK_PREFIX, "manor0", "docker")
     return (
         ", ".join(source for source in sources if not source.endswith("/32") and not source.startswith(inner)) or None
@@ -104,7 +107,10 @@ def _follow(saved: str, chain: str, connection: Connection) -> _Verdict | None:
 
 
 def _matches(option: str, value: str, connection: Connection, names_port: bool) -> bool | None:
-    """None if that depends on the client. A port that is opened by number to some clients counts as open."""
+    """Return whether an iptables option matches the connection; None if that depends on the client.
+
+    A port that is opened by number to some clients counts as open.
+    """
     if option in _PORT_OPTIONS:
         return _has_port(value, connection.port)
     match option:
@@ -133,7 +139,10 @@ def _dropping_tables() -> Iterator[tuple[str, str]]:
 
 
 def closed_by_nftables(table: str, text: str, connection: Connection) -> ClosedPort | None:
-    """For a table whose input policy is `drop`: closed if no rule mentions the port or accepts new traffic broadly."""
+    """Return the port if a table whose input policy is `drop` closes it, else None.
+
+    It is closed if no rule mentions it or accepts new traffic broadly.
+    """
     for rule in text.splitlines():
         links = re.findall(r'"(.*?)"', rule) if re.search(r'\biif(name)? [{"]', rule) else ["*"]
         if ports := rule.partition("dport ")[2].partition(" counter ")[0]:

@@ -32,7 +32,7 @@ class Zone:
 
 
 class Query(NamedTuple):
-    """`name` is in lower case; `question` is the section as it was sent."""
+    """A DNS query. `name` is in lower case; `question` is the section as it was sent."""
 
     id: int
     flags: int
@@ -42,7 +42,7 @@ class Query(NamedTuple):
 
 
 def parse_query(packet: bytes) -> Query | None:
-    """None unless the packet is a standard query with one question."""
+    """Parse a standard query with one question; return None for any other packet."""
     try:
         identifier, flags, questions, *_ = _HEADER.unpack_from(packet)
         labels, offset = [], _HEADER.size
@@ -74,7 +74,10 @@ class Records:
                 self._names.setdefault(".".join([*reversed(address.split(".")), "in-addr.arpa"]), name)
 
     def respond(self, query: Query, bytes_max: int) -> bytes | None:
-        """The response, or None for a name outside the zone. A name has no records of other types, such as AAAA."""
+        """Return the response, or None for a name outside the zone.
+
+        A name has no records of other types, such as AAAA.
+        """
         if (addresses := self._addresses.get(query.name)) is not None:
             shuffled = random.sample(addresses, len(addresses)) if query.type in (_A, _ANY) else []
             records = [_record(_A, socket.inet_aton(address)) for address in shuffled]
@@ -94,7 +97,7 @@ def server_failure(query: Query) -> bytes:
 
 
 def is_refusal(response: bytes) -> bool:
-    """Whether a server failed or refused to respond, so that another is worth trying."""
+    """Return whether a server failed or refused to respond, so that another is worth trying."""
     return len(response) < _HEADER.size or _HEADER.unpack_from(response)[1] & 0xF in (_SERVER_FAILURE, _REFUSED)
 
 

@@ -25,7 +25,10 @@ class Connection(NamedTuple):
 
 
 class DrainProgress:
-    """Of one container. It can start again at any time, as it does after a reload of the supervisor."""
+    """How far one container has drained.
+
+    It can start again at any time, as it does after a reload of the supervisor.
+    """
 
     def __init__(self, drain: Drain, delay_s: float) -> None:
         self._drain, self._delay_ends_at = drain, drain.since + delay_s
@@ -41,7 +44,7 @@ class DrainProgress:
         return now >= self._delay_ends_at or 0 < (self._generation or 0) <= routes.confirmed_generation
 
     def has_ended(self, connections: set[Connection], now: float) -> bool:
-        """Take a reading of the open connections, once it is withdrawn."""
+        """Record the open connections of a withdrawn container, and return whether it has drained."""
         self._readings += 1
         if self._readings <= READINGS:
             self._awaited |= connections
@@ -53,7 +56,7 @@ class DrainProgress:
 
 
 def open_connections(record: Record, drain: Drain) -> set[Connection]:
-    """The TCP connections that clients have to a container, accepted or not."""
+    """Return the TCP connections that clients have to a container, accepted or not."""
     sockets, ports = list(_sockets(str(record.init_pid))), set(drain.ports)
     if record.address is not None:  # its own network namespace
         ports |= {connection.port for connection, state in sockets if state == _LISTEN}

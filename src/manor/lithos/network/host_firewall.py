@@ -23,7 +23,10 @@ _REFUSE_ALL: Final = re.compile(r'\S+( -m comment --comment (".*"|\S+))? -j (DRO
 
 
 def wanted_rules(saved: str, tunnel_port: int | None) -> Iterator[str]:
-    """`CHAIN RULE` as `iptables-save` prints it. `saved`: that program's filter table."""
+    """Yield the rules that containers need, each as `CHAIN RULE` the way `iptables-save` prints it.
+
+    `saved`: that program's filter table.
+    """
     links = f"{LINK_PREFIX}+"
     tunnel = [] if tunnel_port is None else [_port_match("udp", tunnel_port)]
     yield from _accept(saved, "FORWARD", [f"-i {links}", f"-o {links}"])
@@ -46,7 +49,7 @@ def rules_of(saved: str, chain: str) -> list[str]:
 
 
 def _final_rule_number(saved: str, chain: str) -> int | None:
-    """The position of the first rule that refuses every packet, counted from 1."""
+    """Return the position of the first rule that refuses every packet, counted from 1."""
     rules = enumerate(rules_of(saved, chain), start=1)
     return next((number for number, rule in rules if _REFUSE_ALL.fullmatch(rule)), None)
 
@@ -70,7 +73,10 @@ def _own_rules(saved: str) -> list[str]:
 
 
 def filter_table(program: str) -> str:
-    """Empty if the program is not installed. Naming no table keeps the kernel from loading one."""
+    """Return the program's saved filter table; empty if it is not installed.
+
+    Naming no table keeps the kernel from loading one.
+    """
     try:
         saved = subprocess.run([f"{program}-save"], capture_output=True, timeout=TIMEOUT_S).stdout
     except (OSError, subprocess.TimeoutExpired):
@@ -79,7 +85,10 @@ def filter_table(program: str) -> str:
 
 
 def _commands(saved: str, wanted: list[str], appended: list[str]) -> Iterator[str]:
-    """A `wanted` rule that is behind the final one is moved before it."""
+    """Yield the iptables commands that bring lithos' rules up to date.
+
+    A `wanted` rule that is behind the final one is moved before it.
+    """
     present = _own_rules(saved)
     for rule in wanted:
         chain, _, match = rule.partition(" ")

@@ -37,7 +37,7 @@ def enable_forwarding() -> None:
 
 
 def forwarding_settings() -> dict[str, str]:
-    """By path: `ip_forward` and then what the kernel resets when that changes. Empty if it is on."""
+    """Return `ip_forward`, and then the settings that the kernel resets when it changes, by path. Empty if it is on."""
     conf = FORWARDING.with_name("conf")
     settings = {}
     for path in () if is_forwarding() else (FORWARDING, conf / "all/accept_redirects", *conf.glob("*/forwarding")):
@@ -61,7 +61,7 @@ def check_ranges(config: MasterConfig, members: Iterable[str]) -> None:
         ("service-addresses", config.service_addresses),
     ):
         claimed = ipaddress.IPv4Network(text)
-        if (used := next((one for one in in_use if one.subnet_of(claimed)), None)) is not None:
+        if (used := next((network for network in in_use if network.subnet_of(claimed)), None)) is not None:
             raise OSError(errno.EADDRINUSE, f"`{option}` {text} contains {used}; choose another range in master.yaml")
 
 
@@ -76,7 +76,10 @@ def are_routed(networks: Iterable[str]) -> bool:
 
 
 def restore_claims(config: MasterConfig) -> None:
-    """`sysctl --system` can turn forwarding off, and a network manager can delete routes that it does not know."""
+    """Restore IP forwarding and the routes to containers and services.
+
+    `sysctl --system` can turn forwarding off, and a network manager can delete routes that it does not know.
+    """
     if not is_forwarding():
         log.warning("IP forwarding was turned off; turning it on. Look for `ip_forward` in /etc/sysctl.d")
         enable_forwarding()
@@ -97,7 +100,7 @@ def create_namespace(config: MasterConfig, group: int) -> tuple[int, str]:
 
 
 def overlay_candidates(subnet: str, name: str, in_use: Collection[str], foreign: Collection[str]) -> list[str]:
-    """The free addresses of a node's subnet, best first.
+    """Return the free addresses of a node's subnet, best first.
 
     Other nodes learn of changes late, or not at all without a leader. So the order follows from the instance's name,
     which gives a restarted instance its address back, and `foreign` addresses, last used by others, come last.
@@ -109,7 +112,7 @@ def overlay_candidates(subnet: str, name: str, in_use: Collection[str], foreign:
 
 
 def create_overlay_namespace(config: MasterConfig, group: int, candidates: Sequence[str]) -> tuple[int, str]:
-    """Like `create_namespace`, with the first of `overlay_candidates`."""
+    """Create a namespace like `create_namespace`, at the first usable address of `candidates`."""
     if candidates and (name := _link_name(candidates[0])) in netlink.link_names():
         with contextlib.suppress(OSError):  # the kernel is about to remove it, with an exited container's namespace
             netlink.delete_link(name)

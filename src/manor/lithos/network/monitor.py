@@ -39,7 +39,10 @@ class NetworkMonitor:
         )
 
     def routes_applied(self, routes: Routes, *, verify: bool) -> None:
-        """Blocking. A connection that goes straight to a container does not pass the firewall's input rules."""
+        """Update which published ports the firewall closes.
+
+        Blocks. A connection that goes straight to a container does not pass the firewall's input rules.
+        """
         old = self._routes
         if verify or (routes.ingress_ports, routes.published.keys()) != (old.ingress_ports, old.published.keys()):
             self._closed = find_closed_ports(routes.ingress_ports)
@@ -49,7 +52,10 @@ class NetworkMonitor:
         self._ports = checked, [closed for closed in self._closed if closed.port not in direct]
 
     async def run(self, repair: Callable[[], None]) -> None:
-        """Until cancelled. `repair` has the settings verified, and the status published."""
+        """Check forwarding and the peers periodically, until cancelled.
+
+        `repair` has the settings verified, and the status published.
+        """
         while True:
             for _ in range(TICKS_PER_CHECK):
                 await asyncio.sleep(TICK_S)

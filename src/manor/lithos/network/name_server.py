@@ -38,7 +38,10 @@ _PATH_BYTES_MAX: Final = 4_096
 
 
 class _Container:
-    """`fds`: its network namespace, its UDP and TCP sockets, and the lock that says that it is being served."""
+    """The resolver of one container.
+
+    `fds`: its network namespace, its UDP and TCP sockets, and the lock that says that it is being served.
+    """
 
     def __init__(self, directory: Path, fds: list[int]) -> None:
         namespace, udp, tcp, self._lock = self.fds = fds
@@ -64,7 +67,10 @@ class _Container:
 
 
 def command(control: socket.socket, path: Path, cgroup: str, version: str) -> list[str]:
-    """Each further argument is a container to take over: its four descriptors and its directory."""
+    """Return the name server's command line.
+
+    Each further argument is a container to take over: its four descriptors and its directory.
+    """
     return [sys.executable, "-P", "-m", MODULE, str(control.fileno()), str(path), cgroup, version]
 
 
@@ -88,7 +94,7 @@ async def serve(control: socket.socket, path: Path, cgroup: str, version: str, i
     asyncio.get_running_loop().add_reader(control, receive)
     while os.path.exists(path):
         await asyncio.sleep(SWEEP_INTERVAL_S)
-        for container in [one for one in containers if not os.path.exists(one.zone_file)]:
+        for container in [served for served in containers if not os.path.exists(served.zone_file)]:
             containers.remove(container)
             container.close()
         if wanted != version:

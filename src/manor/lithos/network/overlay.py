@@ -31,7 +31,7 @@ class Overlay(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan_overlay(config: MasterConfig, services: ServiceMap) -> Overlay | None:
-    """None if the map gives this node no subnet."""
+    """Return this node's part of the overlay, or None if the map gives it no subnet or tunnel port."""
     endpoints = {}
     for name, node in services.nodes.items():
         if node.subnet is not None:

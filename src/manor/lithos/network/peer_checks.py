@@ -23,7 +23,7 @@ NODE_PORTS_NEEDED: Final = f"services need TCP and UDP ports {NODE_PORTS[0]}-{NO
 
 
 class PeerProbe(NamedTuple):
-    """`path` describes the packets on the real network."""
+    """A test connection to another node. `path` describes the packets on the real network."""
 
     peer: str
     source: str
@@ -33,7 +33,7 @@ class PeerProbe(NamedTuple):
 
 
 def plan_probes(config: MasterConfig, services: ServiceMap) -> Iterator[PeerProbe]:
-    """Each node probes those that follow it by name, so each is probed by as many."""
+    """Yield this node's probes. Each node probes those that follow it by name, so each is probed by as many."""
     addresses = {name: node.address for name, node in services.nodes.items() if node.address and not node.dead}
     if (source := addresses.pop(services.node, None)) is None:
         return
@@ -50,7 +50,10 @@ def plan_probes(config: MasterConfig, services: ServiceMap) -> Iterator[PeerProb
 
 
 async def find_peer_faults(config: MasterConfig, services: ServiceMap) -> dict[PeerProbe, PeerFault]:
-    """A peer whose verwalter port is silent too is down or cut off, which is a problem of its own."""
+    """Run the probes and return those that fail.
+
+    A peer whose verwalter port is silent too is down or cut off, which is a problem of its own.
+    """
 
     async def run(probe: PeerProbe) -> PeerFault | None:
         error = await _connect(probe.source, probe.address, probe.port)

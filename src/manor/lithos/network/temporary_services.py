@@ -23,7 +23,10 @@ class TemporaryServices(msgspec.Struct, frozen=True):
 
 
 def read_temporary(path: Path, *, max_age_s: float = LIFETIME_S) -> TemporaryServices | None:
-    """The file expires, in case the test was killed together with its watchdog."""
+    """Return the self-test's services, or None.
+
+    The file expires, in case the test was killed together with its watchdog.
+    """
     try:
         if time.time() - path.stat().st_mtime > max_age_s:
             return None
@@ -33,7 +36,10 @@ def read_temporary(path: Path, *, max_age_s: float = LIFETIME_S) -> TemporarySer
 
 
 def merge_maps(cluster: ServiceMap, temporary: ServiceMap) -> ServiceMap:
-    """The cluster's map always wins: if it has come to conflict with the temporary one, that is ignored."""
+    """Add the self-test's services to the cluster's map.
+
+    The cluster's map always wins: if it has come to conflict with the temporary one, that is ignored.
+    """
     nodes = temporary.nodes | cluster.nodes
     if cluster.tunnel_port is None:
         nodes |= {

@@ -63,7 +63,10 @@ def check_service_name(container: BuiltInContainer, name: str, address: str, pat
 
 
 def check_outside_names(container: BuiltInContainer, resolv_conf: Path, patience_s: float) -> Iterator[Finding]:
-    """A node that resolves none itself gets a warning, because a cluster works without the internet."""
+    """Check that the container resolves outside names.
+
+    A node that resolves none itself gets a warning, because a cluster works without the internet.
+    """
     servers = re.findall(r"(?m)^nameserver\s+(\S+)", resolv_conf.read_text("latin-1")) if resolv_conf.exists() else []
     if not servers:
         yield Finding(Check.NAMES, Outcome.SKIPPED, f"outside names are not tested: {resolv_conf} has no name server")
@@ -106,7 +109,10 @@ def check_peers(
 
 
 def _destination(config: MasterConfig, service: Service, check: Check, traffic: _Traffic) -> str:
-    """If the container learned the tunnel's MTU for a virtual IP, it would shrink the declared port's packets too."""
+    """Return the address to probe: the virtual IP, or the instance's own for packets that fill the tunnel.
+
+    If the container learned the tunnel's MTU for a virtual IP, it would shrink the declared port's packets too.
+    """
     (backend,) = service.backends.values()
     fills_tunnel = check is Check.UNDECLARED_PORT and traffic.size > 1
     return backend.ready_addresses[0] if fills_tunnel else virtual_ip(config, service)

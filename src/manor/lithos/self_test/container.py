@@ -45,7 +45,7 @@ class GuestExited(ManorError):
 
 
 def choose_sandbox(host: Host) -> SandboxConfig:
-    """The default sandbox. A node without one need not support all that it uses, and gets a minimal one."""
+    """Return the default sandbox. A node without one need not support all that it uses, and gets a minimal one."""
     if host.places.default_sandbox.exists():
         default = read_default_sandbox(host.places.default_sandbox, warn=lambda _: None).value
         if default.own_ids and default.volumes_dir is not None:
@@ -56,7 +56,7 @@ def choose_sandbox(host: Host) -> SandboxConfig:
 
 
 class BuiltInContainer:
-    """Its methods need the self-test's lock."""
+    """The self-test's container. Its methods need the self-test's lock."""
 
     def __init__(self, host: Host, sandbox: SandboxConfig) -> None:
         self._host = host
@@ -111,7 +111,10 @@ class BuiltInContainer:
                 parent.rmdir()
 
     def _write_image(self) -> None:
-        """The parent belongs to verwalter, which must not be able to redirect root's writes."""
+        """Create the container's image.
+
+        The parent belongs to verwalter, which must not be able to redirect root's writes.
+        """
         self._image.mkdir(parents=True)
         with closing_fd(os.open(self._image, os.O_DIRECTORY | os.O_NOFOLLOW)) as fd:
             if os.fstat(fd).st_uid != 0:

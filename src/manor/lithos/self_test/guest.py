@@ -71,7 +71,10 @@ def echo(protocol: str, address: str, port: int, size: int, patience_s: float) -
 
 
 def resolve(server: str, name: str, expected: str | None, patience_s: float) -> str | None:
-    """Without an `expected` address, a server may also respond that the name does not exist."""
+    """Query a DNS server and return the error, or None.
+
+    Without an `expected` address, a server may also respond that the name does not exist.
+    """
     labels = b"".join(bytes([len(label)]) + label for label in name.encode().split(b"."))
     query = os.urandom(2) + struct.pack("!5H", 0x100, 1, 0, 0, 0) + labels + struct.pack("!BHH", 0, 1, 1)
 
@@ -90,7 +93,10 @@ def resolve(server: str, name: str, expected: str | None, patience_s: float) -> 
 
 
 def _retry(attempt: Callable[[float], None], patience_s: float) -> str | None:
-    """Only time spent waiting counts, so a process that gets no CPU does not give up."""
+    """Repeat `attempt` until it succeeds, and return None, or the error on giving up.
+
+    Only time spent waiting counts, so a process that gets no CPU does not give up.
+    """
     waited_s = 0.0
     errors = 0
     while waited_s < patience_s:

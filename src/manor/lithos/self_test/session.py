@@ -53,7 +53,10 @@ _NO_REQUEST: Final = "the client has sent no request"
 
 
 def serve(host: Host) -> None:
-    """The lock is taken at the first request, so that a client can lock its nodes in a fixed order."""
+    """Serve the requests of one self-test, then clean up.
+
+    The lock is taken at the first request, so that a client can lock its nodes in a fixed order.
+    """
     os.umask(0o022)
     _limit(LIFETIME_S, _NO_REQUEST)
     session = _Session(host)
@@ -202,7 +205,7 @@ def _with_addresses(services: ServiceMap, addresses: dict[str, str]) -> ServiceM
 
 
 def _adopt_apparmor_profile(supervisor: int) -> None:
-    """What AppArmor denies to the supervisor's containers must be denied to this one too."""
+    """Enter the supervisor's AppArmor profile, so that this container is denied the same as the others."""
     own = Path("/proc/thread-self/attr/apparmor/current")
     try:
         label = Path(f"/proc/{supervisor}/attr/apparmor/current").read_text()

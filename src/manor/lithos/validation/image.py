@@ -42,7 +42,7 @@ _ELF_MACHINES: Final = {
 
 
 def image_findings(instance: Instance, *, starting: bool) -> Iterator[Finding]:
-    """Errors and warnings of one instance.
+    """Yield the errors and warnings of one instance.
 
     Missing host directories are errors only if it is to start now: they may come with the first start of a database.
     """
@@ -102,7 +102,7 @@ def _own_ids_findings(instance: Instance) -> Iterator[Finding]:
 
 
 def _is_private(path: str) -> bool:
-    """Whether a parent keeps the host's users away from setuid programs that a container could leave here."""
+    """Return whether a parent keeps the host's users away from setuid programs that a container could leave here."""
     parents = (parent.stat() for parent in Path(path).resolve().parents[::-1] if parent.exists())
     return any(status.st_uid == 0 and not status.st_mode & 0o011 for status in parents)
 
@@ -150,10 +150,10 @@ def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: boo
     if above is not None and isinstance(above.volume, Tmpfs | Statedir):
         return  # made with the volume, which is new
     if above is None:
-        there = _is_own_directory(instance.image, volume.mount_point)
+        exists = _is_own_directory(instance.image, volume.mount_point)
     else:
-        there = above.host is not None and _is_in(above.host, volume.mount_point.removeprefix(above.mount_point))
-    if not there:
+        exists = above.host is not None and _is_in(above.host, volume.mount_point.removeprefix(above.mount_point))
+    if not exists:
         text = f"mount point `{volume.mount_point}` does not exist in the image; create it when building the image"
         yield container(path, text)
 
@@ -167,11 +167,11 @@ def _workdir_findings(instance: Instance) -> Iterator[Finding]:
     if instance.limits.own_ids or path == "/":  # it is created in the overlay, or is the image itself
         return
     if above is None:
-        there = _is_own_directory(instance.image, path)
+        exists = _is_own_directory(instance.image, path)
     else:
         beneath = path.removeprefix(above.mount_point)
-        there = not beneath or (above.host is not None and _is_in(above.host, beneath))
-    if not there:
+        exists = not beneath or (above.host is not None and _is_in(above.host, beneath))
+    if not exists:
         yield container("workdir", f"working directory `{path}` does not exist in image or volumes; make it")
 
 
@@ -189,7 +189,7 @@ def _executable_findings(instance: Instance) -> Iterator[Finding]:
 
 
 def is_regular_in_image(image: Path, path: str) -> bool:
-    """Whether the path is a regular file in the image, and neither it nor its parent is a symlink."""
+    """Return whether the path is a regular file in the image, and neither it nor its parent is a symlink."""
     try:
         return _is_directory(image, os.path.dirname(path)) and stat.S_ISREG(
             stat_inside(image, path, follow=False).st_mode
@@ -199,7 +199,7 @@ def is_regular_in_image(image: Path, path: str) -> bool:
 
 
 def _is_directory(root: Path, path: str) -> bool:
-    """Whether the path is a directory and not a symlink."""
+    """Return whether the path is a directory and not a symlink."""
     try:
         if path in _TOP_DIRECTORIES:  # every start checks them, and they have no parent to resolve
             return stat.S_ISDIR(os.lstat(f"{root}{path}").st_mode)
@@ -209,7 +209,7 @@ def _is_directory(root: Path, path: str) -> bool:
 
 
 def _is_own_directory(image: Path, path: str) -> bool:
-    """Whether the path resolves to a directory of the image outside /dev, /proc and /sys."""
+    """Return whether the path resolves to a directory of the image outside /dev, /proc and /sys."""
     try:
         fd = open_inside(image, path, os.O_PATH | os.O_DIRECTORY)
     except OSError:
@@ -221,7 +221,7 @@ def _is_own_directory(image: Path, path: str) -> bool:
 
 
 def _is_in(host: HostPath, beneath: str) -> bool:
-    """Whether a directory exists inside a volume, with no symlink in its path."""
+    """Return whether a directory exists inside a volume, with no symlink in its path."""
     try:
         fd = open_source((host.base, f"{host.beneath}/{beneath}"))
     except OSError:

@@ -60,7 +60,7 @@ _ALL_OWN_IDS: Final = (Span(0, OWN_IDS_COUNT - 1),)
 def resolve_instance(
     name: InstanceName, entry: ProcessEntry, limits: SandboxConfig, config: ContainerConfig, image: Path
 ) -> tuple[Instance | None, list[Finding]]:
-    """One instance, with warnings; or None, with at least one error."""
+    """Return the instance and its warnings, or None and at least one error."""
     entry_name = name.process.removeprefix(COMMAND_PREFIX)  # a daemon's name never has this prefix
     fill_in = variables.substitution(config, entry.variables, str(name), entry.config)
     limits = _with_chosen_network(config, limits)
@@ -79,7 +79,7 @@ def resolve_instance(
     findings += volume_findings
     if any(not finding.warning for finding in findings):
         return None, findings
-    made = Instance(
+    instance = Instance(
         name=name,
         config=entry.instance_config,
         entry=entry,
@@ -96,11 +96,11 @@ def resolve_instance(
         health=_resolve_probe("health", config.health, fill_in),
         after=tuple(full_name(name.sandbox, reference) for reference in entry.after),
     )
-    return made, findings
+    return instance, findings
 
 
 def sandbox_findings(config: ContainerConfig, limits: SandboxConfig) -> list[Finding]:
-    """The errors that depend on neither the image's user nor the processes entry."""
+    """Return the errors that depend on neither the image's user nor the processes entry."""
     return [*_secret_findings(config, limits), *_limit_findings(config, _with_chosen_network(config, limits))]
 
 
@@ -135,7 +135,7 @@ def image_name_problem(image: str, levels: int) -> str | None:
 
 
 def identity(config: ContainerConfig, limits: SandboxConfig) -> tuple[Identity | None, list[Finding]]:
-    """The identity of a process, or None with at least one error among the findings."""
+    """Return the identity of a process, or None with at least one error among the findings."""
     users, groups, uid_map, gid_map = limits.allow_users, limits.allow_groups, limits.uid_map, limits.gid_map
     uid = _chosen(config.user_id, limits.default_user, users)
     gid = _chosen(config.group_id, limits.default_group, groups) or 0
@@ -154,7 +154,7 @@ def identity(config: ContainerConfig, limits: SandboxConfig) -> tuple[Identity |
 
 
 def _chosen(wanted: int | None, default: int | None, allowed: Sequence[Span]) -> int | None:
-    """The id that the image requests, else the sandbox's default, else the only allowed id."""
+    """Return the id that the image requests, else the sandbox's default, else the only allowed id."""
     only = allowed[0].low if len(allowed) == 1 and allowed[0].low == allowed[0].high else None
     return next((number for number in (wanted, default, only) if number is not None), None)
 

@@ -23,7 +23,11 @@ def start_time_settings(instance: Instance) -> dict[str, str]:
     sandbox = instance.limits
 
     def host_paths(kind: type) -> list[str]:
-        return [one.host.path for one in instance.volumes if one.host is not None and isinstance(one.volume, kind)]
+        return [
+            planned.host.path
+            for planned in instance.volumes
+            if planned.host is not None and isinstance(planned.volume, kind)
+        ]
 
     profile = sandbox.seccomp_profile.encode()
     if os.path.isabs(profile) and os.path.isfile(profile):

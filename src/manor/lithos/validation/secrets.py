@@ -44,7 +44,7 @@ def sandbox_keys(limits: SandboxConfig, role: str) -> Keys:
 
 
 def read_keys(path: str) -> Keys:
-    """The private keys of a sandbox. Raises BadSecret."""
+    """Read the private keys of a sandbox. Raises BadSecret."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
@@ -62,7 +62,7 @@ def read_keys(path: str) -> Keys:
 
 
 def parse_keys(text: str, path: str) -> Keys:
-    """Lines with age keys, and OpenSSH private keys of type ed25519, mixed. Raises BadSecret with the line's number."""
+    """Parse any mix of age keys and OpenSSH private keys of type ed25519. Raises BadSecret with the line's number."""
     from pyrage import IdentityError, ssh, x25519
 
     identities: list[Any] = []
@@ -78,7 +78,7 @@ def parse_keys(text: str, path: str) -> Keys:
             if line.startswith(AGE_KEY):
                 identities.append(x25519.Identity.from_str(line))
                 public.append(str(identities[-1].to_public()))
-            elif line == SSH_BEGIN and SSH_END in (rest := [one.strip() for one in lines[number:]]):
+            elif line == SSH_BEGIN and SSH_END in (rest := [later.strip() for later in lines[number:]]):
                 end = number + rest.index(SSH_END) + 1
                 public.append(_ssh_public_key("".join(rest[: end - number - 1]), at))
                 identities.append(ssh.Identity.from_buffer("\n".join([line, *rest[: end - number], ""]).encode()))
@@ -93,7 +93,7 @@ def parse_keys(text: str, path: str) -> Keys:
 
 
 def _ssh_public_key(body: str, at: str) -> str:
-    """`ssh-ed25519 AAAA...`. Source: PROTOCOL.key of OpenSSH."""
+    """Extract the public key, `ssh-ed25519 AAAA...`, from a private one. Source: PROTOCOL.key of OpenSSH."""
     try:
         rest = base64.b64decode(body).removeprefix(SSH_MAGIC)
         fields = []
@@ -134,7 +134,7 @@ def decrypt(secret: Secret, keys: Keys) -> bytes:
 
 
 def secret_variables(config: ContainerConfig, keys: Keys) -> dict[str, str]:
-    """`secret-environ`, decrypted. Raises BadSecret, with the name of the variable."""
+    """Decrypt `secret-environ`. Raises BadSecret, with the name of the variable."""
     return decrypt_texts(config.secret_environ, keys)
 
 

@@ -68,7 +68,7 @@ def value_findings(config: ContainerConfig, given: Mapping[str, str], entry: str
 
 
 def reference_findings(config: ContainerConfig) -> Iterator[Finding]:
-    """Every reference resolves, and `@{lithos:pid}` stands alone."""
+    """Yield an error for each unknown reference, and for a `@{lithos:pid}` that does not stand alone."""
     known = {*config.variables, NAME_BUILT_IN, CONFIG_BUILT_IN, AT_SIGN}
     for path, text in _texts(config):
         in_environ = path[0] == "environ"
@@ -100,12 +100,12 @@ def _texts(config: ContainerConfig) -> Iterator[tuple[OptionPath, str]]:
 
 
 def is_pid(text: str) -> bool:
-    """True if the text is `@{lithos:pid}` and nothing else."""
+    """Return whether the text is `@{lithos:pid}` and nothing else."""
     return PID_VARIABLE.fullmatch(text) is not None
 
 
 def substitution(config: ContainerConfig, given: Mapping[str, str], instance: str, file: str) -> Callable[[str], str]:
-    """The function that fills in the values of one instance."""
+    """Return the function that fills in the values of one instance."""
     declared = {name: given[name] for name in config.variables if name in given}
     values = {AT_SIGN: AT_SIGN, **declared, NAME_BUILT_IN: instance, CONFIG_BUILT_IN: file}
     return lambda text: substitute(text, values)
