@@ -30,12 +30,15 @@ def stop_agent() -> None:
 
 
 def suspend_agent() -> None:
-    """It releases its images in the background."""
+    """Disable and stop the agent without waiting; it releases its RBD images in the background."""
     run("systemctl", "disable", "--now", "--no-block", _UNIT)
 
 
 def abandon_agent() -> None:
-    """Let it stop the volumes' containers, but do not wait for a release: without Ceph, that never ends."""
+    """Disable the agent, give it time to stop the volumes' containers, then kill it.
+
+    Without Ceph, it would never finish releasing its RBD images.
+    """
     run("systemctl", "disable", _UNIT)
     with contextlib.suppress(StorageError):
         run("systemctl", "stop", _UNIT, within_s=_CONTAINERS_KILLED_WITHIN_S)  # the job goes on after a timeout

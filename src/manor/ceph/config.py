@@ -106,7 +106,7 @@ class StorageConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_formed(self) -> bool:
-        """If so, the pool may hold data, and no node may start a new cluster."""
+        """Whether any server has been built. If so, the pool may hold data, and no node may start a new cluster."""
         return any(server.is_built for server in self.servers.values())
 
     @property
@@ -133,7 +133,7 @@ def read_config() -> StorageConfig | None:
 
 
 def new_key() -> str:
-    """A cephx key: the cipher (AES), a creation time, and the secret with its length."""
+    """Generate a cephx key: the cipher (AES), a creation time, and the secret with its length."""
     return base64.b64encode(struct.pack("<HIIH", 1, 0, 0, 16) + secrets.token_bytes(16)).decode()
 
 

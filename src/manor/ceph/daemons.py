@@ -25,12 +25,12 @@ _CONF: Final = f"--conf={CEPH_CONF}"
 
 
 def stored_server_id() -> str:
-    """The `Server.id` that this node's data belongs to, if it has any."""
+    """Return the `Server.id` that this node's data belongs to, if it has any."""
     return _ID_FILE.read_text() if _ID_FILE.exists() else ""
 
 
 def remove_daemons() -> None:
-    """A device keeps its content."""
+    """Stop this node's monitor and OSD, and delete their data directory. A device keeps its content."""
     if DATA_DIRECTORY.exists():
         run("systemctl", "disable", "--now", *_UNITS, within_s=None)
         _ID_FILE.unlink(missing_ok=True)
@@ -49,7 +49,7 @@ def _cipher_options() -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Daemons:
-    """Methods raise StorageError and OSError."""
+    """This node's monitor and OSD. Methods raise StorageError and OSError."""
 
     config: StorageConfig
 
@@ -108,7 +108,8 @@ class Daemons:
                 run("ceph", _CONF, "mon", "getmap", "-o", monitor_map)
             else:
                 members = [
-                    ("--addv", one.monitor_name(node), one.monitor_address) for node, one in config.servers.items()
+                    ("--addv", server.monitor_name(node), server.monitor_address)
+                    for node, server in config.servers.items()
                 ]
                 words = [word for member in members for word in member]
                 run("monmaptool", _CONF, "--create", "--fsid", config.fsid, *words, *_cipher_options(), monitor_map)
@@ -155,7 +156,7 @@ class Daemons:
         return (DATA_DIRECTORY / f"{daemon}.env").exists()
 
     def _mark_created(self, daemon: str, id: str) -> None:
-        """Its unit starts only once this file exists."""
+        """Hand a daemon's directory to the ceph user, and write the file without which its unit does not start."""
         (DATA_DIRECTORY / daemon).chmod(0o700)
         run("chown", "-R", "ceph:ceph", DATA_DIRECTORY / daemon)
         sync_file_system(DATA_DIRECTORY)

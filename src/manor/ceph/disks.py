@@ -74,7 +74,7 @@ def give_to_osd(device: Path) -> None:
 
 
 def _main() -> None:
-    """The kernel may name a disk differently at each boot."""
+    """Find the OSD's disk and give it to the OSD. The kernel may name it differently at each boot."""
     config = read_config()
     server = None if config is None else config.servers.get(config.node)
     if server is None or not server.disk.device:

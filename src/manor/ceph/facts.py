@@ -55,7 +55,7 @@ def _bind_error(address: str) -> int | None:
 
 
 def _round_trip_ms(address: str) -> float:
-    """The fastest of some TCP handshakes; 0 for a node that is down."""
+    """Return the time of the fastest of several TCP handshakes; 0 for a node that is down."""
     times = []
     with contextlib.suppress(OSError):
         for _ in range(_ROUND_TRIPS):

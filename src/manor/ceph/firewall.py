@@ -27,7 +27,10 @@ def _matches(field: str, addresses: Iterable[str]) -> list[str]:
 
 
 def render_firewall(config: StorageConfig, external: Iterable[str] = ()) -> str:
-    """`external` has the addresses of an external cluster's daemons."""
+    """Return the nftables script that replaces the table.
+
+    `external` has the addresses of an external cluster's daemons.
+    """
     ports = f"tcp dport {{ {_OWN_PORTS if config.servers else _DEFAULT_PORTS} }}"
     daemons = _matches("daddr", [server.address for server in config.servers.values()] or external)
     refusals = [f"{match} {ports} reject with tcp reset" for match in daemons]

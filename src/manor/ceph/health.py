@@ -103,12 +103,12 @@ class Observation(Struct):
         return [group for group in self.groups if own in group.acting[:1]]
 
     def repairable_groups(self, server_id: str) -> set[str]:
-        """The placement groups of a primary OSD that have all their copies, but had a damaged one at the last scrub."""
+        """Return a primary OSD's placement groups that have all copies, but had a damaged one at the last scrub."""
         return {group.id for group in self.primary_groups(server_id) if {"clean", "inconsistent"} <= group.flags}
 
     @property
     def addresses(self) -> set[str]:
-        """Those of all daemons."""
+        """The addresses of all monitors and OSDs."""
         endpoints = [osd.public_addr for osd in self.osd_map.osds]
         endpoints += [monitor.public_addr for monitor in self.quorum.monmap.mons]
         return {endpoint.rpartition(":")[0].strip("[]") for endpoint in endpoints}
@@ -141,7 +141,7 @@ class StallWatch:
 
 
 def usable_bytes(disk_size: int) -> int:
-    """What volumes may take of a disk."""
+    """Return how many bytes of a disk volumes may take."""
     return max(0, int(disk_size * _USABLE_SHARE) - _METADATA_BYTES) // _CAPACITY_STEP * _CAPACITY_STEP
 
 
@@ -182,7 +182,9 @@ def _error(pool: PoolSettings, flags: set[str], lock_error: str) -> str:
 def _capacity(pool: PoolSettings, seen: Observation) -> int:
     limits = [int(disk.bluestore_bdev_size) for disk in seen.disks if disk.bluestore_bdev_size]
     if seen.usage is not None:
-        limits += [one.stats.stored + one.stats.max_avail for one in seen.usage.pools if one.name == pool.pool_name]
+        limits += [
+            usage.stats.stored + usage.stats.max_avail for usage in seen.usage.pools if usage.name == pool.pool_name
+        ]
     if pool.quota_max_bytes:
         limits.append(pool.quota_max_bytes)
     return usable_bytes(min(limits, default=0))

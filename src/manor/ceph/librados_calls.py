@@ -52,7 +52,7 @@ class _Calls:
         return found
 
     def observe(self, node: str, is_external: bool, has_all_rights: bool) -> dict[str, Any]:
-        """What the monitors say, and as much of the rest as the OSDs respond to."""
+        """Return the monitors' view of the pool, and as much of the rest as the OSDs respond to."""
         found = {"osd_map": self.monitor({"prefix": "osd dump"}), "quorum": self.monitor({"prefix": "quorum_status"})}
         try:
             self._take_locks(node)
@@ -72,13 +72,19 @@ class _Calls:
         return found
 
     def _take_locks(self, node: str) -> None:
-        """An OSD that cannot load its object classes serves a mapped image, but lets no other node lock it."""
+        """Lock some probe objects, to test that the OSDs can.
+
+        An OSD that cannot load its object classes serves a mapped image, but lets no other node lock it.
+        """
         for number in range(_PROBE_OBJECTS):
             with contextlib.suppress(self._rados.ObjectBusy):
                 self._pool.lock_exclusive(f"manor.probe.{node}.{number}", "probe", "", duration=1)
 
     def _groups(self, pool: int, count: int) -> Iterator[dict[str, Any]]:
-        """From their primary OSDs, so they are current and need no manager. One timeout is enough."""
+        """Yield the state of each placement group, stopping at the first query that fails.
+
+        The states come from the primary OSDs, so they are current and need no manager.
+        """
         for group in (f"{pool}.{number:x}" for number in range(count)):
             status, output, _ = self._tell_group(group, "query")
             if status:
@@ -128,7 +134,7 @@ class _Calls:
             self._pool.unlock(*_ALLOCATION_LOCK)
 
     def remove(self, name: str) -> bool:
-        """False while a node has it mapped."""
+        """Delete an RBD image; return False while a node has it mapped."""
         try:
             self._rbd.RBD().remove(self._pool, name)
         except self._rbd.ImageNotFound:

@@ -31,7 +31,7 @@ _PROBE_BYTES: Final = 1 << 20
 
 
 def respond(request: Request) -> Response:
-    """Raises ManorError, OSError."""
+    """Perform one storage operation on this node. Raises ManorError, OSError."""
     match request.operation:
         case "inspect":
             return Response(facts=gather_facts(request.address, request.peers))

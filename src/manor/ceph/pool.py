@@ -34,7 +34,7 @@ class _Mapping(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """Methods raise StorageError and OSError."""
+    """The pool of RBD images, as this node reaches it. Methods raise StorageError and OSError."""
 
     config: StorageConfig
 
@@ -46,7 +46,10 @@ class Pool:
         return msgspec.convert(self.monitor("osd dump"), OsdMap)
 
     def observe(self) -> Observation:
-        """Only a server may query placement groups, so elsewhere they are unknown unless Ceph has a manager."""
+        """Query the state of the pool and its daemons.
+
+        Only a server may query placement groups, so elsewhere they are unknown unless Ceph has a manager.
+        """
         config = self.config
         found = self._call(
             "observe", node=config.node, is_external=not config.servers, has_all_rights=bool(config.admin_key)
@@ -89,7 +92,7 @@ class Pool:
             )
 
     def create_probe(self, image: str, size: int) -> None:
-        """A few blocks for a test, which must also run while volumes take the whole capacity."""
+        """Create a small RBD image for a test, even while volumes take the whole capacity."""
         self._call("allocate", name=image, size=size, capacity=1 << 62)
 
     def remove(self, image: str) -> None:
@@ -100,16 +103,22 @@ class Pool:
             time.sleep(1)
 
     def mapped(self) -> dict[str, Path]:
-        """Image -> its device on this node."""
+        """Return the device of each RBD image that is mapped on this node."""
         mappings = msgspec.json.decode(self._rbd("list", "--format=json").strip() or "[]", type=list[_Mapping])
         return {mapping.name: Path(mapping.device) for mapping in mappings if mapping.pool == self.config.pool}
 
     def map(self, image: str) -> Path:
-        """Ceph refuses while another node holds the image, and fences one that has stopped responding."""
+        """Map an RBD image and return its device.
+
+        Ceph refuses while another node holds the image, and fences one that has stopped responding.
+        """
         return Path(self._rbd("map", f"--options={MAP_OPTIONS}", f"{self.config.pool}/{image}").strip())
 
     def unmap(self, device: Path, *, force: bool = False) -> None:
-        """With `force`, the device may be open. Either way, this waits for requests that are under way."""
+        """Unmap a device.
+
+        With `force`, the device may be open. Either way, this waits for requests that are under way.
+        """
         self._rbd("unmap", *(["--options=force"] if force else []), str(device))
 
     def _rbd(self, *words: str) -> str:

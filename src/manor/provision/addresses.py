@@ -25,7 +25,7 @@ _CANDIDATES_MAX: Final = 8
 
 
 def route_target(members: Mapping[str, str], name: str) -> str:
-    """The address of another member, to which a machine looks up its route. `members` has addresses by name."""
+    """Return the address of another member, to which a machine looks up its route. `members` has addresses by name."""
     others = (address for other, address in members.items() if other != name)
     return next((address for address in others if not is_ipv6(address) and not _is_loopback(address)), "")
 
@@ -42,7 +42,7 @@ def choose_address(facts: Facts, members: Mapping[str, str], own_addresses: Coll
 
 
 def ranked_addresses(node: Facts, interface: str = "") -> list[str]:
-    """The IPv4 addresses to try: those of `interface`, then private ones, each starting with the first guess.
+    """Return the IPv4 addresses to try: those of `interface`, then private ones, each starting with the first guess.
 
     A private address beside a public one, like DigitalOcean's anchor address, ranks below one on a link of its own.
     """
@@ -66,7 +66,10 @@ def is_private(address: str) -> bool:
 
 
 def is_on_private_link(node: Facts, address: str) -> bool:
-    """A private range on the public link may be shared with a provider's other customers."""
+    """Return whether all addresses on the link of `address` are private.
+
+    A private range on the public link may be shared with a provider's other customers.
+    """
     return all(is_private(other) for other, link in node.interfaces.items() if link == node.interfaces[address])
 
 

@@ -114,7 +114,7 @@ def _warn_about(survey: Survey, missed: Mapping[str, str], warn: Say) -> None:
 
 
 def _wait_for_token(cluster: Cluster, host: Host) -> None:
-    """verwalter reloads in the background."""
+    """Wait until verwalter, which reloads in the background, accepts the new token."""
     for pause_s in RELOAD_PAUSES_S:
         try:
             cluster.agent(host).get("/v1/status")

@@ -43,7 +43,7 @@ def adopt(nodes: Mapping[str, NodeState], saved: ClusterFile) -> Record:
 
 
 def _records_of_members(states: Sequence[NodeState]) -> list[Record]:
-    """Leave out machines that were removed while they were down: they have no say in members, keys and tokens.
+    """Return the records of all machines but those removed while they were down, which have no say.
 
     A machine cannot vouch for itself. If some have removed each other, the larger side wins, and then the first.
     """
@@ -65,12 +65,18 @@ def _records_of_members(states: Sequence[NodeState]) -> list[Record]:
 
 
 def _is_member(state: NodeState, record: Record) -> bool:
-    """An older release's removal leaves no tombstone, so its nodes count only if the record lists them."""
+    """Return whether a machine is a current member.
+
+    An older release's removal leaves no tombstone, so its nodes count only if the record lists them.
+    """
     return state.name in record.live_members or (state.record is not None and not record.has_removed(state.name))
 
 
 def _without_stray_keys(record: Record, states: Sequence[NodeState]) -> Record:
-    """A key that has replaced the cluster's on a minority of the nodes is a mistake, not a rotation."""
+    """Retire the cluster keys that only a minority of the nodes has.
+
+    A key that has replaced the cluster's on a minority of the nodes is a mistake, not a rotation.
+    """
     known = set(record.cluster_keys)
     astray = [state for state in states if known.isdisjoint(map(fingerprint, state.cluster_keys))]
     others = {secret for state in states if state not in astray for secret in state.cluster_keys}
@@ -82,7 +88,10 @@ def _without_stray_keys(record: Record, states: Sequence[NodeState]) -> Record:
 
 
 def _infer_record(states: Sequence[NodeState], saved: ClusterFile) -> Record:
-    """Keep only the keys that are in use: in the middle of a manual rotation, some nodes still list the old one."""
+    """Build a record from the files of nodes that have none.
+
+    It keeps only the keys in use: in the middle of a manual rotation, some nodes still list the old one.
+    """
     signing = [state.cluster_keys[0] for state in states]
     shared = [key for key in states[0].cluster_keys if all(key in state.cluster_keys for state in states)]
     keys = list(dict.fromkeys([*(key for key in shared if key in signing), *shared, *signing]))
@@ -100,7 +109,10 @@ def _infer_record(states: Sequence[NodeState], saved: ClusterFile) -> Record:
 
 
 def _infer_default_sandbox(states: Sequence[NodeState], saved: ClusterFile) -> bool:
-    """The computer that set the nodes up knows the setting: `--no-default-sandbox` leaves the files in place."""
+    """Return whether the cluster uses the default sandbox.
+
+    The computer that set the nodes up knows the setting: `--no-default-sandbox` leaves the files in place.
+    """
     if saved.default_sandbox or any(host.options for host in saved.hosts):
         return saved.default_sandbox
     return all(

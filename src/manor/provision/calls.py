@@ -32,7 +32,10 @@ class Call(Generic[_Request, _Response]):
     timeout_s: float | None = COMMAND_TIMEOUT_S
 
     def __call__(self, remote: Remote, request: _Request) -> _Response:
-        """Raises RemoteFailed, or its subclasses NodeTooOld and RootRefused."""
+        """Run the call on a node and return its response.
+
+        Raises RemoteFailed, or its subclasses NodeTooOld and RootRefused.
+        """
         data = msgspec.json.encode(request)
         output = remote.run(shell_script("call"), *self._arguments(request, ""), data=data, timeout_s=self.timeout_s)
         if self.response is str:
@@ -43,7 +46,10 @@ class Call(Generic[_Request, _Response]):
             raise RemoteFailed(f"{remote.login}: invalid response to `{self.name}`: {error}") from error
 
     def streaming(self, request: _Request) -> list[str]:
-        """The node's command for a call whose input and output carry data. `ps` shows the request: pass no secret."""
+        """Return the node's command for a call whose input and output carry data.
+
+        `ps` shows the request: pass no secret.
+        """
         arguments = self._arguments(request, msgspec.json.encode(request).decode())
         return ["sh", "-euc", shell_script("call"), "sh", *arguments]
 

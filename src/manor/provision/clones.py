@@ -11,7 +11,10 @@ NEW_ID: Final = "`rm -f /etc/machine-id /var/lib/dbus/machine-id && systemd-mach
 
 
 def clone_problems(named: Sequence[str], states: Mapping[str, NodeState], absent: Mapping[str, str]) -> Iterator[str]:
-    """`states` has every machine that was read, by login, and `absent` the logins of unreachable members, by name."""
+    """Yield a message for each named machine that shares its identity with another node.
+
+    `states` has every machine that was read, by login, and `absent` the logins of unreachable members, by name.
+    """
     nodes = {login: state for login, state in states.items() if not state.is_blank}
     names = {peer.id: peer.hostname for state in nodes.values() for peer in state.peers if peer.id}
     for login in named:
@@ -38,6 +41,6 @@ def _shared_identity(state: NodeState, node: NodeState) -> str | None:
 
 
 def _is_same_machine(first: NodeState, second: NodeState) -> bool:
-    """Two logins may lead to one machine. Link-local addresses come and go with its containers."""
+    """Return whether two logins lead to one machine. Link-local addresses come and go with its containers."""
     differing = set(first.addresses) ^ set(second.addresses)
     return first.machine_id == second.machine_id and all(address.startswith("fe80:") for address in differing)

@@ -21,7 +21,7 @@ def personal_token_name(user: str, computer: str) -> str:
 
 
 def is_admin_token(record: Record, token: str) -> bool:
-    """Whether it is valid, and limited neither by its role nor to some projects."""
+    """Return whether the token is valid, has the admin role, and is not limited to some projects."""
     identity = Tokens(live_tokens(record)).authenticate(token)
     return identity is not None and identity.role == "admin" and "*" in identity.roles_allowed
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def fault_tolerance(nodes: int) -> str | None:
-    """A warning for a cluster that cannot lose a node; None from three nodes on."""
+    """Return a warning for a cluster that cannot lose a node; None from three nodes on."""
     if nodes == 1:
         return (
             "one node survives crashes and reboots, but not the loss of its disk; "

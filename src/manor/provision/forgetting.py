@@ -53,7 +53,7 @@ def forget_nodes(survivors: Cluster, agent: Client, names: Collection[str], *, r
 
 
 def _give_up(survivors: Cluster, names: Collection[str]) -> None:
-    """Tell each survivor, since all must count the same members."""
+    """Tell each survivor to give up the lost nodes, since all must count the same members."""
     for host in survivors.file.hosts:
         try:
             survivors.agent(host).send("POST", "/v1/recover", {"nodes": list(names)})

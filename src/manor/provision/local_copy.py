@@ -48,7 +48,10 @@ def save_credentials(cluster: Cluster, record: Record, sandboxes: Mapping[str, s
 
 
 def save_keys(cluster: Cluster, record: Record, sandboxes: Mapping[str, str]) -> None:
-    """keys/NAME.key gets a sandbox's current key, and keys/NAME.old all earlier ones."""
+    """Save the cluster key and the sandboxes' keys.
+
+    keys/NAME.key gets a sandbox's current key, and keys/NAME.old all earlier ones.
+    """
     _write(cluster.directory / "cluster.key", cluster_key_file(record))
     for sandbox, path in sandboxes.items():
         if identities := live_keys(record.secret_keys.get(path, {})):

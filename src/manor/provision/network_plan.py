@@ -28,7 +28,7 @@ _FAILURES_SHOWN: Final = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkPlan:
-    """The maps are by login."""
+    """How the nodes will reach each other. The maps are by login."""
 
     addresses: Mapping[str, str] = field(default_factory=dict)  # that work without WireGuard
     endpoints: Mapping[str, str] = field(default_factory=dict)  # for WireGuard, without the port
@@ -48,7 +48,10 @@ class NetworkPlanner:
     interface_given: bool
 
     def plan(self) -> NetworkPlan:
-        """Raises SetupFailed with what was observed, if the machines cannot reach each other."""
+        """Choose the nodes' addresses, and whether to use WireGuard.
+
+        Raises SetupFailed with what was observed, if the machines cannot reach each other.
+        """
         if len(self.nodes) < 2:
             if self.survey.unreachable and self.survey.record and self.cluster.file.wireguard_network is None:
                 self._refuse_to_go_public(NetworkPlan())
@@ -62,7 +65,10 @@ class NetworkPlanner:
         return plan
 
     def _refuse_to_go_public(self, plan: NetworkPlan) -> None:
-        """An outage of the private network must not leave the traffic in clear text on the internet."""
+        """Refuse to move a node from a private address to a public one without encryption.
+
+        An outage of the private network must not leave the traffic in clear text on the internet.
+        """
         if plan.adds_wireguard or self.interface_given or self.choice.no_encrypt:
             return
         before = {name: member.address for name, member in self.survey.require_record().live_members.items()}
@@ -191,7 +197,10 @@ def _try_direct(cluster: Cluster, parties: Sequence[Party]) -> tuple[dict[str, s
 def _observe(
     cluster: Cluster, parties: Sequence[Party], port: int, choose: Callable[[Sequence[Party], Arrivals], dict[str, str]]
 ) -> Arrivals:
-    """Probe again, for longer, unless every machine got its first choice: a lost packet must not decide."""
+    """Probe the addresses and return the arrivals.
+
+    Unless every machine got its first choice, the probe is repeated for longer: a lost packet must not decide.
+    """
     arrivals = probe(cluster.remote, parties, port, QUICK_ROUNDS)
     chosen = choose(parties, arrivals)
     if all(chosen.get(party.login) in party.candidates[:1] for party in parties):

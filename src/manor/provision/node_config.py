@@ -25,7 +25,7 @@ CONFIGURE_TIMEOUT_S: Final = 1800.0
 
 
 class _Result(Result, kw_only=True):
-    """As received: a release that leaves these out does not know them."""
+    """A node's result as received: a release that leaves these fields out does not know the features."""
 
     knows_default_sandbox: bool = False
     knows_record: bool = False

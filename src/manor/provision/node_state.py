@@ -62,7 +62,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_blank(self) -> bool:
-        """A machine without a cluster key belongs to no cluster, whatever else is left on it."""
+        """Whether the machine has no cluster key, and so belongs to no cluster, whatever else is left on it."""
         return not self.cluster_keys
 
     @property
@@ -75,7 +75,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_new(self) -> bool:
-        """Blank, or its first setup was interrupted after writing the keys."""
+        """Whether the machine is blank, or its first setup was interrupted after writing the keys."""
         return self.is_blank or (self.record is not None and not self.options and not self.daemon_option("--host"))
 
     def daemon_option(self, flag: str) -> str | None:

@@ -197,7 +197,10 @@ class NodeStore:
         return changed
 
     def _write_backup_config(self, config: backup.BackupConfig | None) -> list[str]:
-        """The daemon reads the file before each backup, and exits when it is gone."""
+        """Write the backup settings and start their daemon, or remove the settings.
+
+        The daemon reads the file before each backup, and exits when it is gone.
+        """
         if config is None:
             self.path(backup.CONFIG_FILE).unlink(missing_ok=True)
             return []
@@ -207,7 +210,10 @@ class NodeStore:
         return changed
 
     def _write_node_builds(self, *, enabled: bool) -> None:
-        """Each build looks for the file, so no daemon has to be reloaded."""
+        """Create or remove the file that enables builds on this node.
+
+        Each build looks for the file, so no daemon has to be reloaded.
+        """
         if enabled:
             self._write(ENABLED_FILE, b"`manor setup --no-node-builds` removes this file.\n", mode=0o644)
         else:

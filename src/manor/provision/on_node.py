@@ -65,25 +65,25 @@ class Result(msgspec.Struct, kw_only=True):
 
 
 def main() -> int:
-    """For clients that predate `cli/node_calls.py`."""
+    """Serve one request on the standard streams, for clients that predate `cli/node_calls.py`."""
     wanted = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
     sys.stdout.buffer.write(msgspec.json.encode(respond(wanted)))
     return 0
 
 
 def respond(wanted: Request) -> Result:
-    told = Result()
+    result = Result()
     try:
         wanted = with_default_sandbox_key(wanted)
         if wanted.check_only:
-            told.problems = check(wanted)
+            result.problems = check(wanted)
         else:
-            apply(wanted, told)
+            apply(wanted, result)
     except ManorError as error:
-        told.problems.append(str(error))
+        result.problems.append(str(error))
     except OSError as error:
-        told.problems.append(f"{error.filename or ETC}: {error.strerror}")
-    return told
+        result.problems.append(f"{error.filename or ETC}: {error.strerror}")
+    return result
 
 
 def with_default_sandbox_key(wanted: Request) -> Request:
@@ -214,7 +214,10 @@ def replace_etc(wanted: Request, told: Result, root: Path | None = None) -> None
 
 
 def may_hold_secrets(path: str) -> bool:
-    """cantal's receivers and integrations have credentials in their URLs, or in files next to them."""
+    """Return whether a file below /etc may hold credentials.
+
+    cantal's receivers and integrations have credentials in their URLs, or in files next to them.
+    """
     return path.startswith("cantal/") and path != "cantal/agent.yaml" and not path.startswith("cantal/rules/")
 
 
@@ -259,7 +262,7 @@ def reload_daemons(changed: list[str]) -> None:
 def units_in_state(question: str, state: str) -> set[str]:
     """Return the daemons for which `systemctl QUESTION` prints `state`."""
     states = subprocess.run(["systemctl", question, *DAEMONS], capture_output=True, text=True).stdout.split()
-    return {name for name, one in zip(DAEMONS, states, strict=False) if one == state}
+    return {name for name, actual in zip(DAEMONS, states, strict=False) if actual == state}
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from manor.provision.probe import Arrivals, Party
 
 
 def direct_addresses(parties: Sequence[Party], arrivals: Arrivals) -> dict[str, str]:
-    """Addresses, by login, on the hub's best network among those that connect the most machines.
+    """Return the addresses, by login, on the hub's best network among those that connect the most machines.
 
     Nodes know each other by source address, so both directions must use the same pair, without NAT.
     """
@@ -30,7 +30,7 @@ def direct_addresses(parties: Sequence[Party], arrivals: Arrivals) -> dict[str, 
 
 
 def reachable_addresses(parties: Sequence[Party], arrivals: Arrivals) -> dict[str, str]:
-    """The best address at which each machine receives datagrams, also through NAT. Some may have none."""
+    """Return the best address at which each machine receives datagrams, also through NAT. Some may have none."""
     found = {}
     for party in parties:
         senders = parties[1:] if party is parties[0] else parties[:1]
@@ -46,7 +46,7 @@ def reachable_addresses(parties: Sequence[Party], arrivals: Arrivals) -> dict[st
 
 
 def has_contact(first: Party, second: Party, arrivals: Arrivals) -> bool:
-    """Whether either accepts the other's datagrams, which is enough for a WireGuard handshake."""
+    """Return whether either accepts the other's datagrams, which is enough for a WireGuard handshake."""
     return any(
         (arrival := arrivals.get((sender.login, receiver.login, address))) and arrival.is_accepted
         for sender, receiver in ((first, second), (second, first))

@@ -73,7 +73,10 @@ def logins_to_set_up(survey: Survey) -> list[str]:
 
 
 def require_all_members_for(survey: Survey, wanted: Settings, *, moves_a_member: bool) -> None:
-    """A node that missed new settings would apply the old ones when it leads, or lose its peers. Raises SetupFailed."""
+    """Refuse to change cluster-wide settings while a member is unreachable.
+
+    A node that missed new settings would apply the old ones when it leads, or lose its peers. Raises SetupFailed.
+    """
     if survey.record is None or not survey.unreachable:
         return
     present = survey.record.settings
@@ -91,7 +94,7 @@ def require_all_members_for(survey: Survey, wanted: Settings, *, moves_a_member:
 
 
 def wireguard_network(survey: Survey, settings: Settings, options: SetupOptions) -> str | None:
-    """The mesh that the cluster has, or that the command line asks for. Raises SetupFailed."""
+    """Return the mesh that the cluster has, or that the command line asks for. Raises SetupFailed."""
     if not options.no_encrypt:
         return options.encrypt_network or settings.wireguard_network or (DEFAULT_NETWORK if options.encrypt else None)
     if options.encrypt or options.encrypt_network:
@@ -148,5 +151,8 @@ def etc_digest(files: EtcFiles) -> str:
 
 
 def is_etc_outdated(settings: Settings, saved: ClusterFile, digest: str | None) -> bool:
-    """Whether another computer has installed other files since this one did. `digest` is of the directory now."""
+    """Return whether another computer has installed other files since this one did.
+
+    `digest` is of the directory now.
+    """
     return bool(settings.etc) and settings.etc not in (saved.etc_digest, digest)

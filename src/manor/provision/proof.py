@@ -128,7 +128,7 @@ class _Connection:
             self._requests.flush()
 
     def receive(self, kind: type[T]) -> T:
-        """Raises DecodeError, also if the command has exited."""
+        """Read the next response. Raises DecodeError, also if the command has exited."""
         return msgspec.json.decode(self._responses.readline(), type=kind)
 
     def hang_up(self) -> None:
@@ -182,7 +182,10 @@ class _Group:
         return not _failed(results) or all(_is_same_map(views[name], view) for name, view in self._describe().items())
 
     def _describe(self) -> dict[str, View]:
-        """One node at a time, by name: the first request takes its lock, and two clients must not deadlock."""
+        """Request each node's view, one at a time in the order of names.
+
+        The first request takes the node's lock, and two clients must not deadlock.
+        """
         views: dict[str, View] = {}
         for name in sorted(self._connections):
             views |= self._exchange([name], lambda _: Describe(list(self._addresses)), View)
@@ -216,7 +219,10 @@ class _Group:
         return Start(msgspec.structs.replace(services, node=name))
 
     def _exchange(self, names: Iterable[str], request_for: Callable[[str], Request], kind: type[T]) -> dict[str, T]:
-        """A node that does not respond leaves the group, with a finding."""
+        """Send each node its request, and return the responses by node.
+
+        A node that does not respond leaves the group, with a finding.
+        """
         connections = {name: self._connections[name] for name in names}
         for name, connection in connections.items():
             connection.send(request_for(name))
@@ -235,7 +241,10 @@ class _Group:
         return responses
 
     def _note(self, name: str, *findings: Finding) -> None:
-        """A mere peer's own faults say nothing about the tested nodes, unlike its failure to reach one of them."""
+        """Record a node's findings.
+
+        A mere peer's own faults say nothing about the tested nodes, unlike its failure to reach one of them.
+        """
         for finding in findings:
             if name not in self._only_peers or (finding.peer and finding.peer not in self._only_peers):
                 self.findings.setdefault(name, []).append(finding)

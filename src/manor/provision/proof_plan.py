@@ -23,13 +23,19 @@ _PORTS: Final = (f"{DECLARED_PORT}/tcp", f"{DECLARED_PORT}/udp")
 
 
 def split_into_groups(names: Sequence[str]) -> list[Sequence[str]]:
-    """Groups are interleaved, because nodes that were added together tend to share a network."""
+    """Split the nodes into groups of at most GROUP_MAX.
+
+    Groups are interleaved, because nodes that were added together tend to share a network.
+    """
     count = math.ceil(len(names) / GROUP_MAX)
     return [names[first::count] for first in range(count)]
 
 
 def agreeing_nodes(views: Mapping[str, View], addresses: Mapping[str, str | None]) -> list[str]:
-    """The largest set of nodes with equal service maps that have them alive at their addresses, or with no map."""
+    """Return the largest set of nodes with equal service maps that list them alive at their addresses.
+
+    Nodes without a map agree with each other.
+    """
 
     def is_listed(name: str, view: View) -> bool:
         if view.nodes is None:
@@ -41,7 +47,10 @@ def agreeing_nodes(views: Mapping[str, View], addresses: Mapping[str, str | None
 
 
 def plan_services(views: Mapping[str, View], addresses: Mapping[str, str | None]) -> ServiceMap:
-    """One service on each of these agreeing nodes. Without an overlay network, plan the one that the leader would."""
+    """Plan one service on each of these agreeing nodes.
+
+    Without an overlay network, plan the one that the leader would.
+    """
     names = {node: f"{SANDBOX}/probe{index}" for index, node in enumerate(views)}
     first = next(iter(views.values()))
     tunnel = {TUNNEL: first.tunnel_port} if first.tunnel_port else {}

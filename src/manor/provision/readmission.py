@@ -28,7 +28,10 @@ def _admit(agent: Client, host: Host, display: Display) -> bool:
     was_missing = False
 
     def attempt() -> bool:
-        """The leader may not see the machine yet, or not know yet that its former id is dead."""
+        """Ask the leader to admit the machine, and return whether that is settled.
+
+        The leader may not see the machine yet, or not know yet that its former id is dead.
+        """
         nonlocal was_missing
         status: Status = agent.get("/v1/status", Status)
         nodes: dict[str, NodeInfo] = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])

@@ -40,7 +40,7 @@ class Delivery(ReceiverInfo, frozen=True):
 
 
 def list_receivers(agent: Client) -> list[ListedReceiver]:
-    """Those that a cantal agent uses. Raises ManorError."""
+    """Return the receivers that a cantal agent uses. Raises ManorError."""
     try:
         return msgspec.convert(agent.get("/v1/alerts/receivers")["receivers"], list[ListedReceiver])
     except Refused as error:
@@ -56,7 +56,7 @@ def send_test(agent: Client, id: str | None) -> list[Delivery]:
 
 
 class ClusterReceivers:
-    """Needs root on the nodes. The constructor and the methods raise ManorError."""
+    """Changes a cluster's alert receivers, which needs root on the nodes. All methods raise ManorError."""
 
     def __init__(self, cluster: Cluster, warn: Callable[[str], None]) -> None:
         self._warn = warn

@@ -228,7 +228,7 @@ def cluster_key_file(record: Record) -> str:
 
 
 def _encode_entry(entry: TokenEntry) -> str:
-    """Leave out defaults, which a node with an older release would reject as unknown keys."""
+    """Encode a token's entry without defaults, which an older release would reject as unknown keys."""
     fields = {
         field.name.replace("_", "-"): getattr(entry, field.name)
         for field in msgspec.structs.fields(entry)

@@ -50,7 +50,7 @@ class ClusterView:
         return sorted(key for key, pin in self.pins.items() if pin.host == name)
 
     def unpinned_on(self, name: str) -> list[str]:
-        """The node's volumes that no other node can take over, such as those of `per-node` daemons."""
+        """Return the node's volumes that no other node can take over, such as those of `per-node` daemons."""
         report = self.nodes[name].report
         sandboxes = {} if report is None else report.sandboxes
         keys = {f"{sandbox}/{volume}" for sandbox, facts in sandboxes.items() for volume in facts.volumes or ()}
@@ -66,7 +66,10 @@ class ClusterView:
             )
 
     def require_active_successor(self, name: str) -> None:
-        """A node is drained only once others run its instances."""
+        """Refuse if no active node could take over the node's instances.
+
+        A node is drained only once others run its instances.
+        """
         others = sorted(self.running - {name})
         if self.nodes[name].instances and others and all(self.nodes[other].mode.mode != "active" for other in others):
             raise SetupFailed(
@@ -74,7 +77,7 @@ class ClusterView:
             )
 
     def require_no_last_backup(self, name: str) -> None:
-        """Removal deletes a node's backups, so none may be the last trace of a volume."""
+        """Refuse if the node has the only backup of a lost volume, because removal deletes its backups."""
         for key, pin in sorted(self.pins.items()):
             holders = {host for backup in pin.backups for host in backup.hosts} & {name, *self.running}
             if holders == {name} and not self._has_copy(pin.host, key):
@@ -84,7 +87,7 @@ class ClusterView:
                 )
 
     def move_targets(self, name: str, keys: Collection[str]) -> list[str]:
-        """The nodes that could take these volumes of one sandbox from `name`, the one with most free disk first."""
+        """Return the nodes that could take these volumes of one sandbox from `name`, most free disk first."""
         sandbox = min(keys).partition("/")[0]
 
         def free_gib(host: str) -> int:
@@ -102,7 +105,10 @@ class ClusterView:
         return sorted(targets, key=free_gib, reverse=True)
 
     def risks_of_forgetting(self, names: Collection[str]) -> list[Risk]:
-        """Refuses nodes that are running, and a set of nodes that would not restore the majority."""
+        """Return the risks of forgetting these nodes.
+
+        Refuses nodes that are running, and a set of nodes that would not restore the majority.
+        """
         if running := sorted(self.running.intersection(names)):
             raise SetupFailed(f"{running[0]} is running; use `manor node remove {running[0]}`")
         self.require_majority_without(names)

@@ -41,7 +41,7 @@ def narrow(text: str, file: str, revoked: Revocation, default: SandboxConfig | N
 
 
 def is_equivalent(one: SandboxConfig, other: SandboxConfig) -> bool:
-    """Whether two sandboxes differ at most in how they write their ports and capabilities."""
+    """Return whether two sandboxes differ at most in how they write their ports and capabilities."""
     ours, theirs = Allowances.of(one), Allowances.of(other)
     respelled = msgspec.structs.replace(
         one, allow_published_ports=other.allow_published_ports, capabilities=other.capabilities

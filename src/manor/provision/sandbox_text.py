@@ -15,12 +15,12 @@ from manor.lithos.process_config import SandboxConfig
 
 
 def parse_sandbox(text: str, file: str) -> SandboxConfig:
-    """Raises ConfigError."""
+    """Parse the text of a sandbox file. Raises ConfigError."""
     return load(text.encode(), file, SandboxConfig, LITHOS).value
 
 
 def with_options(text: str, file: str, options: Mapping[str, Any]) -> str:
-    """Raises ConfigError if the result is not a valid sandbox."""
+    """Return the text with these options set. Raises ConfigError if the result is not a valid sandbox."""
     for option, value in options.items():
         text = re.sub(r"\A\ufeff?(# Applies to every role.*\n)?", "", text)
         text = _with_option(text, option, value)
@@ -42,7 +42,10 @@ def _with_option(text: str, option: str, value: Any) -> str:
 
 
 def _end_of(node: Any) -> int:
-    """A block collection ends only at the next key, which would take the comments before that key with it."""
+    """Return the offset at which a YAML node's own text ends.
+
+    A block collection ends only at the next key, which would take the comments before that key with it.
+    """
     if isinstance(node, yaml.ScalarNode) or node.flow_style:
         return int(node.end_mark.index)
     return _end_of(node.value[-1][1] if isinstance(node, yaml.MappingNode) else node.value[-1])

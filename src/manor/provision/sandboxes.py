@@ -20,7 +20,10 @@ _DEFAULT: Final = "/etc/lithos/default-sandbox.yaml"
 
 
 def allow(cluster: Cluster, role: str, needed: Allowances, say: Callable[[str], None]) -> None:
-    """Change nothing unless every node can be read and has the host paths. Raises ManorError."""
+    """Widen a role's sandbox on every node.
+
+    Nothing changes unless all can be read and have the host paths. Raises ManorError.
+    """
     file = _editable_file(cluster, role)
     paths = [word for path in needed.readonly_paths for word in ("r", path)]
     paths += [word for path in needed.writable_paths for word in ("w", path)]
@@ -43,7 +46,10 @@ def allow(cluster: Cluster, role: str, needed: Allowances, say: Callable[[str], 
 
 
 def revoke(cluster: Cluster, role: str, revoked: Revocation, say: Callable[[str], None]) -> None:
-    """Change nothing unless every node can be read. A file that then equals the default goes. Raises ManorError."""
+    """Narrow a role's sandbox on every node.
+
+    Nothing changes unless all can be read. A file that then equals the default is removed. Raises ManorError.
+    """
     file = _editable_file(cluster, role)
 
     def plan(host: Host) -> dict[str, str | None]:
@@ -75,7 +81,7 @@ def _editable_file(cluster: Cluster, role: str) -> str:
 
 
 def _write(cluster: Cluster, login: str, role: str, text: str | None) -> None:
-    """None removes the file."""
+    """Write a role's sandbox file on a node, or remove it if `text` is None."""
     if text is None:
         cluster.remote(login).run(shell_script("sandbox_remove"), role)
     else:

@@ -176,7 +176,7 @@ class _Setup:
         return Settings(default_sandbox=file.default_sandbox, wireguard_network=file.wireguard_network, etc=digest)
 
     def _moves_a_member(self) -> bool:
-        """Whether `--listen` gives a member another address than the one at which the others know it."""
+        """Return whether `--listen` gives a member another address than the one at which the others know it."""
         members = [(self.record.members[node.name], node) for node in self.facts if node.name in self.survey.configured]
         return bool(self.options.listen) and any(
             (member.wireguard.host if member.wireguard else member.address) != node.address for member, node in members
@@ -193,7 +193,10 @@ class _Setup:
         return replace(facts, address=addresses.choose_address(facts, members, state.addresses))
 
     def _check_addresses(self) -> None:
-        """A cluster that already has several nodes on IPv6 may not need services, so it can still be set up."""
+        """Refuse IPv6 addresses that services cannot use, and print the newly chosen addresses.
+
+        A cluster that already has several nodes on IPv6 may not need services, so it only gets a warning.
+        """
         problems = list(addresses.ipv6_problems(self.facts))
         members = [node for node in self.facts if node.name in self.survey.configured]
         if not any(addresses.ipv6_problems(members)):
@@ -259,7 +262,7 @@ class _Setup:
             self.nodes.share_tokens(self.survey, self.record)  # the upgrade needs it to see that each node is back
 
     def _lacks_own_token(self) -> bool:
-        """Whether a member would reject this computer: its token is new, or the member was down when it was."""
+        """Return whether a member would reject this computer: its token is new, or the member was down when it was."""
         lists = (state.tokens or () for state in self.survey.configured.values())
         return any(Tokens(entries).authenticate(self.cluster.token or "") is None for entries in lists)
 
@@ -286,7 +289,7 @@ class _Setup:
         return bool(old or new or any(added))
 
     def _can_rejoin(self, host: Host) -> bool:
-        """Whether a member works with its present configuration, so that an upgrade can wait for it."""
+        """Return whether a member works with its present configuration, so that an upgrade can wait for it."""
         state = self.survey.configured.get(host.name)
         if state is None or (host.address and host.address not in state.addresses):
             return False
@@ -356,7 +359,10 @@ class _Setup:
         return any(changed)
 
     def _new_logins(self) -> list[str]:
-        """A forgotten node still has its keys, but has missed changes to the sandboxes."""
+        """Return the logins of new and returning machines.
+
+        A forgotten node still has its keys, but has missed changes to the sandboxes.
+        """
         return [login for login, state in self.states.items() if state.is_new or login in self.survey.joining]
 
     def _etc_for_new_nodes(self) -> EtcFiles | None:
@@ -376,7 +382,10 @@ class _Setup:
             )
 
     def _warn_about_lost_backup_settings(self) -> None:
-        """Only the nodes had them, so this computer cannot tell whether backups were enabled."""
+        """Warn that off-site backups are off if the cluster record was lost.
+
+        Only the nodes had the settings, so this computer cannot tell whether backups were enabled.
+        """
         if self._has_lost_record:
             self.display.say(
                 "warning: no node has this cluster's earlier settings, so off-site backups are off; "
@@ -407,21 +416,23 @@ def _with_hosts(cluster: Cluster, hosts: Sequence[Host]) -> Cluster:
 
 def choose_packages(facts: Sequence[Facts], options: SetupOptions) -> dict[str, Package]:
     """Run the preflight checks, and return the package for each login. It may not be built yet."""
-    targets = [Target(one.architecture, one.python) for one in facts if one.architecture in MACHINES and one.python]
+    targets = [
+        Target(node.architecture, node.python) for node in facts if node.architecture in MACHINES and node.python
+    ]
     packages = find_packages(options.package) if options.package else plan_packages(targets)
-    refuse_if(problem for one in facts for problem in problems_of(one, facts, packages))
-    chosen = {one.login: next(p for p in packages if p.fits(one.architecture, one.python)) for one in facts}
+    refuse_if(problem for node in facts for problem in problems_of(node, facts, packages))
+    chosen = {node.login: next(p for p in packages if p.fits(node.architecture, node.python)) for node in facts}
     refuse_if(
-        f"{one.login}: has manor {one.package}, which is newer than {chosen[one.login].version}; "
+        f"{node.login}: has manor {node.package}, which is newer than {chosen[node.login].version}; "
         "upgrade manor on this machine, or pass --allow-downgrade"
-        for one in facts
-        if one.package and not options.allow_downgrade and is_downgrade(one.package, chosen[one.login].version)
+        for node in facts
+        if node.package and not options.allow_downgrade and is_downgrade(node.package, chosen[node.login].version)
     )
     return chosen
 
 
 def upgrade(cluster: Cluster, packages: Mapping[str, Package], display: Display) -> None:
-    """Rolling upgrade: a member must rejoin the cluster before the next node is touched."""
+    """Upgrade the nodes one by one: a member must rejoin the cluster before the next node is touched."""
     had_leader = has_leader(cluster)
     for login, package in packages.items():
         install(cluster.remote(login), login, package, display)
@@ -440,7 +451,7 @@ def connect_hosts(
     """Describe all nodes, after joining them with WireGuard if the cluster uses it. The flag says if that changed."""
     known, network = {host.login: host for host in cluster.file.hosts}, cluster.file.wireguard_network
     if network is None:
-        return [host_of(one, known.get(one.login), cluster.name, facts) for one in facts], False
+        return [host_of(node, known.get(node.login), cluster.name, facts) for node in facts], False
     plan = plan or NetworkPlan()
     within_s = wireguard.HANDSHAKE_BEFORE_FALLBACK_S if plan.has_fallback else wireguard.HANDSHAKE_WITHIN_S
     peers, changed = wireguard.join_mesh(
@@ -452,8 +463,8 @@ def connect_hosts(
             raise WireguardUnusable("\n".join(failures))
         chosen = (f"{name} {peer.address} (WireGuard at {peer.endpoint})" for name, peer in new.items())
         display.say(f"cluster addresses: {', '.join(chosen)}")
-    facts = [replace(one, address=peers[one.login].address) for one in facts]
-    hosts = (host_of(one, known.get(one.login), cluster.name, facts) for one in facts)
+    facts = [replace(node, address=peers[node.login].address) for node in facts]
+    hosts = (host_of(node, known.get(node.login), cluster.name, facts) for node in facts)
     return [msgspec.structs.replace(host, wireguard=peers[host.login]) for host in hosts], changed
 
 

@@ -47,7 +47,7 @@ class SshNodes:
     """The `Nodes` of a saved cluster."""
 
     def __init__(self, cluster: Cluster, leaving: Iterable[Host] = ()) -> None:
-        """`leaving` count as unreachable without an attempt, which takes long if they are down."""
+        """Treat the hosts in `leaving` as unreachable without an attempt, which takes long if they are down."""
         self._cluster = cluster
         self._leaving = {name for host in leaving for name in (host.login.rpartition("@")[2], host.name, host.address)}
         self._connections: dict[str, str | None] = {}  # by login: why it failed

@@ -36,7 +36,7 @@ _CLOCK_SKEW_MAX_S: Final = 0.5  # a sixth of the monitors' lease
 
 
 def observe_pool(remotes: Iterable[Remote]) -> PoolHealth:
-    """Ask storage nodes directly, because their reports may be seconds old."""
+    """Return the pool's health straight from a storage node, because reports may be seconds old."""
     health = PoolHealth(error="no storage node is reachable")
     for remote in remotes:
         with contextlib.suppress(RemoteFailed):
@@ -47,13 +47,13 @@ def observe_pool(remotes: Iterable[Remote]) -> PoolHealth:
 
 
 def stores_copy(remote: Remote) -> bool:
-    """Whether a node is a storage node. Just after an election, no report says so. Raises RemoteFailed."""
+    """Return whether a node is a storage node. Just after an election, no report says so. Raises RemoteFailed."""
     return bool(remote.run(shell_script("stores_copy"), str(CONFIG_FILE), str(DATA_DIRECTORY)))
 
 
 @contextlib.contextmanager
 def open_storage_nodes(cluster: Cluster, display: Display) -> Iterator[StorageNodes]:
-    """Keeps other administrators' changes out meanwhile."""
+    """Yield the cluster's nodes, locked against other administrators' changes."""
     ssh = SshNodes(cluster)
     survey = survey_cluster(ssh, cluster.file)
     members = require_current_release(survey).live_members
@@ -64,7 +64,7 @@ def open_storage_nodes(cluster: Cluster, display: Display) -> Iterator[StorageNo
 
 @dataclass(frozen=True, slots=True)
 class StorageNodes:
-    """Methods raise ManorError."""
+    """Runs the steps of `manor storage` on a cluster's nodes. Methods raise ManorError."""
 
     addresses: dict[str, str]  # of all members
     remotes: dict[str, Remote]  # of those that are reachable

@@ -29,7 +29,7 @@ _RELEASE_MIN: Final = 16
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wishes:
-    """The command line. `disks` is by node; the empty name stands for all."""
+    """The options of `manor storage enable`. `disks` is by node; the empty name stands for all."""
 
     nodes: Sequence[str] = ()
     disks: Mapping[str, Disk]
@@ -44,7 +44,10 @@ class StoragePlan:
     given_up: str | None = None  # the node whose copy is deleted
 
     def risk(self, health: PoolHealth) -> str | None:
-        """Why that copy is still needed. After an interruption, its successor is listed in its place."""
+        """Return why the copy on `given_up` is still needed, or None.
+
+        After an interruption, its successor is listed in its place.
+        """
         assert self.given_up is not None
         unbuilt = {name for name, server in self.config.servers.items() if not server.is_built}
         down = [self.given_up if name in unbuilt else name for name in health.down]
@@ -52,19 +55,19 @@ class StoragePlan:
 
 
 def obsolete_nodes(facts: Mapping[str, NodeFacts]) -> list[str]:
-    """Those with the settings of a Ceph cluster that no node attaches volumes from, while another is in use."""
+    """Return the nodes set up for a Ceph cluster that no node attaches volumes from, while another is in use."""
     in_use = {node.config.fsid for node in facts.values() if node.config is not None and node.is_agent_enabled}
     return [name for name, node in facts.items() if in_use and node.config and node.config.fsid not in in_use]
 
 
 def without_obsolete(facts: Mapping[str, NodeFacts]) -> dict[str, NodeFacts]:
-    """As they will be once those nodes' daemons are removed."""
+    """Return the facts as they will be once the obsolete nodes' daemons are removed."""
     blank = {name: replace(facts[name], config=None, server_id="") for name in obsolete_nodes(facts)}
     return {**facts, **blank}
 
 
 def current_config(facts: Mapping[str, NodeFacts]) -> StorageConfig | None:
-    """The newest, with the keys that only servers store. Raises SetupFailed."""
+    """Return the newest storage config, with the keys that only servers store. Raises SetupFailed."""
     configs = {name: node.config for name, node in without_obsolete(facts).items() if node.config is not None}
     if not configs:
         return None
@@ -79,13 +82,19 @@ def current_config(facts: Mapping[str, NodeFacts]) -> StorageConfig | None:
 
 
 def with_clients(config: StorageConfig, addresses: Mapping[str, str]) -> StorageConfig:
-    """Ceph keeps its addresses if the cluster changes to others, so a node keeps its earlier ones too."""
+    """Return the config with these nodes as its clients.
+
+    Ceph keeps its addresses if the cluster changes to others, so a node keeps its earlier ones too.
+    """
     clients = {name: sorted({address, *config.clients.get(name, ())}) for name, address in addresses.items()}
     return replace(config, clients=clients, serial=config.serial + 1)
 
 
 def plan_storage(wishes: Wishes, addresses: Mapping[str, str], facts: Mapping[str, NodeFacts]) -> StoragePlan:
-    """`addresses` has all members, and `facts` those that are reachable. Raises SetupFailed."""
+    """Decide which nodes keep, get or give up a copy.
+
+    `addresses` has all members, and `facts` those that are reachable. Raises SetupFailed.
+    """
     facts = without_obsolete(facts)
     before = current_config(facts) or _new_config(addresses, facts)
     names = _choose_nodes(wishes, before, addresses, facts)

@@ -54,7 +54,7 @@ class Survey:
         return 2 * len(self.configured) > len(self.logins)
 
     def is_returning(self, login: str) -> bool:
-        """Whether a named machine has keys and tokens from an earlier membership, which must not be merged in."""
+        """Return whether a named machine has keys and tokens of an earlier membership, which must not be merged."""
         return login in self.joining and not self.joining[login].is_blank and bool(self.configured)
 
     def require_record(self) -> Record:

@@ -20,7 +20,7 @@ _PORTS: Final = f"{RSYNC_PORT},{_AGENT_PORTS}/tcp|{_AGENT_PORTS}/udp"
 
 
 def wanted_rules(node: Facts, nodes: Sequence[Facts], *, encrypted: bool, has_ingress: bool) -> list[str]:
-    """What to allow on one node. The web ports open only at its first installation, never by an upgrade."""
+    """Return the ufw rules for one node. The web ports open only at its first installation, never by an upgrade."""
     if encrypted:
         rules = [f"{wireguard.PORT}/udp", f"in on manor0 to any app {PROFILE}"]
     else:

@@ -32,7 +32,7 @@ HANDSHAKE_BEFORE_FALLBACK_S: Final = 20
 
 
 def parse_network(text: str) -> str:
-    """The argument type of `--encrypt-network`."""
+    """Parse the value of `--encrypt-network`."""
     try:
         return str(ipaddress.IPv4Network(text))
     except ValueError as error:
@@ -55,21 +55,21 @@ def join_mesh(
     login, at which machines were reached.
     """
     known = {host.login: host.wireguard for host in cluster.file.hosts if host.wireguard is not None}
-    addresses = assign_addresses(network, [one.login for one in facts], known)
+    addresses = assign_addresses(network, [node.login for node in facts], known)
 
-    def prepare(one: Facts) -> tuple[str, WireguardPeer]:
-        display.node(one.login, "setting up WireGuard")
-        key = cluster.remote(one.login).run(shell_script("wireguard_prepare"), network).strip()
+    def prepare(node: Facts) -> tuple[str, WireguardPeer]:
+        display.node(node.login, "setting up WireGuard")
+        key = cluster.remote(node.login).run(shell_script("wireguard_prepare"), network).strip()
         if not re.fullmatch("[A-Za-z0-9+/]{43}=", key):  # it is written into the other nodes' configuration
-            raise SetupFailed(f"{one.login}: `wg pubkey` printed no key; delete /etc/wireguard/manor0.key there")
-        if endpoints and one.login in endpoints:
-            endpoint = f"{endpoints[one.login]}:{PORT}"
-        elif one.login in known and not interface_given:
-            endpoint = known[one.login].endpoint
+            raise SetupFailed(f"{node.login}: `wg pubkey` printed no key; delete /etc/wireguard/manor0.key there")
+        if endpoints and node.login in endpoints:
+            endpoint = f"{endpoints[node.login]}:{PORT}"
+        elif node.login in known and not interface_given:
+            endpoint = known[node.login].endpoint
         else:
-            address = ipaddress.ip_address(one.address if interface_given else _public_address(cluster, one))
+            address = ipaddress.ip_address(node.address if interface_given else _public_address(cluster, node))
             endpoint = f"[{address}]:{PORT}" if address.version == 6 else f"{address}:{PORT}"
-        return one.login, WireguardPeer(address=addresses[one.login], public_key=key, endpoint=endpoint)
+        return node.login, WireguardPeer(address=addresses[node.login], public_key=key, endpoint=endpoint)
 
     def verify(login: str) -> None:
         wanted = " ".join(peer.public_key for peer in present.values())
@@ -112,7 +112,7 @@ def leave_mesh(cluster: Cluster, removed: Host, display: Display) -> None:
 
 
 def assign_addresses(network: str, logins: Sequence[str], known: Mapping[str, WireguardPeer]) -> dict[str, str]:
-    """Each node keeps its address; a new one gets the lowest that is free."""
+    """Return the mesh addresses by login. Each node keeps its address; a new one gets the lowest that is free."""
     pool = ipaddress.IPv4Network(network)
     found = {login: peer.address for login, peer in known.items() if ipaddress.IPv4Address(peer.address) in pool}
     taken = set(found.values())
@@ -142,15 +142,18 @@ def _configure(cluster: Cluster, login: str, network: str, peers: Mapping[str, W
     return bool(outcome)
 
 
-def _public_address(cluster: Cluster, one: Facts) -> str:
-    """Behind a cloud's one-to-one NAT a machine sees only its private address; ssh knows the public one."""
-    if is_private(one.address) and not is_private(address := ssh_destination(cluster, one.login)):
+def _public_address(cluster: Cluster, node: Facts) -> str:
+    """Return the address at which a machine is reached from outside.
+
+    Behind a cloud's one-to-one NAT a machine sees only its private address; ssh knows the public one.
+    """
+    if is_private(node.address) and not is_private(address := ssh_destination(cluster, node.login)):
         return address
-    return one.address
+    return node.address
 
 
 def ssh_destination(cluster: Cluster, login: str) -> str:
-    """The IPv4 address that ssh connects to, or nothing if it is unknown or a local tunnel's."""
+    """Return the IPv4 address that ssh connects to, or nothing if it is unknown or a local tunnel's."""
     done = subprocess.run([*shlex.split(cluster.file.ssh), "-G", "--", login], capture_output=True, text=True)
     if match := re.search(r"(?m)^hostname (\S+)", done.stdout):
         with contextlib.suppress(OSError):  # only a jump host can resolve it

@@ -62,7 +62,9 @@ class Agent:
         for holder in self._holders.values():
             holder.guard()
         own = read_own_volumes(self._own_volumes)
-        assignments = {} if self._is_stopping else {one.replication.image: one for one in own.assignments}
+        assignments = (
+            {} if self._is_stopping else {assignment.replication.image: assignment for assignment in own.assignments}
+        )
         for image in [image for image, thread in self._threads.items() if not thread.is_alive()]:
             del self._threads[image], self._holders[image]
         for image in filter(volume_of, assignments.keys() - self._holders.keys()):
@@ -88,7 +90,10 @@ class Agent:
 
 
 def _crash(failure: threading.ExceptHookArgs) -> None:
-    """A volume must not stay without its probe. systemd starts the agent again."""
+    """Kill the agent when one of its threads fails.
+
+    A volume must not stay without its probe. systemd starts the agent again.
+    """
     log.critical("a thread has failed", exc_info=failure.exc_value)
     signal.raise_signal(signal.SIGKILL)
 

@@ -1,4 +1,4 @@
-"""One mapped image with its ext4 file system, and the probe that tells when this node has lost it.
+"""One mapped RBD image with its ext4 file system, and the probe that tells when this node has lost it.
 
 The file system has the volume in `SANDBOX/NAME`, with the same hidden directories beside it as on a node's disk.
 """
@@ -33,10 +33,13 @@ _NO_SIGNATURE: Final = 2  # blkid(8)
 
 
 class Attachment:
-    """Methods raise StorageError and OSError. Those that use the device block while Ceph does not respond."""
+    """An RBD image that is mapped on this node.
+
+    Methods raise StorageError and OSError. Those that use the device block while Ceph does not respond.
+    """
 
     def __init__(self, pool: Pool, key: str, device: Path) -> None:
-        """Also adopts the mount and the link of an earlier process."""
+        """Start probing the device, and adopt the mount and the link of an earlier process."""
         self._pool = pool
         self._key = key
         self._device = device
@@ -90,11 +93,17 @@ class Attachment:
         self.is_mounted = True
 
     def fill_device(self) -> None:
-        """While it is mounted: only then does the journal protect a resize."""
+        """Grow the file system to the device's size.
+
+        It must be mounted: only then does the journal protect a resize.
+        """
         run("resize2fs", self._device, within_s=None)
 
     def release(self, *, force: bool) -> None:
-        """Give up the lock. Without `force`, this fails while anything uses the file system."""
+        """Unmount and unmap the RBD image, which gives up its lock.
+
+        Without `force`, this fails while anything uses the file system.
+        """
         self.withdraw()
         if force:
             self.kill_containers()
@@ -137,16 +146,18 @@ class Attachment:
         beside.rename(self._link)
 
     def containers(self) -> list[int]:
-        """The processes of containers that have a part of it mounted. This touches no file on it."""
+        """Return the processes of containers that have a part of it mounted. This touches no file on it."""
         own = os.readlink("/proc/self/ns/pid")
-        found = []
+        pids = []
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):  # it has exited
                 if os.readlink(process / "ns/pid") == own:
                     continue
-                if any(one.device == self._number and one.root != "/" for one in mounts.read_mounts(process.name)):
-                    found.append(int(process.name))
-        return found
+                if any(
+                    mount.device == self._number and mount.root != "/" for mount in mounts.read_mounts(process.name)
+                ):
+                    pids.append(int(process.name))
+        return pids
 
     def kill_containers(self) -> None:
         for pid in self.containers():
@@ -168,7 +179,10 @@ class Attachment:
                 self._probing_since = None
 
     def _probe(self) -> None:
-        """A fenced node goes on reading from its page cache, and its mount looks healthy. Only a direct read fails."""
+        """Check that the device is readable and its file system writable.
+
+        A fenced node goes on reading from its page cache, and its mount looks healthy. Only a direct read fails.
+        """
         read_uncached(self._device)
         if not self.is_mounted:
             return

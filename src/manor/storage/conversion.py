@@ -1,4 +1,4 @@
-"""Copy a volume between its node's disk and an image. The old copy is kept.
+"""Copy a volume between its node's disk and an RBD image. The old copy is kept.
 
 At most one of the two can be used at any moment, whatever a leader believes, and each step can be repeated:
 
@@ -38,7 +38,7 @@ def require_live(root: Path) -> None:
 
 
 def is_new(root: Path) -> bool:
-    """Whether an image has never promised to keep unflushed writes. A returning node's schedule may be older."""
+    """Return whether an image has never promised to keep unflushed writes. A returning node's schedule may be older."""
     return (root / "new").exists()
 
 
@@ -56,14 +56,14 @@ def unhide(local: Volume) -> None:
 
 
 def discard_copy_out(local: Volume) -> None:
-    """Only while the image is live."""
+    """Delete what a copy to the node's disk has left. Call this only while the RBD image is live."""
     for kind in (".unreplicating", ".keeping"):
         remove_tree(local.hidden(kind))
 
 
 @dataclass(frozen=True, slots=True)
 class Conversion:
-    """Methods raise ManorError and OSError."""
+    """Moves one volume between its node's disk and an RBD image. Methods raise ManorError and OSError."""
 
     node: str
     local: Volume

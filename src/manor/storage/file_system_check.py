@@ -1,4 +1,4 @@
-"""Check an image's file system, and tell damage from a check that could not run."""
+"""Check an RBD image's file system, and tell damage from a check that could not run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _OPERATIONAL_ERROR: Final = 8
 
 
 class ImageDamaged(StorageError):
-    """The image itself is at fault, so no other node could attach it either."""
+    """The RBD image itself is at fault, so no other node could attach it either."""
 
     def __init__(self, damage: Damage, message: str) -> None:
         super().__init__(message)

@@ -1,4 +1,7 @@
-"""Carry out the assignment of one image. It has its own thread, because any step blocks while Ceph does not respond."""
+"""Carry out the assignment of one RBD image.
+
+It has its own thread, because any step blocks while Ceph does not respond.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,10 @@ _STOP_WITHIN_S: Final = STOP_WITHIN_MS / 1000
 
 
 class Holder:
-    """The agent sets `assignment`. Without one, the image is released and `run` returns."""
+    """Holds one RBD image on this node.
+
+    The agent sets `assignment`. Without one, the image is released and `run` returns.
+    """
 
     def __init__(self, pool: Pool, image: str, find_local: Callable[[str], Volume], device: Path | None = None) -> None:
         self.assignment: Assignment | None = None
@@ -129,7 +135,10 @@ class Holder:
                 raise StorageError("manor on this node is too old; run `manor setup`")
 
     def _resume_swap(self, operation: str) -> None:
-        """A failure leaves the volume attached, so that the operator can repeat the restore."""
+        """Finish the swap of an interrupted restore or load.
+
+        A failure leaves the volume attached, so that the operator can repeat the restore.
+        """
         volume = Volume(attached_path(self._key))
         try:
             with volume.locked(wait=False):
@@ -174,7 +183,10 @@ class Holder:
         return attachment
 
     def _refuse_to_hide_data(self) -> None:
-        """The cluster may have lost its state, or a deletion may have failed."""
+        """Raise StorageError if the pool has another RBD image of this volume.
+
+        The cluster may have lost its state, or a deletion may have failed.
+        """
         for image in self._pool.images():
             if image != self._image and volume_of(image) == self._key:
                 raise StorageError(describe_earlier_image(image))
@@ -185,7 +197,7 @@ class Holder:
             self._pool.allocate(self._image, size)
 
     def _adopt_mapping(self) -> None:
-        """A mapping may have succeeded although its command has failed."""
+        """Take over an existing mapping, which may have succeeded although its command has failed."""
         if self._attachment is None and (device := self._pool.mapped().get(self._image)):
             self._attachment = Attachment(self._pool, self._key, device)
 
@@ -217,7 +229,7 @@ class Holder:
             self._release()
 
     def _release(self) -> None:
-        """Its users get time to stop, unless it is lost."""
+        """Release the RBD image. Its containers get time to stop, unless it is lost or the agent is shutting down."""
         if (attachment := self._attachment) is None:
             return
         force_at = time.monotonic() + _STOP_WITHIN_S
@@ -230,7 +242,7 @@ class Holder:
         log.info("%s: released", self._key)
 
     def _when_unused(self, action: Callable[[], None]) -> None:
-        """Repeat an action that fails while the volume has users."""
+        """Repeat an action that fails while containers use the volume."""
         deadline = time.monotonic() + _STOP_WITHIN_S
         while time.monotonic() < deadline:
             try:

@@ -60,7 +60,10 @@ class Observer:
         return judge_pool(self._config, seen)
 
     def _scrub_once(self, groups: set[str]) -> None:
-        """After a bad disk was replaced, they would count as damaged until Ceph's next scrub, days later."""
+        """Scrub each of these placement groups once.
+
+        After a bad disk was replaced, they would count as damaged until Ceph's next scrub, days later.
+        """
         for group in sorted(groups - self._scrubbed):
             log.warning("placement group %s had a damaged copy, so it is scrubbed again", group)
             try:
