@@ -19,7 +19,6 @@ from tests.storage.testbed import StorageBed
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 WAIT_S = 300
-PAUSE_MAX_S = 30
 ORDERS_PORT = 8002  # the ledger has its usual one
 NTFY_PORT = 2586
 ALERTS = 50
@@ -156,10 +155,8 @@ def test_the_ordinary_project_is_served_over_https_and_updated_under_traffic(use
     with orders.traffic(sites(user), "update", per_second=2) as requests:
         user.manor(project, "deploy")
         user.wait_for_version(2)
-    # On a busy machine the pause can outlast its limit. Its first requests then fail, and the later ones are served.
-    longest_served_s = max(request.wait_s for request in requests if not request.error)
-    for request in failures(requests):
-        assert request.wait_s >= PAUSE_MAX_S and longest_served_s > PAUSE_MAX_S / 2, request
+    print(f"{len(requests)} requests, longest wait {max(request.wait_s for request in requests):.1f} s")
+    assert failures(requests) == []
     assert orders.lost(sites(user)[0], requests) == []
 
 
