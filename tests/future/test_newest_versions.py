@@ -55,11 +55,9 @@ rm -f /run/manor-reboot-required
 """
 # What follows an update, and the units that may keep the old library.
 CEPH = {"manor-ceph-mon", "manor-ceph-osd"}
+RUN_TRIGGERS = "dpkg-trigger --by-package=libc6 --no-await ldconfig && dpkg --triggers-only --pending"
 AFTER_AN_UPDATE = {
-    "dpkg": (
-        "dpkg-trigger --by-package=libc6 --no-await ldconfig && dpkg --triggers-only --pending",
-        CEPH | {"cantal", "lithos", "verwalter", "manor-backup", "manor-storage"},
-    ),
+    "dpkg": (RUN_TRIGGERS, CEPH | {"cantal", "lithos", "verwalter", "manor-backup", "manor-storage"}),
     "needrestart": ("needrestart -l -r a 2>&1", CEPH),
 }
 
@@ -110,6 +108,18 @@ def test_setup_leaves_a_cluster_that_the_doctor_accepts(user):
     user.manor(user.directory, "doctor", "--cluster=default")
     for node in user.cluster.names:
         assert user.cluster.run(node, "systemctl", "--failed", "--no-legend") == ""
+
+
+def test_status_names_the_node_whose_daemons_run_an_old_libc(user):
+    """No node runs Ceph yet."""
+    user.cluster.run("node1", "sh", "-ec", RUN_TRIGGERS)
+    user.cluster.run("node2", "sh", "-ec", REPLACE_LIBC + RUN_TRIGGERS)
+
+    def advised_nodes():
+        return re.findall("manor node reboot (.*)", user.manor(user.directory, "status", status=None))
+
+    nodes, _ = wait_until("the advice", advised_nodes, within_s=WAIT_S)
+    assert nodes == ["node2"]
 
 
 def test_a_node_builds_a_dockerfile(user):

@@ -8,7 +8,7 @@ from typing import Final
 
 from manor.kernel.process import boottime
 
-_FLAGS: Final = ("run/reboot-required", "run/manor-reboot-required")  # the second: see /etc/needrestart/restart.d
+_FLAGS: Final = ("run/reboot-required", "run/manor-reboot-required")  # the second: a daemon runs a replaced library
 
 
 def is_reboot_pending(root: Path = Path("/")) -> bool:
