@@ -1,5 +1,7 @@
 """The cause of restic's failures does not depend on banners, warnings or the user's names."""
 
+import json
+
 import pytest
 
 from manor.backup.config import Repository
@@ -35,6 +37,28 @@ def test_the_error_line_decides_and_is_shown(line, rest, cause):
 def test_an_exit_status_decides_before_any_text():
     causes = [classify("retrying: timeout\nFatal: reworded", status).cause for status in (1, 10, 11, 12)]
     assert causes == ["unreachable", "missing", "locked", "wrong_key"]
+
+
+@pytest.mark.parametrize(
+    "warning",
+    [
+        "unable to open cache: mkdir /var/cache/restic: permission denied",
+        json.dumps({"message_type": "error", "error": {"Op": "open"}, "during": "archival", "item": "quota.pdf"}),
+    ],
+)
+def test_a_warning_is_no_cause(warning):
+    assert str(classify(f"{warning}\nFatal: input/output error")) == "restic: Fatal: input/output error"
+
+
+def test_the_fatal_error_decides_before_one_that_was_retried():
+    retried = "Stat(<config/0000>) returned error, retrying after 552ms: connection reset by peer\n"
+    assert classify(f"{retried}Fatal: Stat: The specified key does not exist.{QUESTION}").cause == "missing"
+
+
+def test_an_error_in_json_is_shown_as_text():
+    message = f"Fatal: repository does not exist{QUESTION}/srv"
+    errors = json.dumps({"message_type": "exit_error", "code": 10, "message": message})
+    assert str(classify(errors, 10)).endswith("(restic: Fatal: repository does not exist)")
 
 
 def test_a_long_path_does_not_hide_the_reason():

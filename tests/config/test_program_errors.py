@@ -11,6 +11,8 @@ from manor.backup.load_errors import first_error
 from manor.config.program_errors import first_errors, last_errors
 from manor.provision.remote import THIS_MACHINE, Remote, RemoteFailed
 from manor.shell import shell_script
+from manor.vagga.errors import PreparationError
+from manor.vagga.inputs.downloads import run_host
 
 
 def errors_of(*command, **options):
@@ -65,3 +67,9 @@ def test_a_failed_installation_names_its_first_error(tmp_path, monkeypatch, log,
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     script = shell_script("apt_install").replace("/var/cache/manor-setup", str(tmp_path))
     assert errors_of("sh", "-euc", script, input=log, text=True) == f"{cause}; see {tmp_path}/install.log\n"
+
+
+def test_skopeos_warnings_are_left_out():
+    log = 'time="now" level=warning msg="Failed, retrying"\ntime="now" level=fatal msg="manifest unknown"'
+    with pytest.raises(PreparationError, match=r"failed: manifest unknown$"):
+        run_host("sh", ["-c", 'echo "$0" >&2; exit 1', log])

@@ -13,13 +13,15 @@ _CLIENT_ERROR: Final = re.compile(
     r"""
       ^ERROR\ \d+\ \(\w+\)\ at\ line\ .*                           # mysql, mariadb
     | ^(Parse\ error|Runtime\ error|Error:)\ near\ line\ .*        # sqlite3
-    | \b[1-9]\d*\ document\(s\)\ failed\ to\ restore               # mongorestore
+    | ^(\S+\t)?\d+\ document\(s\)\ restored\ successfully\.\ [1-9].*  # mongorestore, after the time
     | ^errors:\ [1-9]\d*,\ replies:\ \d+                           # redis-cli --pipe
     | ^pg_restore:\ error:\ (?!could\ not\ execute\ query).*       # the others are judged by their statement
     """,
     re.VERBOSE,
 )
-_POSTGRES_CLIENT_LINE: Final = re.compile(r"(?:psql:\S* |pg_restore: .*?)?(ERROR|STATEMENT|Command was): +(.*)")
+_POSTGRES_CLIENT_LINE: Final = re.compile(
+    r"(?:psql:\S* |pg_restore: (?:[^\"]*?|.*?\": ))?(ERROR|STATEMENT|Command was): +(.*)"  # not within a quoted name
+)
 _POSTGRES_LOG_LINE: Final = re.compile(r"(?!\t).*?\b([A-Z]+):  (.*)")
 # On a new server, `--clean` has nothing to drop, and the image has created some roles, databases and `public`.
 _HARMLESS_STATEMENT: Final = re.compile(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 import shlex
@@ -34,6 +35,7 @@ _BLOCK_BYTES: Final = 4096
 _STACK_FRAME: Final = re.compile(r"(?m)^\S+\n\t\S+:\d+$\n?")
 _SSH_OUTPUT: Final = "subprocess ssh: "  # restic's prefix for banners and warnings as well as errors
 _SSH_FAILED: Final = "unable to start the sftp session"
+_WARNING: Final = re.compile(r"(?i)warning\b|unable to open cache|can not obtain extended attribute")
 _USERS_NAMES: Final = re.compile(
     r"\b(?:s3|sftp|https?):\S.*?(?=: |$)"  # a location
     r"|(?<!\S)/.*?(?=: |$)"  # an absolute path
@@ -84,19 +86,32 @@ class _Listed(msgspec.Struct):
     tags: list[str] | None = None
 
 
+class _JsonMessage(msgspec.Struct):
+    message_type: str
+    message: str = ""
+
+
 class _Stats(msgspec.Struct):
     total_size: int = 0
     total_file_count: int = 0
 
 
 def classify(errors: str, status: int = 1) -> BackupFailed:
-    """Return the failure that restic's exit status names, or else its messages without the user's own names."""
+    """Return the failure that restic's exit status names, or else its fatal error, or else an earlier one."""
     lines = _error_lines(errors)
+    fatal = list(itertools.dropwhile(lambda line: not line.startswith("Fatal: "), lines))
     for cause, _, text in _CAUSES:
         if cause == _CAUSE_OF_STATUS.get(status):
-            line = next((line for line in lines if line.startswith("Fatal: ")), lines[0])
-            return BackupFailed(cause, f"{text} (restic: {_shortened(line)})")
-    searched = "\n".join(_USERS_NAMES.sub("", line) for line in lines)
+            return BackupFailed(cause, f"{text} (restic: {_shortened((fatal or lines)[0])})")
+    failure = _match_cause(fatal)
+    if failure is None or _DAMAGE.search(_without_names(lines)):  # an earlier error may explain what looks like damage
+        failure = _match_cause(lines)
+    return failure or BackupFailed("other", f"restic: {'; '.join(map(_shortened, lines[-3:]))}")
+
+
+def _match_cause(lines: Sequence[str]) -> BackupFailed | None:
+    """Return the first known cause that a line names, with that line."""
+    searched = _without_names(lines)
 
     def line_of(found: re.Match[str]) -> str:
         return _shortened(lines[searched.count("\n", 0, found.start())])
@@ -106,17 +121,30 @@ def classify(errors: str, status: int = 1) -> BackupFailed:
             return RepositoryDamaged(line_of(found))
         if found := re.search(pattern, searched, re.IGNORECASE):
             return BackupFailed(cause, f"{text} (restic: {line_of(found)})")
-    return BackupFailed("other", f"restic: {'; '.join(map(_shortened, lines[-3:]))}")
+    return None
+
+
+def _without_names(lines: Sequence[str]) -> str:
+    return "\n".join(_USERS_NAMES.sub("", line) for line in lines)
 
 
 def _error_lines(errors: str) -> list[str]:
-    """Return restic's own messages. If ssh could not log in, return its last line, which says why."""
-    lines = _STACK_FRAME.sub("", errors).strip().splitlines()
+    """Return restic's own errors. If ssh could not log in, return its last line, which says why."""
+    text = "\n".join(map(_as_text, errors.split("\n")))
+    lines = [line for line in _STACK_FRAME.sub("", text).splitlines() if line.strip() and not _WARNING.match(line)]
     of_restic = [line for line in lines if not line.startswith(_SSH_OUTPUT)]
     of_ssh = [line.removeprefix(_SSH_OUTPUT) for line in lines if line.startswith(_SSH_OUTPUT)]
     if of_ssh and any(_SSH_FAILED in line for line in of_restic):
         return [f"{_SSH_FAILED}: {of_ssh[-1]}"]
     return of_restic or ["no message"]
+
+
+def _as_text(line: str) -> str:
+    """Return the text of a line, which may be JSON. Reports of unreadable files have none: restic skips those."""
+    try:
+        return msgspec.json.decode(line, type=_JsonMessage).message
+    except msgspec.DecodeError:
+        return line
 
 
 def _shortened(line: str) -> str:

@@ -24,12 +24,12 @@ _NOT_A_CAUSE: Final = re.compile(
 
 def first_errors(output: str | bytes, count: int = 1) -> str:
     """Return the first errors as one line, for a program that goes on after an error. Empty without output."""
-    return "; ".join(map(without_middle, _error_lines(output)[:count]))
+    return "; ".join(map(without_middle, error_lines(output)[:count]))
 
 
 def last_errors(output: str | bytes, count: int = 1) -> str:
     """Return the last errors as one line, for a program that stops at an error. Empty without output."""
-    return "; ".join(map(without_middle, _error_lines(output)[-count:]))
+    return "; ".join(map(without_middle, error_lines(output)[-count:]))
 
 
 def without_middle(line: str, most: int = _LINE_CHARACTERS_MAX) -> str:
@@ -40,7 +40,8 @@ def without_middle(line: str, most: int = _LINE_CHARACTERS_MAX) -> str:
     return visible(line)
 
 
-def _error_lines(output: str | bytes) -> list[str]:
+def error_lines(output: str | bytes) -> list[str]:
+    """Return the lines that may name the cause, or all lines if there is none."""
     if isinstance(output, bytes):
         output = output.decode(errors="replace")
     lines = [line for line in output.splitlines() if line.strip()]

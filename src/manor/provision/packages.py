@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.config.program_errors import last_errors
 from manor.delivery import build_protocol
 from manor.delivery.progress import Display
 from manor.packaging.archive import read_control
@@ -224,5 +225,5 @@ def _run(command: list[str]) -> None:
     except subprocess.TimeoutExpired as error:
         raise RemoteFailed(f"{failed}: apt-get timed out after {FETCH_TIMEOUT_S:.0f} s") from error
     if done.returncode != 0:
-        errors = [line for line in (done.stderr + done.stdout).splitlines() if line.startswith("E:")] or ["no message"]
+        errors = re.findall(r"(?m)^(?:E|Error): .*", done.stderr) or [last_errors(done.stderr) or "no message"]
         raise RemoteFailed(f"{failed}: {errors[0]}")  # the last one only sums up

@@ -123,6 +123,7 @@ def connection_errors(remotes: Sequence[Remote]) -> list[str | None]:
     with ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
         errors = list(pool.map(lambda remote: remote.connect(prompt=False), remotes))
     for index, error in enumerate(errors):
-        if error is not None and "ssh: connect to host" not in error:
+        # ssh has one exit status for every failure. A prompt cannot help with this one.
+        if error is not None and not error.startswith(f"{remotes[index].login}: ssh: connect to host "):
             errors[index] = remotes[index].connect(prompt=True)
     return errors

@@ -127,7 +127,8 @@ def test_an_unusable_image_gets_one_line_and_the_last_one_stays(project):
     assert "is corrupt: unexpected end of data" in failure()
     write_layout(layout, [content])
     (layout / "blobs/sha256" / hashlib.sha256(content).hexdigest()).write_bytes(content.replace(b"x", b"y"))
-    assert "is corrupt: its content does not match its digest" in failure()
+    line = failure()
+    assert "is corrupt: its content does not match its digest" in line and "Digest did not match" in line
     write_layout(layout, [content], architecture="s390x")
     assert "the image is for linux/s390x" in failure()
     project.config("containers: { c: { setup: [!Image { reference: 'oci:layout', architecture: s390x }] } }")

@@ -20,6 +20,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Final, TypeVar
 
+from manor.config.program_errors import error_lines
 from manor.kernel.files import remove_tree
 from manor.vagga.builder_choice import BuilderKind, choose_builder, docker_is_reachable, requested_builder
 from manor.vagga.errors import PreparationError, is_quiet, warn
@@ -210,9 +211,9 @@ class Fetcher:
                 with store_login(reference) as variables:
                     run_host("skopeo", [*options, "copy", "--quiet", reference, f"dir:{to}"], variables)
             except PreparationError as error:
-                if found := re.search(r"Digest did not match, expected (sha256:\w{12})", str(error)):
-                    text = f"layer {found[1]} is corrupt: its content does not match its digest"
-                    raise PreparationError(f"{text}; export or push the image again") from None
+                if ": Digest did not match, expected sha256:" in str(error):  # skopeo has no exit status for it
+                    text = "a layer is corrupt: its content does not match its digest"
+                    raise PreparationError(f"{text} ({error}); export or push the image again") from None
                 raise
 
         def fetch(to: Path) -> None:
@@ -313,8 +314,9 @@ def run_host(program: str, words: Sequence[str], more: Mapping[str, str] = {}) -
         check=False,
     )
     if result.returncode != 0:
-        said = [_plain(line) for line in result.stderr.decode(errors="replace").strip().splitlines()[-5:]]
-        raise PreparationError(f"`{program}` failed: {'; '.join(said) or f'status {result.returncode}'}")
+        errors = "\n".join(map(_plain, result.stderr.decode(errors="replace").splitlines()))
+        cause = "; ".join(error_lines(errors)[-5:]) or f"status {result.returncode}"
+        raise PreparationError(f"`{program}` failed: {cause}")
     return result.stdout.decode(errors="replace")
 
 
@@ -332,9 +334,12 @@ def ssh_command() -> str:
 
 
 def _plain(line: str) -> str:
-    """Extract the message from a line of skopeo's log."""
-    found = re.fullmatch(r'time="[^"]*" level=\w+ msg="(.*)"', line)
-    return found[1].replace('\\"', '"') if found else line
+    """Extract the message from a line of skopeo's log. Only an error has one."""
+    found = re.fullmatch(r'time="[^"]*" level=(\w+) msg="(.*)"', line)
+    if found is None:
+        return line
+    level, message = found.groups()
+    return message.replace('\\"', '"') if level in ("error", "fatal") else ""
 
 
 def shown(url: str) -> str:

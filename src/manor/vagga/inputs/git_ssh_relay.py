@@ -19,6 +19,7 @@ import subprocess
 import threading
 from typing import Final
 
+from manor.config.program_errors import last_errors
 from manor.vagga.inputs.downloads import PROGRAM_TIMEOUT_S, ssh_command
 
 REQUEST_TIMEOUT_S: Final = 60.0
@@ -71,5 +72,5 @@ def _serve(connection: socket.socket, token: str) -> None:
             )
             if result.returncode == 0:
                 return
-            error = b" ".join(result.stderr[-2000:].split())
+            error = last_errors(result.stderr, 5).encode()
         connection.sendall(b"%04xERR %s" % (len(error) + 8, error))

@@ -19,6 +19,7 @@ from manor.vagga.inputs.manifests import strings, table, tables
 from manor.vagga.inputs.path_rules import ProjectPath, normal
 from manor.vagga.inputs.python_project import LOCK_FILES, NESTED, PythonInputs, local_path
 from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
+from manor.vagga.steps.installer_errors import is_build_failure
 from manor.vagga.steps.packages import distribution, install_packages
 from manor.vagga.steps.step import CacheInputs, Problems, Step, content_fields
 from manor.vagga.steps.uv import UV_ENVIRON, mount_uv
@@ -33,12 +34,6 @@ EXPORT: Final = "/run/vagga/export"
 POETRY: Final = ("--from=poetry>=2,<3", "--with=poetry-plugin-export>=1.9,<2", "poetry")
 COMPILER: Final = ("build-essential", "python3-dev")
 ALPINE_COMPILER: Final = ("build-base", "python3-dev", "linux-headers")
-_BUILD_FAILURE: Final = re.compile("(?i)build|compil|subprocess|gcc")
-# Failures of uv and pip that a compiler cannot fix.
-_NOT_A_BUILD_FAILURE: Final = re.compile(
-    "No solution found|Git operation failed|Failed to fetch|Hash mismatch|Couldn't parse|Distribution not found"
-    "|No matching distribution|ResolutionImpossible|Invalid requirement|DO NOT MATCH THE HASHES|remote error"
-)
 
 
 class PipConfig(Step, frozen=True, kw_only=True):
@@ -221,11 +216,7 @@ class _Installer:
         try:
             attempt(options)
         except StepFailed as error:
-            if (
-                config.python_exe
-                or not _BUILD_FAILURE.search(error.output)
-                or _NOT_A_BUILD_FAILURE.search(error.output)
-            ):
+            if config.python_exe or not is_build_failure(error.output):
                 raise
             compiler = ALPINE_COMPILER if distribution(guest).name == "alpine" else COMPILER
             if set(compiler) <= {*guest.state.build_dependencies, *guest.state.requested}:
