@@ -9,6 +9,7 @@ import pytest
 
 from manor.backup.load_errors import first_error
 from manor.config.program_errors import first_errors, last_errors
+from manor.delivery import rsync
 from manor.provision.remote import THIS_MACHINE, Remote, RemoteFailed
 from manor.shell import shell_script
 from manor.vagga.errors import PreparationError
@@ -73,3 +74,10 @@ def test_skopeos_warnings_are_left_out():
     log = 'time="now" level=warning msg="Failed, retrying"\ntime="now" level=fatal msg="manifest unknown"'
     with pytest.raises(PreparationError, match=r"failed: manifest unknown$"):
         run_host("sh", ["-c", 'echo "$0" >&2; exit 1', log])
+
+
+@pytest.mark.system
+def test_rsync_may_print_more_errors_than_a_pipe_holds(tmp_path):
+    missing = [str(tmp_path / f"{number:0100}") for number in range(1000)]
+    with pytest.raises(rsync.RsyncFailed, match="No such file"):
+        rsync.run(["rsync", *missing, str(tmp_path)], on_percent=print)

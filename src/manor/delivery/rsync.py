@@ -7,6 +7,7 @@ import os
 import re
 import shlex
 import subprocess
+import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -83,11 +84,14 @@ class RsyncFailed(Exception):
 def run(words: Sequence[str], *, on_percent: Callable[[int], None], pass_fds: Sequence[int] = ()) -> None:
     """Run rsync and report its progress. Raises RsyncFailed."""
     require_programs("rsync")
-    pipe = subprocess.PIPE
-    with subprocess.Popen(
-        words, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, env={**os.environ, "LC_ALL": "C"}, pass_fds=pass_fds
-    ) as process:
-        assert process.stdout is not None and process.stderr is not None
+    environment = {**os.environ, "LC_ALL": "C"}
+    with (
+        tempfile.TemporaryFile() as errors,  # a pipe would block rsync once it is full
+        subprocess.Popen(
+            words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, env=environment, pass_fds=pass_fds
+        ) as process,
+    ):
+        assert process.stdout is not None
         try:
             percent = -1
             while piece := os.read(process.stdout.fileno(), 4096):
@@ -95,11 +99,11 @@ def run(words: Sequence[str], *, on_percent: Callable[[int], None], pass_fds: Se
                 if found and int(found[-1]) != percent:
                     percent = int(found[-1])
                     on_percent(percent)
-            said = process.stderr.read(1024 * 1024).decode(errors="replace").strip()
             status = process.wait()
         except BaseException:  # interrupted: the next push resumes
             process.terminate()
             raise
-    if status != 0:
-        cause = without_middle(last_errors(said, 4), ERROR_CHARACTERS_MAX)
-        raise RsyncFailed(cause or f"rsync: exit status {status}")
+        if status != 0:
+            errors.seek(0)
+            cause = without_middle(last_errors(errors.read(), 4), ERROR_CHARACTERS_MAX)
+            raise RsyncFailed(cause or f"rsync: exit status {status}")
