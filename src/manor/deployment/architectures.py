@@ -36,14 +36,17 @@ def node_architectures(nodes: Mapping[str, NodeInfo]) -> dict[str, str]:
 def project_architecture(
     project: Project, nodes: Mapping[str, NodeInfo], role: Mapping[str, Any], running: Mapping[str, Any]
 ) -> str | None:
-    """Volumes and constraints decide, then `platform`, then `choose_architecture`. Raises DeployFailed."""
+    """Return the architecture to build for, or None to record none.
+
+    Volumes and constraints decide, then `platform`, then `choose_architecture`. Raises DeployFailed.
+    """
     by_node, volumes = node_architectures(nodes), role.get("volumes") or {}
     available = set(by_node.values())
     if len(available | _recorded(running)) > 1:
         pins = [*_volume_pins(project, by_node, volumes, running), *_constraint_pins(project, nodes)]
-        if other := next((pin for pin in pins if pin.architecture != pins[0].architecture), None):
+        if conflicting := next((pin for pin in pins if pin.architecture != pins[0].architecture), None):
             raise DeployFailed(
-                f"{project.at('services', *other.key)}: {other}, but {pins[0]}, and a project is built for one "
+                f"{project.at('services', *conflicting.key)}: {conflicting}, but {pins[0]}, and a project is built for one "
                 "architecture; place both on the same one, or split the project"
             )
         if pins:
@@ -80,7 +83,7 @@ def _constraint_pins(project: Project, nodes: Mapping[str, NodeInfo]) -> Iterato
 
 
 def choose_architecture(nodes: Mapping[str, str], running: Mapping[str, Any], used: Collection[str]) -> str | None:
-    """Keep that of the running release, else take the most common among the `used` nodes, else among all.
+    """Return the running release's architecture, else the most common among the `used` nodes, else among all.
 
     None if all nodes are alike and the running release has no record: adding one would make it a new release.
     """
@@ -97,8 +100,8 @@ def record_architecture(release: dict[str, Any], architecture: str) -> None:
 
 
 def record_if_rebuilt(release: dict[str, Any], running: Mapping[str, Any], nodes: Mapping[str, str]) -> None:
-    """Add the missing record to a release that is new anyway, before a node of another architecture joins."""
-    new, old = ({process.get("image") for process in _processes(one).values()} for one in (release, running))
+    """Record the architecture in a release that is new anyway, before a node of another architecture joins."""
+    new, old = ({process.get("image") for process in _processes(metadata).values()} for metadata in (release, running))
     if new != old and not _recorded(release) and len(available := set(nodes.values())) == 1:
         record_architecture(release, available.pop())
 

@@ -35,7 +35,10 @@ IMAGE_FILES: Final = (
 
 
 def describe_file(path: Path) -> File | None:
-    """Neither times nor modes count, except for the execute bit. None for a socket or the like."""
+    """Return a path's kind and content, or None for a socket or the like.
+
+    Times and modes are left out, except for the execute bit.
+    """
     mode = path.lstat().st_mode
     if stat.S_ISREG(mode):
         with open(path, "rb") as file:
@@ -97,8 +100,8 @@ class BuildContext:
             inside = (path for path in self._private if path.is_relative_to(top))
             copied = {path for path in inside if parsed.copies_file(str(path.relative_to(top)))}
         self._add_context(context, f"{file}.dockerignore", left_out=self._private - copied, parsed=parsed)
-        for other in options.get("contexts", {}).values():
-            self._add_context(other, left_out=self._private)
+        for named_context in options.get("contexts", {}).values():
+            self._add_context(named_context, left_out=self._private)
 
     def _add_context(
         self, top: str, *ignore_files: str, left_out: frozenset[Path], parsed: ParsedDockerfile | None = None

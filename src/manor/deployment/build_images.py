@@ -28,7 +28,7 @@ _BUILDER: Final = re.compile(r"vagga: (?:building|pulling \S+) with (docker|buil
 
 
 def needs_node(containers: Mapping[str, Any], option: str | None = None) -> bool:
-    """Whether a node builds a Compose project's generated containers. `option` is `--builder`."""
+    """Return whether a node builds a Compose project's generated containers. `option` is `--builder`."""
     steps = {container["setup"][0].tag for container in containers.values()}
     programs = ("buildah", "skopeo") if "Dockerfile" in steps else ("skopeo",) if "Image" in steps else ()
     return builds_on_node(requested_builder(option), programs)
@@ -41,7 +41,10 @@ def build_roles(
     display: Display,
     file: Path | None = None,
 ) -> bool:
-    """Build, and return True. A dry run builds too: only the result tells which services would change."""
+    """Build the roles' images, and return True.
+
+    A dry run builds too: only the result tells which services would change.
+    """
     if sys.platform != "linux":
         raise DeployFailed("only a Compose project can be built on a node; deploy these roles from a Linux computer")
     options = DeployOptions.of(options)  # released callers pass parsed arguments
@@ -62,41 +65,41 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
     containers = [image for image in dict.fromkeys(images) if "/" not in image]
     if not containers:
         return
-    last: collections.deque[str] = collections.deque(maxlen=LAST_LINES)
+    last_lines: collections.deque[str] = collections.deque(maxlen=LAST_LINES)
     is_built, builders = threading.Event(), set[str]()
-    running = run_in_standby(directory, [*command, *containers]) or subprocess.Popen(
+    process = run_in_standby(directory, [*command, *containers]) or subprocess.Popen(
         [_vagga(), *command, *containers], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
         stderr=subprocess.PIPE, text=True, errors="replace",
     )  # fmt: skip
 
     def relay() -> None:
-        assert running.stderr is not None
+        assert process.stderr is not None
         labels, previous = set[str](), ""
-        with running.stderr:
-            for line in filter(None, map(str.strip, running.stderr)):
+        with process.stderr:
+            for line in filter(None, map(str.strip, process.stderr)):
                 label = line.partition(" ")[0]
                 if _REPEATED_NAME.match(line):
                     labels.add(label)
                 if label in labels and label != previous:  # vagga ends with the output of the build that failed
                     previous = label
-                    last.clear()
-                last.append(line := _REPEATED_NAME.sub("", line))
+                    last_lines.clear()
+                last_lines.append(line := _REPEATED_NAME.sub("", line))
                 builders.update(_BUILDER.findall(line))
                 if "vagga: warning: " in line:  # it may be why the release will not start
                     display.say(line)
                 elif not is_built.is_set():
                     show_progress(display, line)
-        running.wait(BUILD_TIMEOUT_S)
+        process.wait(BUILD_TIMEOUT_S)
 
     (relaying := threading.Thread(target=relay, name="vagga-output")).start()  # Python waits for it at exit
-    assert running.stdout is not None
-    with running.stdout:
-        names = list(itertools.islice(running.stdout, len(containers)))  # one line for each finished image
+    assert process.stdout is not None
+    with process.stdout:
+        names = list(itertools.islice(process.stdout, len(containers)))  # one line for each finished image
     if len(names) < len(containers):
         relaying.join()
-        raise DeployFailed("\n    ".join(["the build failed:", *last]))
+        raise DeployFailed("\n    ".join(["the build failed:", *last_lines]))
     is_built.set()
-    if last or not isinstance(display, QuietDisplay):
+    if last_lines or not isinstance(display, QuietDisplay):
         show_row(display, "build", f"ready ({', '.join(sorted(builders))})" if builders else "ready")
 
 

@@ -12,7 +12,10 @@ MAX_AGE_S: Final = 2.0  # someone else may deploy during a build
 
 
 class CachedReads:
-    """`Client.get`, reusing recent responses and waiting for a verwalter that restarts. Not for polling."""
+    """A wrapper of `Client.get` that reuses recent responses and waits for a verwalter that restarts.
+
+    Not for polling.
+    """
 
     def __init__(self, agent: Client) -> None:
         self.agent = agent

@@ -1,4 +1,7 @@
-"""Ask git about the checkout that is being deployed. Without git or a repository, nothing is known."""
+"""Read the commit and repository of the checkout that is being deployed.
+
+Without git or a repository, nothing is known.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ def read_origin(directory: Path) -> Origin:
 
 
 def commits_apart(directory: Path, commit: str | None) -> tuple[int, int] | None:
-    """How many commits only HEAD has, and how many only `commit` has. None if this clone lacks `commit`."""
+    """Return how many commits only HEAD has, and how many only `commit` has. None if this clone lacks `commit`."""
     if commit is None or not _COMMIT.fullmatch(commit):
         return None
     counts = _git(directory, "rev-list", "--left-right", "--count", f"HEAD...{commit}").split()
@@ -56,15 +59,15 @@ def commits_apart(directory: Path, commit: str | None) -> tuple[int, int] | None
 
 def without_credentials(url: str) -> str:
     """Remove the user, password and query: CI systems put tokens in each of them."""
-    if found := _URL.fullmatch(url):
-        return found[1] + found[2]
-    return found[1] if (found := _SCP_STYLE.fullmatch(url)) else url
+    if match := _URL.fullmatch(url):
+        return match[1] + match[2]
+    return match[1] if (match := _SCP_STYLE.fullmatch(url)) else url
 
 
 def _git(directory: Path, *arguments: str) -> str:
-    """The output of a git command; empty if it fails."""
+    """Return the output of a git command; empty if it fails."""
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             ["git", "--no-optional-locks", "-C", directory, *arguments],
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -73,7 +76,7 @@ def _git(directory: Path, *arguments: str) -> str:
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return done.stdout.decode(errors="replace").strip() if done.returncode == 0 else ""
+    return result.stdout.decode(errors="replace").strip() if result.returncode == 0 else ""
 
 
 def _login() -> str:

@@ -163,7 +163,7 @@ class ComposeDeployment:
         return native
 
     def _describe(self, native: NativeProject) -> ProjectRelease:
-        """What later deployments, other commands and the web UI need to know without the Compose file."""
+        """Return the facts that later deployments, other commands and the web UI need without the Compose file."""
         assert native.sources is not None
         facts = self._facts
 
@@ -274,11 +274,11 @@ class ComposeDeployment:
         write_whole(self.vagga_file, dump({"containers": self.native.containers}).encode(), mode=0o600)
 
     def _removed_release(self, agent: Client | CachedReads, present: Mapping[str, Any]) -> dict[str, Any]:
-        """The newest release of a project that does not run, whose volumes may have outlived it."""
+        """Return the newest release of a project that does not run, whose volumes may have outlived it."""
         return fetch_release_file(agent, self.name, next(iter(present.get("versions") or ()), None))
 
     def _announce_volumes(self, native: NativeProject, display: Display) -> None:
-        """Say what the volumes will mean, and add the images' new ones to those that the safeguard checks."""
+        """Print the notices about volumes, and add the images' new volumes to those that the safeguard checks."""
         current = self._facts.current
         declared = find_image_volumes(
             native.containers, self.root, self._generated / "volumes.json", refresh=self._pull

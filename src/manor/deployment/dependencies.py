@@ -30,7 +30,7 @@ Graph = Mapping[str, list[Dependency]]
 
 @dataclass
 class DependencyPlan:
-    """`stopped` are to be started. `awaited` are to be waited for; they include `stopped`."""
+    """The dependencies to start (`stopped`) and to wait for (`awaited`, which includes the former)."""
 
     stopped: list[str] = field(default_factory=list)
     awaited: list[Dependency] = field(default_factory=list)
@@ -47,31 +47,34 @@ def dependency_graph(view: ClusterView, project: str, local: Project | None) -> 
     for name, spec in specs.items():
         graph[name] = [
             Dependency(
-                other,
-                how.required,
-                how.condition == "service_healthy",
-                tuple(specs[other].profiles),
-                only_started=how.condition == "service_started" and not specs[other].post_start,
+                dependency,
+                options.required,
+                options.condition == "service_healthy",
+                tuple(specs[dependency].profiles),
+                only_started=options.condition == "service_started" and not specs[dependency].post_start,
             )
-            for other, how in spec.depends_on.items()
-            if other in specs
+            for dependency, options in spec.depends_on.items()
+            if dependency in specs
         ]
     return graph
 
 
 def needed_services(graph: Graph, service: str, profiles: Collection[str]) -> list[str]:
-    """All that a service depends on, also indirectly, except what is optional and in none of these profiles."""
-    found = [service]
-    for name in found:
+    """Return a service's direct and indirect dependencies, except optional ones that are in none of `profiles`."""
+    needed = [service]
+    for name in needed:
         for dependency in graph.get(name, ()):
             is_active = not dependency.profiles or not {"*", *dependency.profiles}.isdisjoint(profiles)
-            if dependency.service not in found and (dependency.is_required or is_active):
-                found.append(dependency.service)
-    return found[1:]
+            if dependency.service not in needed and (dependency.is_required or is_active):
+                needed.append(dependency.service)
+    return needed[1:]
 
 
 def plan_dependencies(graph: Graph, services: Mapping[str, ServiceStatus], service: str) -> DependencyPlan:
-    """Raises ManorError if a required one is not deployed. Jobs have run with the deployment, and do not run again."""
+    """Return the dependencies to start and to wait for.
+
+    Raises ManorError if a required one is not deployed. Jobs have run with the deployment, and do not run again.
+    """
     plan, visited = DependencyPlan(), [service]
     for name in visited:
         for dependency in graph.get(name, ()):
@@ -97,31 +100,36 @@ def start_stopped(agent: Client, project: str, names: Collection[str], say: Call
 
 
 def start_dependencies(agent: Client, project: str, plan: DependencyPlan, say: Callable[[str], None]) -> None:
-    """Carry out a plan. Raises ManorError if a dependency that must be healthy does not get there."""
+    """Start the planned dependencies and wait for them. Raises ManorError if one that must be healthy is not."""
     start_stopped(agent, project, plan.stopped, say)
-    left = {dependency.service for dependency in plan.awaited}
-    essential = {one.service for one in plan.awaited if one.is_required and one.must_be_healthy}
-    lenient = left - {dependency.service for dependency in plan.awaited if not dependency.only_started}
-    if starting := sorted(left.difference(plan.stopped)):
+    pending = {dependency.service for dependency in plan.awaited}
+    essential = {
+        dependency.service for dependency in plan.awaited if dependency.is_required and dependency.must_be_healthy
+    }
+    lenient = pending - {dependency.service for dependency in plan.awaited if not dependency.only_started}
+    if starting := sorted(pending.difference(plan.stopped)):
         say(f"waiting for {', '.join(starting)}; --no-deps skips this")
     started_at = time.monotonic()
-    while left:
+    while pending:
         services = ClusterView.fetch(agent).services(project)
-        for name in sorted(left):
+        for name in sorted(pending):
             status = services[name]
             if status.manual_count != 0 and (status.is_up or status.state == "stopped"):
-                left.remove(name)
+                pending.remove(name)
             elif is_stuck(status, time.monotonic() - started_at) or (name in lenient and _runs_unready(status)):
                 problem = f"{name} is not ready: {status.error or status.state}"
                 if name in essential:
                     raise ManorError(f"{problem}; see `manor logs {project}/{name}`, or add --no-deps")
                 say(f"warning: {problem}")
-                left.remove(name)
-        if left:
+                pending.remove(name)
+        if pending:
             time.sleep(POLL_S)
 
 
 def _runs_unready(service: ServiceStatus) -> bool:
-    """Whether it has had its time to become ready. It may be waiting for the very command that depends on it."""
+    """Return whether an instance has had its time to become ready, and is still starting.
+
+    It may be waiting for the very command that depends on it.
+    """
     starts = (instance.since for instance in service.instances if instance.state == "starting" and instance.since)
     return any(time.time() * 1000 - since >= STARTED_AFTER_MS for since in starts)

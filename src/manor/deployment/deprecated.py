@@ -107,6 +107,9 @@ def adopted_volumes(release: Release, current: Mapping[str, Any]) -> set[str]:
 
 
 def takes_over_volumes(daemon: str, named: Iterable[str], current: Mapping[str, Any]) -> bool:
-    """Whether the daemon runs with anonymous VOLUMEs. One that drops a named volume may have had that instead."""
+    """Return whether the daemon runs with anonymous VOLUMEs.
+
+    One that drops a named volume may have had that instead.
+    """
     running = (current.get("daemons") or {}).get(daemon)
     return running is not None and FORMAT_KEY not in current and set(running.get("named_volumes", ())) <= set(named)

@@ -14,7 +14,10 @@ from manor.kernel.files import locked_directory
 
 @contextlib.contextmanager
 def lock_generated_files(root: Path, display: Display) -> Iterator[None]:
-    """Hold this from compiling a Compose project until its images are delivered. It covers all project names."""
+    """Lock a checkout's generated files.
+
+    Hold the lock from compiling until the images are delivered. It covers all project names.
+    """
     generated = root / ".vagga/.compose"
     make_directories(generated.parent, generated)
     with contextlib.ExitStack() as stack:

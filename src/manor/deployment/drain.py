@@ -41,26 +41,31 @@ class Resident:
 
 
 def residents(view: ClusterView, node: str) -> Iterator[Resident]:
-    others = {
-        name: other.report
-        for name, other in view.nodes.items()
-        if name != node and other.state != "dead" and other.mode.mode == "active"
+    """Yield the services that are scheduled on a node or still run there, with what keeps each from moving."""
+    active_nodes = {
+        name: info.report
+        for name, info in view.nodes.items()
+        if name != node and info.state != "dead" and info.mode.mode == "active"
     }
     for project, role in view.projects.items():
         for name, service in view.services(project).items():
             hosts = [instance.node for instance in service.instances]
             if node not in hosts and node not in view.reported_instances(project, name):
                 continue
-            serving = {one.node for one in service.instances if one.state == "ready" and not one.exited}
+            serving = {
+                instance.node for instance in service.instances if instance.state == "ready" and not instance.exited
+            }
             images = {setup.image for setup in _setups(view, project, name)}
-            is_delivered = all(_has_images(report, role.sandbox, images) for report in others.values())
+            is_delivered = all(_has_images(report, role.sandbox, images) for report in active_nodes.values())
             failures = [
-                f"it fails on {one.node}" for one in service.instances if one.state == "failing" and one.node != node
+                f"it fails on {instance.node}"
+                for instance in service.instances
+                if instance.state == "failing" and instance.node != node
             ]
             unplaced = role.unplaced_reasons.get(name) if is_delivered else None
             yield Resident(
                 name=f"{project}/{name}",
-                tie=_tie(view, node, project, name, hosts, others),
+                tie=_tie(view, node, project, name, hosts, active_nodes),
                 pauses=serving == {node},
                 obstacle=(unplaced or next(iter(failures), None)) if node in hosts else None,
             )
@@ -75,7 +80,11 @@ def host_writers(view: ClusterView, node: str) -> list[str]:
         for instance in view.instances
         if instance.node == node and instance.name in reported and reported[instance.name].writes_to_host is True
     }
-    return [one.name for one in residents(view, node) if one.name in writers and one.pauses and one.tie is None]
+    return [
+        resident.name
+        for resident in residents(view, node)
+        if resident.name in writers and resident.pauses and resident.tie is None
+    ]
 
 
 def describe_residents(staying: Iterable[Resident]) -> str:
@@ -83,7 +92,7 @@ def describe_residents(staying: Iterable[Resident]) -> str:
 
 
 def runs_on(view: ClusterView, node: str) -> list[str]:
-    """The jobs and one-off containers that the node runs."""
+    """Return the jobs and one-off containers that the node runs."""
     return [f"{project}/{run.name}" for project in view.projects for run in view.runs(project) if run.node == node]
 
 
@@ -100,8 +109,14 @@ def _has_images(report: NodeReport | None, sandbox: str | None, images: set[str]
 
 
 def _tie(
-    view: ClusterView, node: str, project: str, service: str, hosts: list[str], others: dict[str, NodeReport | None]
+    view: ClusterView,
+    node: str,
+    project: str,
+    service: str,
+    hosts: list[str],
+    active_nodes: dict[str, NodeReport | None],
 ) -> Tie | None:
+    """Return why a service cannot leave a node, or None if it can."""
     if node not in hosts:
         return None  # it is stopping
     for setup in _setups(view, project, service):
@@ -112,12 +127,12 @@ def _tie(
     per_node = msgspec.convert(found_at(view.schedule, "roles", project, "per_node") or [], list[str])
     if isinstance(daemon.instances, PerNode) or service in per_node:
         return Tie.GLOBAL
-    if not others:
+    if not active_nodes:
         return Tie.NO_NODE
     if view.nodes[node].mode.mode == "drain" and service not in view.project(project).unplaced:
         return None  # its replacement has a node
     rules = daemon.placement
-    for name, report in others.items():
+    for name, report in active_nodes.items():
         if report is None:
             return None
         has_room = rules.max_per_node is None or hosts.count(name) < rules.max_per_node

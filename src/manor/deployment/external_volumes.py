@@ -14,12 +14,15 @@ EXTERNAL_KEY: Final = "external_volumes"  # in a release
 
 
 def record_external_volumes(release: dict[str, Any], project: Project) -> None:
-    """Kept for existing callers."""
+    """Write the project's external volumes into a release. Kept for existing callers."""
     if names := external_volumes(project):
         release[EXTERNAL_KEY] = names
 
 
 def fetch_external_volumes(agent: Client, name: str, role: Mapping[str, Any]) -> list[str]:
-    """Those of the serving release, or of a removed project's newest. Releases of older clients record none."""
+    """Return the external volumes of the serving release, or of a removed project's newest.
+
+    Releases of older clients record none.
+    """
     version = role.get("version") or next(iter(role.get("versions") or ()), None)
     return fetch_release(agent, name, version).external_volumes

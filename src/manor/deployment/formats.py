@@ -34,6 +34,6 @@ def require_current_nodes(nodes: Mapping[str, NodeInfo], needed: int = CONTAINER
 
 
 def describe_new_behavior(running: Mapping[str, Any]) -> str | None:
-    """Say what changes for a project whose running release was compiled by an older manor."""
+    """Return a notice of what changes if an older manor compiled the running release, else None."""
     is_outdated = running.get("daemons") and running.get(FORMAT_KEY, 1) == 1
     return _CHANGES if is_outdated else None

@@ -28,7 +28,7 @@ def facts_of(state: ProjectState) -> ClusterFacts:
 
 
 def are_news(state: ProjectState, guarantees: Sequence[Guarantee]) -> bool:
-    """Return whether they differ from those that the running release was deployed with."""
+    """Return whether the guarantees differ from those that the running release was deployed with."""
     if state.version is None:
         return True
     origin = origin_of(state.release)
@@ -36,14 +36,14 @@ def are_news(state: ProjectState, guarantees: Sequence[Guarantee]) -> bool:
 
 
 def record_shown(state: ProjectState, metadata: dict[str, Any], guarantees: Sequence[Guarantee]) -> None:
-    """Note in a release what `are_news` compares with."""
+    """Store the guarantees' digest in a release, for `are_news`."""
     origin = origin_of(metadata)
     if origin is not None:
         metadata[ORIGIN] = msgspec.to_builtins(msgspec.structs.replace(origin, guarantees=_digest(state, guarantees)))
 
 
 def _digest(state: ProjectState, guarantees: Sequence[Guarantee]) -> str:
-    """Hash all but the texts, which also change when a volume gets its node."""
+    """Hash the guarantees without their texts, which also change when a volume gets its node."""
     facts = [
         (service, guarantee.topic, guarantee.effect, guarantee.uses_host, guarantee.max_wait_s)
         for guarantee in guarantees
@@ -56,15 +56,15 @@ def _digest(state: ProjectState, guarantees: Sequence[Guarantee]) -> str:
 def describe_guarantees(project: str, guarantees: Sequence[Guarantee]) -> Iterator[str]:
     """Yield a heading, then a line for each guarantee and for each remedy."""
     yield f"{project}: guarantees"
-    everyone = {service for guarantee in guarantees for service in guarantee.services}
+    all_services = {service for guarantee in guarantees for service in guarantee.services}
     width = max(map(len, Topic))
     previous_topic = None
     for guarantee in guarantees:
         label = "" if guarantee.topic is previous_topic else guarantee.topic
         previous_topic = guarantee.topic
         services = ", ".join(guarantee.services)
-        if len(guarantee.services) == len(everyone) > 2:
-            services = f"all {len(everyone)} services"
+        if len(guarantee.services) == len(all_services) > 2:
+            services = f"all {len(all_services)} services"
         detail = f" ({guarantee.detail})" if guarantee.detail else ""
         yield f"  {label:{width}}  {services}: {guarantee.effect}{detail}"
         if guarantee.remedy:

@@ -13,7 +13,10 @@ from manor.lithos.process_config import ContainerConfig
 
 
 def record_host_access(release: Release, configs: Mapping[str, ContainerConfig]) -> None:
-    """Add them to its `project` section, for the guarantees. `configs` is by service."""
+    """List the services that use the host's network or gateway in the release's `project` section, for the guarantees.
+
+    `configs` is by service.
+    """
     section = read_project_section(release.metadata.get(PROJECT_KEY))
     host_network = sorted(str(name) for name, config in configs.items() if config.host_network)
     host_gateway = sorted(str(name) for name, config in configs.items() if _names_gateway(config))

@@ -49,13 +49,13 @@ def hostname_record(project: ProjectSpec, service: str, kept: Mapping[str, str])
 
 
 def record_hostnames(release: dict[str, Any], project: ProjectSpec, kept: Mapping[str, str]) -> None:
-    """Kept for existing callers."""
+    """Write each daemon's host name into a release. Kept for existing callers."""
     for name, daemon in release["daemons"].items():
         daemon[HOSTNAME_KEY] = msgspec.to_builtins(hostname_record(project, name, kept))
 
 
 def describe_kept_hostnames(release: Mapping[str, Any], running: Mapping[str, Any]) -> Iterator[str]:
-    """Say which stateful services keep a name, the first time that they do."""
+    """Yield a notice for each stateful service that keeps its host name for the first time."""
     for name, daemon in release["daemons"].items():
         kept = daemon.get(HOSTNAME_KEY, {}).get("kept")
         is_known = HOSTNAME_KEY in (running.get("daemons") or {}).get(name, {})
@@ -69,7 +69,7 @@ def _nodes_of(agent: Client | CachedReads, role: str, daemon: str) -> set[str]:
 
 
 def _removed_daemons(agent: Client | CachedReads, name: str, role: Mapping[str, Any]) -> dict[str, ServiceRecord]:
-    """The daemons of a project that was removed and has left volumes."""
+    """Return the daemons of a project that was removed and has left volumes."""
     if not role.get("volumes") or not role.get("versions"):
         return {}
     return fetch_release(agent, name, role["versions"][0]).daemons

@@ -50,7 +50,7 @@ class ImagePins:
         self._applied: dict[str, _ByTag] = {base: {} for base in self._references}
 
     def follow_tags(self, services: Iterable[Service], tags: CurrentTags) -> list[str]:
-        """Want the current images for those services whose policy asks for them. Returns the tags that have moved."""
+        """Pin the current images of the services whose pull policy requires it, and return the tags that have moved."""
         moved = []
         for service in (service for service in services if service.name in self._base_of):
             base = self._base_of[service.name]
@@ -64,7 +64,7 @@ class ImagePins:
 
     @property
     def kept_names(self) -> list[str]:
-        """Those of `pinned_names` for which nobody has looked for a newer image."""
+        """The tags in `pinned_names` that were not checked for a newer image."""
         return [name for name in self.pinned_names if name not in self._followed]
 
     def apply(self) -> None:
@@ -100,7 +100,10 @@ class ImagePins:
         return step
 
     def _choose(self, base: str, recorded: Mapping[str, list[PulledImage]]) -> _ByTag:
-        """A service's own record decides. A new or renamed service gets that of another one with the same tag."""
+        """Return the recorded images that a base container should keep.
+
+        A service's own record decides. A new or renamed service gets that of another one with the same tag.
+        """
         own_last = sorted(recorded, key=lambda process: (self._base_of.get(process) == base, process))
         images = (image for process in own_last for image in recorded[process])
         return {image.key: image for image in images if image.reference in self._references[base]}

@@ -14,7 +14,10 @@ from manor.verwalter.projects.compose import SOURCE_KEY, ImageSource, ProjectRel
 
 
 def image_source(project: Project, process: str) -> ImageSource | None:
-    """None for a `before-deploy` command. Paths are relative, so that every checkout makes the same release."""
+    """Return a service's `image` and `build`, or None for a `before-deploy` command.
+
+    Paths are relative, so that every checkout makes the same release.
+    """
     if (service := project.spec.services.get(process)) is None:
         return None
     context = None if service.build is None else os.path.relpath(service.build.context, project.directory)
@@ -22,14 +25,17 @@ def image_source(project: Project, process: str) -> ImageSource | None:
 
 
 def record_image_sources(release: dict[str, Any], project: Project) -> None:
-    """Kept for existing callers."""
+    """Write each service's `image` and `build` into a release. Kept for existing callers."""
     for name, process in (release["daemons"] | release["commands"]).items():
         if (source := image_source(project, name)) is not None:
             process[SOURCE_KEY] = msgspec.to_builtins(source)
 
 
 def known_images(release: Mapping[str, Any]) -> KnownImages:
-    """A release without these records has built whatever had a `build`."""
+    """Return which services a release has built, and which it has pulled.
+
+    A release without these records has built whatever had a `build`.
+    """
     built, pulled = set(), set()
     for name, record in ProjectRelease.read(release).services.items():
         source = record.source or ImageSource()

@@ -90,7 +90,10 @@ def _cache_key(recipe: _Recipe, root: Path) -> str:
 
 
 def _inspect(recipe: _Recipe, root: Path) -> list[str]:
-    """An image that cannot be read counts as one without VOLUMEs, so that working offline is not slowed again."""
+    """Return the VOLUMEs of a recipe's base image.
+
+    An image that cannot be read counts as one without VOLUMEs, so that working offline is not slowed again.
+    """
     from manor.vagga.inputs.downloads import run_host
 
     reference = str(recipe.base)

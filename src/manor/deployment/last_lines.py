@@ -29,7 +29,7 @@ def read_output(agent: Client, role: str, node: str, **question: object) -> Outp
 
 
 def last_log_lines(agent: Client, name: str, role: Mapping[str, Any], version: str) -> str:
-    """The last output of the role's processes on all nodes, for an error; only of the failed ones, if known."""
+    """Return the last output of the role's processes on all nodes, for an error; only of the failed ones, if known."""
     entries = (role.get("failed_versions") or {}).get(version, {}).get("entries") or [""]
     return process_log_lines(agent, name, role.get("nodes") or (), entries)
 
@@ -41,14 +41,14 @@ def without_repeated_runs(lines: Sequence[OutputLine], since_ms: int = 0) -> lis
     """
     runs: dict[str, list[list[OutputLine]]] = {}
     for line in lines:
-        own = runs.setdefault(line.instance, [[]])
+        instance_runs = runs.setdefault(line.instance, [[]])
         if _START_MARKER.fullmatch(line.text):
-            own.append([])
+            instance_runs.append([])
         else:
-            own[-1].append(line)
+            instance_runs[-1].append(line)
     kept: list[OutputLine] = []
-    for own in runs.values():
-        for run in own[-1:] if _has_ended(own[-1]) else own[-2:]:
+    for instance_runs in runs.values():
+        for run in instance_runs[-1:] if _has_ended(instance_runs[-1]) else instance_runs[-2:]:
             if not _has_ended(run) or run[-1].at >= since_ms:
                 kept += run
     return kept
@@ -61,7 +61,7 @@ def _has_ended(run: Sequence[OutputLine]) -> bool:
 def process_log_lines(
     agent: Client, name: str, nodes: Iterable[str], processes: Iterable[str], since_ms: int = 0
 ) -> str:
-    """The last output of some of a role's processes, as indented lines. `""` stands for all processes."""
+    """Return the last output of some of a role's processes, as indented lines. `""` stands for all processes."""
 
     def ask(place: tuple[str, str]) -> tuple[str, list[OutputLine]]:
         node, entry = place
@@ -82,6 +82,6 @@ def process_log_lines(
         logs = list(pool.map(ask, itertools.product(nodes, processes)))
     if not any(line.at >= since_ms for _, lines in logs for line in lines):
         since_ms = 0  # the failure came earlier, or this machine's clock is ahead
-    found = [(node, line) for node, lines in logs for line in without_repeated_runs(lines, since_ms)]
-    found.sort(key=lambda one: one[1].at)
-    return "".join(f"\n    {node} {line.instance}: {line.shown}" for node, line in found[-LAST_LINES:])
+    node_lines = [(node, line) for node, lines in logs for line in without_repeated_runs(lines, since_ms)]
+    node_lines.sort(key=lambda node_line: node_line[1].at)
+    return "".join(f"\n    {node} {line.instance}: {line.shown}" for node, line in node_lines[-LAST_LINES:])

@@ -17,7 +17,10 @@ from manor.verwalter.projects.compose import ProjectRelease, ServiceRecord
 
 
 def undeployed_settings(agent: Client, project: str, version: str | None, service: str, spec: ServiceSpec) -> list[str]:
-    """`image`, and the variables whose values the release lacks. Empty if the release cannot be read."""
+    """Return the settings that differ from the release: `image`, and the names of variables.
+
+    Empty if the release cannot be read.
+    """
     try:
         base = agent.get(f"/v1/delivery/base/{project}/{version}")
         public_key = fetch_default_sandbox(agent).public_key

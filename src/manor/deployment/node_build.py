@@ -45,7 +45,10 @@ REPLY_WITHIN_S: Final = 140.0
 
 
 def choose_node(agent: Client, project: str, architecture: str) -> str:
-    """Prefer the node with the project's newest cache, then one with the tools. Every client ranks the rest alike."""
+    """Return the node to build on.
+
+    Prefer the node with the project's newest cache, then one with the tools. Every client ranks the rest alike.
+    """
 
     def ask(node: str) -> protocol.BuildHost | None:
         with contextlib.suppress(Refused):  # it is too old, or has just gone down
@@ -100,7 +103,7 @@ class NodeBuild:
                 replace(self._agent, answer_within_s=5.0).send("POST", f"{self._path}/close{self._query}", {})
 
     def build(self, role: ProjectRole, *, refresh: bool) -> ProjectRole:
-        """Return the role with the paths of the images' descriptions, which stand in for the images."""
+        """Build the images, and return the role with the paths of their descriptions, which stand in for them."""
         compose = self._compose
         assert compose.native is not None
         self._display.say(f"building on {self._node}")
@@ -143,7 +146,10 @@ class NodeBuild:
                 raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
 
     def _native_step(self, step: Tagged) -> Tagged:
-        """Only a client of another architecture names the node's. All clients must get the same cache keys."""
+        """Return a build step without its `architecture`, if that is the node's.
+
+        Only a client of another architecture names the node's. All clients must get the same cache keys.
+        """
         if step.tag in ("Image", "Dockerfile") and step.value.get("architecture") == self._architecture:
             return Tagged(step.tag, {key: value for key, value in step.value.items() if key != "architecture"})
         return step
@@ -166,17 +172,17 @@ class NodeBuild:
         return reply
 
     def _follow(self) -> list[str]:
-        last: collections.deque[str] = collections.deque(maxlen=2 * LAST_LINES)
+        last_lines: collections.deque[str] = collections.deque(maxlen=2 * LAST_LINES)
         while True:
             reply = self._exchange(protocol.Poll())
             for line in reply.lines:
-                last.append(line)
+                last_lines.append(line)
                 if "vagga: warning: " in line:
                     self._display.say(line)
                 else:
                     show_progress(self._display, line)
             if reply.error:
-                raise DeployFailed("\n    ".join([f"{self._node}: {reply.error}:", *last]))
+                raise DeployFailed("\n    ".join([f"{self._node}: {reply.error}:", *last_lines]))
             if reply.images is not None:
                 return reply.images
 
@@ -214,9 +220,9 @@ class NodeBuild:
         return reply
 
     def _exchange(self, message: protocol.Message) -> protocol.Reply:
-        answer = self._agent.ask("POST", self._path + self._query, msgspec.msgpack.encode(message))
-        self._agent.check("POST", self._path, answer)
-        return msgspec.msgpack.decode(answer.body, type=protocol.Reply)
+        response = self._agent.ask("POST", self._path + self._query, msgspec.msgpack.encode(message))
+        self._agent.check("POST", self._path, response)
+        return msgspec.msgpack.decode(response.body, type=protocol.Reply)
 
 
 def _accepts(node: dict[str, Any], sandbox: str) -> bool:

@@ -10,12 +10,12 @@ from manor.verwalter.models import NodeInfo
 
 
 def nodes_without(agent: Client | CachedReads, feature: Feature) -> list[str]:
-    """Only live nodes that have reported."""
+    """Return the live nodes whose reports lack a feature. Nodes without a report are left out."""
     nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
     reports = {name: node.report for name, node in nodes.items() if node.state != "dead" and node.report}
     return sorted(name for name, report in reports.items() if not has_feature(report, feature))
 
 
 def require_feature(agent: Client, feature: Feature, purpose: str) -> None:
-    if old := nodes_without(agent, feature):
-        raise ManorError(f"manor on {', '.join(old[:5])} is too old {purpose}; upgrade with `manor setup`")
+    if outdated := nodes_without(agent, feature):
+        raise ManorError(f"manor on {', '.join(outdated[:5])} is too old {purpose}; upgrade with `manor setup`")

@@ -22,7 +22,7 @@ class OneOff:
 
 
 def deployed_setup(view: ClusterView, project: str, service: str) -> Setup | None:
-    """How the serving version starts a service; for one that only a running update brings, how that does."""
+    """Return how the serving version starts a service; for one that only a running update brings, how that does."""
     state = role_state(view.schedule, project)
     slots = [state.slots[state.slot], *state.slots.values()] if state is not None and state.slots else []
     return next((setup for slot in slots if (setup := (slot.commands | slot.daemons).get(service))), None)
@@ -31,18 +31,21 @@ def deployed_setup(view: ClusterView, project: str, service: str) -> Setup | Non
 def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, reachable: Collection[str]) -> OneOff:
     """Choose the node with the service's volumes, else one that runs it or its project. Raises ManorError."""
     role = view.project(project)
-    sandbox, required = role.sandbox or project, _volume_node(view, project, setup.volumes)
-    required = required or _volume_node(view, project, _written_volumes(view, project, setup)[:1])
-    instances = [one for one in view.instances if (one.role, one.daemon) == (project, service)]
-    entries = {one.node: one.process for one in sorted(instances, key=lambda one: one.version == role.version)}
-    candidates = [required] if required else [*entries, *_other_nodes(view, project, service)]
+    sandbox, volume_node = role.sandbox or project, _volume_node(view, project, setup.volumes)
+    volume_node = volume_node or _volume_node(view, project, _written_volumes(view, project, setup)[:1])
+    instances = [instance for instance in view.instances if (instance.role, instance.daemon) == (project, service)]
+    entries = {
+        instance.node: instance.process
+        for instance in sorted(instances, key=lambda instance: instance.version == role.version)
+    }
+    candidates = [volume_node] if volume_node else [*entries, *_other_nodes(view, project, service)]
     usable = [
         name for name in candidates if name in reachable and name in view.nodes and view.nodes[name].state == "alive"
     ]
-    if required and (required not in view.nodes or view.nodes[required].state == "dead"):
-        raise ManorError(f"`{service}` must run on {required}, which has its volume but is down; see `manor status`")
+    if volume_node and (volume_node not in view.nodes or view.nodes[volume_node].state == "dead"):
+        raise ManorError(f"`{service}` must run on {volume_node}, which has its volume but is down; see `manor status`")
     if not usable:
-        where = f"{required}, which has its volume" if required else "a live node"
+        where = f"{volume_node}, which has its volume" if volume_node else "a live node"
         raise ManorError(f"`{service}` must run on {where}; see `manor status`, or name it with --cluster USER@HOST")
     node = usable[0]
     deployed = deployed_setup(view, project, service) or setup
@@ -53,7 +56,7 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
 
 def runs_on_volumes(view: ClusterView, volumes: Collection[str], *, with_jobs: bool = False) -> list[str]:
     """Return the containers of `manor run` that mount one of these SANDBOX/NAME, as PROJECT/NAME."""
-    found = []
+    runs = []
     for project, role in view.projects.items():
         if not any(volume.startswith(f"{role.sandbox}/") for volume in volumes):
             continue
@@ -61,20 +64,20 @@ def runs_on_volumes(view: ClusterView, volumes: Collection[str], *, with_jobs: b
             setup = deployed_setup(view, project, run.service)
             report = view.nodes[run.node].report
             is_by_hand = report and report.commands and report.commands[run.instance].label and not run.is_job
-            counts = is_by_hand or (with_jobs and run.is_job)
-            mounted = (*setup.volumes, *setup.shipped_volumes) if setup and counts else ()
+            is_included = is_by_hand or (with_jobs and run.is_job)
+            mounted = (*setup.volumes, *setup.shipped_volumes) if setup and is_included else ()
             if any(f"{role.sandbox}/{name}" in volumes for name in mounted):
-                found.append(f"{project}/{run.name}")
-    return found
+                runs.append(f"{project}/{run.name}")
+    return runs
 
 
 def per_node_volumes(view: ClusterView, project: str) -> set[str]:
-    """The volumes that only services on every node mount. They are never pinned."""
+    """Return the volumes that only services on every node mount. They are never pinned."""
     per_node, counted = set[str](), set[str]()
     for name, daemon in declared_daemons(view, project).items():
         if (setup := deployed_setup(view, project, name)) is not None:
-            users = per_node if isinstance(daemon.instances, PerNode) else counted
-            users.update(setup.volumes, setup.shipped_volumes)
+            volumes = per_node if isinstance(daemon.instances, PerNode) else counted
+            volumes.update(setup.volumes, setup.shipped_volumes)
     return per_node - counted
 
 
@@ -85,7 +88,7 @@ def declared_daemons(view: ClusterView, project: str) -> dict[str, Daemon]:
 
 
 def _other_nodes(view: ClusterView, project: str, service: str) -> list[str]:
-    """Those where the service may run come first, because a write to a shipped volume ties it to the node."""
+    """Return the nodes, first those where the service may run: a write to a shipped volume ties it to its node."""
     rules = declared_daemons(view, project).get(service, Daemon()).placement.require
 
     def is_excluded(host: str) -> bool:
@@ -97,7 +100,10 @@ def _other_nodes(view: ClusterView, project: str, service: str) -> list[str]:
 
 
 def _written_volumes(view: ClusterView, project: str, setup: Setup) -> list[str]:
-    """The shipped volumes that have a node. As in the scheduler, the first one decides unless a named one does."""
+    """Return the shipped volumes that have a node.
+
+    As in the scheduler, the first one decides unless a named one does.
+    """
     return [volume for volume in setup.shipped_volumes if view.volume_pin(project, volume) is not None]
 
 
@@ -123,5 +129,5 @@ def _volume_node(view: ClusterView, project: str, volumes: Collection[str]) -> s
 
 
 def _running_setups(view: ClusterView, project: str) -> list[Setup]:
-    services = {one.daemon for one in view.instances if one.role == project}
+    services = {instance.daemon for instance in view.instances if instance.role == project}
     return [setup for service in services if (setup := deployed_setup(view, project, service))]

@@ -33,7 +33,7 @@ class ChangeOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class DeployOptions(ChangeOptions):
-    """Also which project is deployed, and how it is built."""
+    """The options of `manor deploy`: those of any change, which project is deployed, and how it is built."""
 
     cluster: str | None = None
     project_name: str | None = None

@@ -1,4 +1,4 @@
-"""Tell that a daemon could not be placed even on an idle cluster with all of its nodes up. Pure."""
+"""Detect a daemon that could not be placed even on an idle cluster with all of its nodes up. Pure."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ class Obstacle(NamedTuple):
 def find_obstacle(
     daemon: Daemon, count: int, nodes: Mapping[str, NodeOffer], volume_hosts: Collection[str] = ()
 ) -> Obstacle | None:
-    """`volume_hosts` have its volumes. A node that has not reported may fit anything."""
+    """Return why `count` instances of a daemon can never be placed, or None.
+
+    `volume_hosts` have its volumes. A node that has not reported may fit anything.
+    """
     candidates = {host: node for host, node in nodes.items() if not volume_hosts or host in volume_hosts}
     if not count or not candidates or not all(node.reported for node in candidates.values()):
         return None

@@ -42,7 +42,7 @@ _COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("dep
 
 
 def check_project(reads: CachedReads, project: Project, native: NativeProject) -> list[str]:
-    """Returns a line for each service that cannot be placed."""
+    """Check a Compose project against the cluster, and return a line for each service that cannot be placed."""
     require_majority(reads)
     require_known_options(reads, native.release["role"])
     check_replication(
@@ -64,7 +64,7 @@ def check_project(reads: CachedReads, project: Project, native: NativeProject) -
 
 
 def check_native_roles(reads: CachedReads, directory: Path, roles: Mapping[str, ProjectRole]) -> list[str]:
-    """Returns a line for each daemon that cannot be placed."""
+    """Check native roles against the cluster, and return a line for each daemon that cannot be placed."""
     require_majority(reads)
     present = reads.get("/v1/roles")
     drafts = [_draft(directory, name, role) for name, role in roles.items()]
@@ -80,7 +80,7 @@ def check_native_roles(reads: CachedReads, directory: Path, roles: Mapping[str, 
 
 
 def require_majority(reads: CachedReads) -> None:
-    """Name the missing nodes if there are too many of them to elect a leader."""
+    """Raise DeployFailed, naming the missing nodes, if too few are left to elect a leader."""
     deadline = time.monotonic() + _PEERS_FOUND_WITHIN_S
     while True:
         status: Status = reads.get("/v1/status", Status)
@@ -95,7 +95,7 @@ def require_majority(reads: CachedReads) -> None:
 
 
 def require_right_to_deploy(reads: CachedReads, role: str) -> None:
-    """Request what only the role's deployers may read, as every Compose deployment does."""
+    """Raise Refused unless the token may deploy the role. It requests a route that only deployers may read."""
     try:
         reads.get(f"/v1/delivery/base/{role}")
     except Refused as error:
@@ -104,7 +104,7 @@ def require_right_to_deploy(reads: CachedReads, role: str) -> None:
 
 
 def _draft(directory: Path, name: str, role: ProjectRole) -> Release:
-    """The release with nothing but its `role:` section. A file inside an image is known only after the build."""
+    """Return the release with nothing but its `role:` section. A file inside an image is known only after the build."""
     draft = Release(name, role, directory, "", {})
     if role.release is not None and ".vagga" not in Path(role.release).parts:
         file = directory / role.release
@@ -147,7 +147,7 @@ def _obstacles(
 
 
 def _least_count(daemon: Daemon, manual: int | None) -> int:
-    """A daemon for each node needs none."""
+    """Return the fewest instances that a daemon needs: 0 if it runs on each node."""
     declared = daemon.instances.autoscale.min if isinstance(daemon.instances, Scaled) else daemon.instances
     if not isinstance(declared, int):
         return 0

@@ -18,7 +18,10 @@ NAMES_MAX: Final = 20
 
 
 def publish_release(agent: Client, release: Release, display: Display, *, renumber: bool) -> None:
-    """With `renumber`, a `vDATE.N` that is taken becomes the next one. Raises NameTaken, DeployFailed, ClientError."""
+    """Store a release in the cluster.
+
+    With `renumber`, a `vDATE.N` that is taken becomes the next one. Raises NameTaken, DeployFailed, ClientError.
+    """
     for names_left in reversed(range(NAMES_MAX if renumber else 1)):
         path = f"/v1/delivery/runtime/{quote(release.name)}/{quote(release.version)}?majority=1"
         try:

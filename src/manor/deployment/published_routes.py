@@ -27,10 +27,10 @@ PORTS_PER_CLUSTER_MAX: Final = len(NODE_PORTS) - 1  # the overlay network's tunn
 
 def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
     """Return the releases' domains. Raises DeployFailed with every conflict and everything the sandbox forbids."""
-    declaring = [one for one in releases if not is_in_roles_file(roles.get(one.name) or {})]
+    declaring = [release for release in releases if not is_in_roles_file(roles.get(release.name) or {})]
     wanted = [route for release in declaring for route in routes_of(release)]
     _check_cluster_ports(agent, {release.name: _count_ports(release) for release in declaring})
-    if problems := route_problems(agent, {one.name for one in declaring}, wanted):
+    if problems := route_problems(agent, {release.name for release in declaring}, wanted):
         raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
     return list(dict.fromkeys(route.domain for route in wanted if route.domain and "*" not in route.domain))
 
@@ -73,7 +73,7 @@ def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: 
     if not wanted:
         return {}
     schedule = schedule_of(agent.get("/v1/schedule"))
-    held = [one for one in scheduled_routes(schedule) if one.role not in names]
+    held = [route for route in scheduled_routes(schedule) if route.role not in names]
     problems = grant([*held, *wanted], held, read_allowed_domains(schedule))[1]
     default = fetch_default_sandbox(agent)
     allowances = {role: default.allowances_of(role) for role in {route.role for route in wanted}}
@@ -83,8 +83,10 @@ def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: 
     extended = [route for route in wanted if route.options]
     compressed = [route for route in wanted if route.options and route.options.compress]
     for routes, key, needed in ((compressed, "compress", COMPRESS_FORMAT), (extended, "routes", LONG_ROUTES_FORMAT)):
-        if routes and (old := old_ingress_nodes(agent, needed)):
-            problems[routes[0]] = f"manor on {', '.join(old[:5])} is too old for `{key}`; upgrade with `manor setup`"
+        if routes and (outdated := old_ingress_nodes(agent, needed)):
+            problems[routes[0]] = (
+                f"manor on {', '.join(outdated[:5])} is too old for `{key}`; upgrade with `manor setup`"
+            )
     return problems
 
 
@@ -96,11 +98,15 @@ def old_ingress_nodes(agent: Client | CachedReads, needed: int = LONG_ROUTES_FOR
 
 
 def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
-    """`https://DOMAIN`, or `http://DOMAIN` for one that will get no certificate."""
+    """Return `https://DOMAIN`, or `http://DOMAIN` for one that will get no certificate."""
     plain: set[str] = set()
     if domains:
         with contextlib.suppress(ClientError):  # the deployment has succeeded regardless
-            plain = {one.domain for one in agent.get("/v1/certificates", list[CertificateInfo]) if one.source is None}
+            plain = {
+                certificate.domain
+                for certificate in agent.get("/v1/certificates", list[CertificateInfo])
+                if certificate.source is None
+            }
     return [f"{'http' if domain in plain else 'https'}://{domain}" for domain in domains]
 
 
@@ -109,7 +115,7 @@ def describe_ports(release: Release) -> list[str]:
 
 
 def describe_routes(routes: Sequence[Route]) -> list[str]:
-    """A line for each service that publishes ports, and for each route in the long form."""
+    """Return a line for each service that publishes ports, and for each route in the long form."""
     ports: dict[str, list[str]] = {}
     for route in routes:
         if route.domain is None:
@@ -134,7 +140,7 @@ def has_routes(metadata: Mapping[str, Any]) -> bool:
 
 
 def refuse_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Collection[str]) -> None:
-    """A kept orphan still has its domains and ports, which a renamed service also asks for."""
+    """Raise DeployFailed if a service, perhaps a renamed one, needs a domain or port that a kept orphan still has."""
     routes = [(str(route), route.service.partition("/")[2]) for route in _role_routes(project, role)]
     held = {route: service for route, service in routes if service in orphans}
     for route, service in routes:
@@ -150,6 +156,6 @@ def _role_routes(project: str, role: Any) -> list[Route]:
         routes = {name: {"routes": msgspec.to_builtins(daemon.routes)} for name, daemon in parsed.items()}
         daemons = {name: (daemons[name] or {}) | routes[name] for name in routes}
     try:
-        return [route for name, one in daemons.items() for route in declared_routes(f"{project}/{name}", one)]
+        return [route for name, daemon in daemons.items() for route in declared_routes(f"{project}/{name}", daemon)]
     except ValueError as error:
         raise DeployFailed(f"{project}: {error}") from error

@@ -19,17 +19,20 @@ from manor.volumes.operation import read_operations
 
 
 def require_rebootable(view: ClusterView, node: str) -> None:
-    """Raises ManorError. Fewer than three nodes always lose their majority, so that is no reason."""
+    """Raise ManorError if the node is not alive, or if others are down and its reboot would cost the majority.
+
+    Fewer than three nodes always lose their majority, so that is no reason.
+    """
     state = view.nodes[node].state if node in view.nodes else "no member"
     if state != "alive":
         raise ManorError(f"{node} is {state}, so it cannot be drained; see `manor status`, or name the other nodes")
-    down = sorted(name for name, other in view.nodes.items() if other.state != "alive")
+    down = sorted(name for name, info in view.nodes.items() if info.state != "alive")
     if down and 2 * (len(view.nodes) - len(down) - 1) <= len(view.nodes):
         raise ManorError(f"without {node} the cluster would have no majority; first bring back {', '.join(down)}")
 
 
 def require_harmless(view: ClusterView, node: str) -> None:
-    """Raises ManorError for what `--force` overrides."""
+    """Raise ManorError if a service would leave its host paths, or an update is paused. `--force` skips this."""
     if writers := ", ".join(host_writers(view, node)):
         raise ManorError(
             f"{writers} would move away from the host paths on {node} that it writes to; deploy it with the constraint "
@@ -41,29 +44,36 @@ def require_harmless(view: ClusterView, node: str) -> None:
 
 def awaited_work(view: ClusterView, node: str) -> str | None:
     work = [f"the update of {name}" for name, role in view.projects.items() if role.update is not None]
-    work += [one.reason for one in read_operations(view.schedule).values() if node in one.nodes and not one.has_ended]
+    work += [
+        operation.reason
+        for operation in read_operations(view.schedule).values()
+        if node in operation.nodes and not operation.has_ended
+    ]
     work += runs_on(view, node)
     return f"{', '.join(work)} to end (--force does not wait)" if work else None
 
 
 def order(view: ClusterView, names: Iterable[str], leader: str) -> list[str]:
-    """Drained nodes come first, to make room for the others. The leader comes last, for a single election."""
+    """Return the nodes in reboot order.
+
+    Drained nodes come first, to make room for the others. The leader comes last, for a single election.
+    """
     return sorted(names, key=lambda name: (view.nodes[name].mode.mode == "active", name == leader))
 
 
 def pauses(view: ClusterView, names: Sequence[str]) -> dict[str, list[Resident]]:
-    """Node -> the services that are down while it reboots."""
-    found = {}
+    """Return, for each node, the services that are down while it reboots."""
+    by_node = {}
     for name in names:
         if view.nodes[name].mode.mode != "active":
             view = ClusterView(view.schedule, {**view.nodes, name: replace(view.nodes[name], mode=NodeMode())})
-        if pausing := [one for one in residents(view, name) if one.tie is not None and one.pauses]:
-            found[name] = pausing
-    return found
+        if pausing := [resident for resident in residents(view, name) if resident.tie is not None and resident.pauses]:
+            by_node[name] = pausing
+    return by_node
 
 
 def awaited_routes(view: ClusterView) -> str | None:
-    """An older node reports no generation."""
+    """Name the nodes that have yet to apply the routes, or return None. An older node reports no generation."""
     generation = convert(found_at(view.schedule, "network", "generation") or 0, int)
     behind = [
         name
@@ -74,7 +84,10 @@ def awaited_routes(view: ClusterView) -> str | None:
 
 
 def awaited_return(view: ClusterView, node: str, boot_id: str) -> str | None:
-    """The leader may still have a report from before the reboot. An older node or leader passes no boot id on."""
+    """Name the node until it has rejoined with `boot_id`, then return None.
+
+    The leader may still have a report from before the reboot. An older node or leader passes no boot id on.
+    """
     info = view.nodes.get(node)
     if info is None or info.state != "alive" or info.report is None or info.report.boot_id not in ("", boot_id):
         return f"{node} to rejoin the cluster"
@@ -82,7 +95,10 @@ def awaited_return(view: ClusterView, node: str, boot_id: str) -> str | None:
 
 
 def awaited_ingress(view: ClusterView, node: str, before: ClusterView) -> str | None:
-    """The node must serve all that it served before. An older one cannot tell."""
+    """Name what the node's ingress lacks, or return None once it serves all that it served before.
+
+    An older one cannot tell.
+    """
     report = view.nodes[node].report
     if report is None:
         return f"a report from {node}"
@@ -96,17 +112,19 @@ def awaited_ingress(view: ClusterView, node: str, before: ClusterView) -> str | 
 
 
 def _ingress_faults(report: NodeReport | None) -> dict[tuple[str | None, str | None], str]:
-    """By port and domain."""
+    """Return a node's closed ports and ingress faults, by port and domain."""
     faults: dict[tuple[str | None, str | None], str] = {}
     if report is not None and report.network is not None:
-        faults |= {(one.port, None): f"{one.port} is closed: {one.cause}" for one in report.network.closed_ports}
+        faults |= {
+            (closed.port, None): f"{closed.port} is closed: {closed.cause}" for closed in report.network.closed_ports
+        }
     if report is not None and report.ingress is not None:
         faults |= {(fault.port, fault.domain): fault.text for fault in report.ingress.faults}
     return faults
 
 
 def awaited_services(view: ClusterView, before: ClusterView) -> str | None:
-    """Each service must have as many ready instances as before, unless fewer are wanted now."""
+    """Name the services with fewer ready instances than they had before and should have now, or return None."""
     missing = []
     for project in sorted(before.projects.keys() & view.projects.keys()):
         earlier = before.services(project)

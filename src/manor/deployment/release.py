@@ -70,36 +70,36 @@ class Release:
         return self.role.sandbox or self.name
 
     def source_of(self, image: Path) -> Source:
-        """`find_source`, once for each of its images and layers."""
+        """Return the cached result of `find_source` for one of the release's images or layers."""
         if image not in self._sources:
             self._sources[image] = find_source(image)
         return self._sources[image]
 
     def layers(self) -> dict[str, Path]:
-        """The shared layers of its images, by name."""
+        """Return the shared layers of its images, by name."""
         roots = (self.source_of(path).root for path in (*self.other_images.values(), self.image))
         return {name: layer for root in roots for name, layer in shared_layers(root).items()}
 
     def root_of(self, image_name: str) -> Path | None:
-        """The root directory of one of its images; None for an image that is delivered by other means."""
+        """Return the root directory of one of its images; None for an image that is delivered by other means."""
         path = self.image if image_name == self.image_name else self.other_images.get(image_name)
         return None if path is None else self.source_of(path).root
 
     def read_config(self, root: Path, file: str) -> Document[ContainerConfig]:
-        """A container config in one of its images, which several checks need. Raises ConfigError."""
+        """Return a container config in one of its images, which several checks need. Raises ConfigError."""
         if (root, file) not in self._configs:
             self._configs[root, file] = read_container(root, file)
         return self._configs[root, file]
 
     def times_of(self, image_name: str) -> dict[bytes, int] | None:
-        """The file times of a Compose service's image, or of a layer. Other images are delivered without."""
+        """Return the file times of a Compose service's image, or of a layer. Other images are delivered without."""
         root = self.root_of(image_name)
         if root is None and (layer := self.layers().get(image_name)):
             return image_times(layer, {})
         return None if root is None or image_name not in self.mounted else image_times(root, self.mounted[image_name])
 
     def contents(self) -> Version:
-        """The metadata as the scheduler reads it. Raises DeployFailed."""
+        """Return the metadata as the scheduler reads it. Raises DeployFailed."""
         versions = read_versions({"v0": self.metadata})
         if versions.bad:
             raise DeployFailed(f"{self.role.release}: {versions.bad['v0']}")
@@ -107,7 +107,7 @@ class Release:
 
 
 def release_of(directory: Path, name: str, role: ProjectRole) -> Release:
-    """Raises DeployFailed, ConfigError."""
+    """Assemble a role's release from its built images. Raises DeployFailed, ConfigError."""
     image_name, image = _find_image(directory, name, role.image)
     metadata = {} if role.release is None else read_release(directory / role.release, image_name)
     declares = isinstance(metadata.get("role"), dict)
@@ -130,15 +130,15 @@ def _find_image(directory: Path, role: str, reference: str) -> tuple[str, Path]:
 
 
 def all_processes(root: Path, image_name: str, role: str = "image") -> dict[str, Any]:
-    """A daemon or command for each file in the image's /config. A lone generated one is named after the role."""
+    """Return a daemon or command for each file in the image's /config. A lone generated one is named after the role."""
     configs = {path.stem: f"/config/{path.name}" for path in sorted((root / "config").glob("*.yaml"))}
     if not configs:
         raise DeployFailed(f"{image_name}: there is no /config/*.yaml in the image, which says how to run it")
     own = {name: config for name, config in configs.items() if config != IMAGE_CONFIG or has_own_image_config(root)}
-    found: dict[str, Any] = {}
+    processes: dict[str, Any] = {}
     for name, config in (own or {role: IMAGE_CONFIG}).items():
-        found.setdefault(_kind(root, config), {})[name] = {"config": config, "image": image_name}
-    return found
+        processes.setdefault(_kind(root, config), {})[name] = {"config": config, "image": image_name}
+    return processes
 
 
 def _kind(root: Path, config: str) -> str:
@@ -147,7 +147,9 @@ def _kind(root: Path, config: str) -> str:
 
 def _processes(release: Release) -> Iterator[tuple[str, dict[str, Any]]]:
     for kind in ("daemons", "commands"):
-        yield from ((name, one) for name, one in (release.metadata.get(kind) or {}).items() if isinstance(one, dict))
+        yield from (
+            (name, process) for name, process in (release.metadata.get(kind) or {}).items() if isinstance(process, dict)
+        )
 
 
 def _add_process(release: Release, name: str, image_name: str, image: Path) -> None:
@@ -203,7 +205,7 @@ def _may_hide_data(path: str, volume: object) -> bool:
 
 
 def read_declaration(file: Path, contents: Version | None = None) -> Any:
-    """The `role:` section with its scalars as written, so that `3.10` stays `3.10`. Raises ConfigError."""
+    """Return the `role:` section with its scalars as written, so that `3.10` stays `3.10`. Raises ConfigError."""
     parsed = parse(file.read_bytes(), str(file), VERWALTER)
     assert isinstance(parsed.root, nodes.Mapping)
     parsed.root = next(value for key, value in parsed.root.entries if key.text == "role")
@@ -216,12 +218,12 @@ def read_declaration(file: Path, contents: Version | None = None) -> Any:
 
 def fetch_default_sandbox(agent: Client | CachedReads) -> DefaultSandbox:
     try:
-        found: DefaultSandbox = agent.get("/v1/default-sandbox", DefaultSandbox)
+        sandbox: DefaultSandbox = agent.get("/v1/default-sandbox", DefaultSandbox)
     except Refused as error:
         if error.status != 404:
             raise
         return DefaultSandbox()  # an older node
-    return found
+    return sandbox
 
 
 def declare_role(agent: Client | CachedReads, release: Release, present: Mapping[str, Any], display: Display) -> None:
@@ -241,7 +243,7 @@ def require_declarable(
     present: Mapping[str, Any],
     say: Callable[[str], None] = lambda _: None,
 ) -> bool:
-    """Whether the release will declare its role. Raises DeployFailed if it has to, but may not."""
+    """Return whether the release will declare its role. Raises DeployFailed if it has to, but may not."""
     name, declares = release.name, isinstance(release.metadata.get("role"), dict)
     is_scheduled = bool(present.get("version") or present.get("title"))  # and not merely left over on some node
     if is_scheduled and present.get("declared_by") != "release":
@@ -283,7 +285,7 @@ def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) ->
 
 
 def refuse_sandbox_errors(name: str, errors: list[str]) -> None:
-    """Raise DeployFailed if there are any."""
+    """Raise DeployFailed with the default sandbox's errors, if there are any."""
     if lines := "".join(f"\n    {error}" for error in dict.fromkeys(errors)):
         raise DeployFailed(
             f"{name} cannot run in the default sandbox:{lines}\n"
@@ -293,20 +295,25 @@ def refuse_sandbox_errors(name: str, errors: list[str]) -> None:
 
 
 def _entries(release: Release) -> Iterator[tuple[str, ProcessEntry]]:
-    """The lithos entries that the release will become, with stand-ins for addresses and allocated ports."""
+    """Return the lithos entries that the release will become, with stand-ins for addresses and allocated ports."""
     contents = release.contents()
     role = declared_role(contents.role, contents.daemons, contents.commands)
-    for name, one in contents.daemons.items():
+    for name, process in contents.daemons.items():
         ports = {variable: str(span.first) for variable, span in role.daemons[name].ports.items()}
         yield (
             name,
-            ProcessEntry(image=one.image, config=one.config, variables=_resolved(role.daemons[name].variables) | ports),
+            ProcessEntry(
+                image=process.image, config=process.config, variables=_resolved(role.daemons[name].variables) | ports
+            ),
         )
-    for name, one in contents.commands.items():
+    for name, process in contents.commands.items():
         yield (
             name,
             ProcessEntry(
-                kind="Command", image=one.image, config=one.config, variables=_resolved(role.commands[name].variables)
+                kind="Command",
+                image=process.image,
+                config=process.config,
+                variables=_resolved(role.commands[name].variables),
             ),
         )
 

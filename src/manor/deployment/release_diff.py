@@ -15,7 +15,7 @@ from manor.http.client import Client, Refused
 
 
 def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool:
-    """Whether the release differs from the one that is running or being rolled out.
+    """Return whether the release differs from the one that is running or being rolled out.
 
     The node compares: it accepts the same content under an existing version, and responds 409 to anything else.
     """

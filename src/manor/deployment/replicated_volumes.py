@@ -1,4 +1,4 @@
-"""The part of a deployment that concerns replicated volumes: refuse what cannot work, and see the result."""
+"""Check a deployment's replicated volumes beforehand, and wait for them afterwards."""
 
 from __future__ import annotations
 
@@ -29,18 +29,21 @@ _TAKEOVER_WITHIN_S: Final = 360.0  # the previous node may take that long to sto
 
 
 def check_replication(reads: CachedReads, role: str, declaration: Mapping[str, Any], at: Callable[[str], str]) -> None:
-    """`at` gives the place where a volume is declared. Raises DeployFailed."""
+    """Check that the cluster can provide a role's replicated volumes.
+
+    `at` gives the place where a volume is declared. Raises DeployFailed.
+    """
     if not declaration.get("volumes"):
         return
     declared = declared_role(declaration, (), ()).volumes
-    if old := nodes_without(reads, Feature.STORAGE):
-        problem = f"manor on {', '.join(old[:5])} is too old for `replicated`"
+    if outdated := nodes_without(reads, Feature.STORAGE):
+        problem = f"manor on {', '.join(outdated[:5])} is too old for `replicated`"
         raise DeployFailed(f"{at(min(declared))}: {problem}; run `manor setup`")
     nodes = reads.get(_NODES, dict[str, NodeInfo])
     schedule = _fetch_schedule(reads)
     storage = describe_storage(schedule, nodes)
     pool = storage.pool
-    images = {volume.name: volume.image for volume in storage.volumes}
+    rbd_images = {volume.name: volume.image for volume in storage.volumes}
     needed = 0
     for name in (name for name, options in declared.items() if options.replicated):
         if not storage.enabled:
@@ -51,18 +54,18 @@ def check_replication(reads: CachedReads, role: str, declaration: Mapping[str, A
         earlier = [image for image in storage.unused_images if volume_of(image) == key]
         if earlier and key not in read_pins(schedule):
             raise DeployFailed(f"{at(name)}: {describe_earlier_image(earlier[0])}")
-        present = pool.images.get(images.get(key, ""), 0)
-        size = declared[name].size or present or SIZE_DEFAULT
-        if size < present:
+        current_size = pool.images.get(rbd_images.get(key, ""), 0)
+        size = declared[name].size or current_size or SIZE_DEFAULT
+        if size < current_size:
             raise DeployFailed(
-                f"{at(name)}: a replicated volume cannot shrink; write `size: {present >> 20}MiB` or more"
+                f"{at(name)}: a replicated volume cannot shrink; write `size: {current_size >> 20}MiB` or more"
             )
-        if size - present > pool.unallocated - needed:
+        if size - current_size > pool.unallocated - needed:
             raise DeployFailed(
-                f"{at(name)}: `{name}` needs {format_capacity(size - present)} more, and the pool has "
+                f"{at(name)}: `{name}` needs {format_capacity(size - current_size)} more, and the pool has "
                 f"{format_capacity(pool.unallocated - needed)} left; set a smaller `size` in its `x-manor`"
             )
-        needed += size - present
+        needed += size - current_size
 
 
 def fetch_storage(agent: Client) -> StorageOverview:
@@ -70,7 +73,10 @@ def fetch_storage(agent: Client) -> StorageOverview:
 
 
 def _fetch_schedule(agent: Client | CachedReads) -> ScheduleData:
-    """A node has none for a moment after its setup, and during an election."""
+    """Return the schedule, waiting for one if necessary.
+
+    A node has none for a moment after its setup, and during an election.
+    """
     deadline = time.monotonic() + _REPORTED_WITHIN_S
     while True:
         try:
@@ -93,7 +99,7 @@ def require_attached(agent: Client, key: str, node: str) -> None:
 
 
 def wait_until_unlisted(agent: Client, is_deleted: Callable[[str], bool]) -> None:
-    """The next deployment reads the pool's images from the nodes' reports, which lag behind a deletion."""
+    """Wait until the nodes no longer report the deleted RBD images, because the next deployment reads those reports."""
     deadline = time.monotonic() + _REPORTED_WITHIN_S
     while time.monotonic() < deadline:
         pool = fetch_storage(agent).pool
@@ -105,11 +111,11 @@ def wait_until_unlisted(agent: Client, is_deleted: Callable[[str], bool]) -> Non
 def wait_for_volumes(
     agent: Client, keys: Collection[str], say: Callable[[str], None], *, target: str | None = None
 ) -> list[ReplicatedVolume]:
-    """Wait until those that are replicated are as declared, or else attached on `target`. Raises ManorError.
+    """Wait until the replicated volumes in `keys` are as declared, or else attached on `target`. Raises ManorError.
 
     A copy takes as long as it takes, so only a lasting error ends the wait.
     """
-    said = set[str]()
+    announced = set[str]()
     failing_s = 0.0
     while True:
         polled_at = time.monotonic()
@@ -119,8 +125,8 @@ def wait_for_volumes(
             return volumes
         texts = [f"{volume.name} is {volume.pending} on {volume.node}" for volume in waiting if volume.pending]
         texts += [f"{volume.name} waits for {volume.waits_for}" for volume in waiting if volume.waits_for]
-        for text in [text for text in texts if text not in said]:
-            said.add(text)
+        for text in [text for text in texts if text not in announced]:
+            announced.add(text)
             say(text)
         failing = next((volume for volume in waiting if volume.error or not volume.pending), None)
         time.sleep(_POLL_S)

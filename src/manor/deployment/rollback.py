@@ -65,7 +65,10 @@ def report_abandoned_jobs(agent: Client, name: str, version: str, display: Displ
 
 
 def _wait_for_slot(agent: Client, name: str, version: str) -> Slot | None:
-    """The role's running slot, once the queried node's schedule has caught up with the leader's. None if unknown."""
+    """Return the role's running slot, once the queried node's schedule has caught up with the leader's.
+
+    None if unknown.
+    """
     deadline = time.monotonic() + SCHEDULED_WITHIN_S
     with contextlib.suppress(ClientError):  # `check_served` reports it
         while state := role_state(schedule_of(agent.get("/v1/schedule")), name):
@@ -91,7 +94,10 @@ def rollback_target(name: str, role: Mapping[str, Any], version: str | None) -> 
 
 
 def dismiss_rollback(agent: Client, name: str, role: Mapping[str, Any], display: Display) -> None:
-    """End the problem of an automatic rollback. Whoever deploys the running release has taken the bad change back."""
+    """Remove an automatic rollback from the list of problems.
+
+    Whoever deploys the running release has taken the bad change back.
+    """
     if all(failure.get("manual") for failure in (role.get("failed_versions") or {}).values()):
         return
     from manor.verwalter.health.client import fetch_problems

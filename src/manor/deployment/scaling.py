@@ -20,20 +20,23 @@ RESTARTS_MAX: Final = 3
 
 
 def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None], say: Callable[[str], None]) -> None:
-    """Let new nodes fetch the images first. The scheduler would skip them, and never moves an instance later."""
-    deadline, has_said = time.monotonic() + IMAGES_WITHIN_S, False
+    """Wait until new nodes have fetched the images.
+
+    The scheduler would skip them, and never moves an instance later.
+    """
+    deadline, is_announced = time.monotonic() + IMAGES_WITHIN_S, False
     while lacking := ", ".join(nodes_without_images(ClusterView.fetch(agent), project, counts)):
         if time.monotonic() > deadline:
             say(f"warning: the image has not reached {lacking}, which gets no new instance; see `manor status`")
             return
-        if not has_said:
+        if not is_announced:
             say(f"waiting for the image to reach {lacking}")
-            has_said = True
+            is_announced = True
         time.sleep(POLL_S)
 
 
 def nodes_without_images(view: ClusterView, project: str, counts: Mapping[str, int | None]) -> list[str]:
-    """The nodes that would get some of the additional instances, if they had the image."""
+    """Return the nodes that would get some of the additional instances, if they had the image."""
     state, sandbox = role_state(view.schedule, project), view.project(project).sandbox
     if state is None or not state.slots or sandbox is None:
         return []
@@ -64,14 +67,14 @@ def send_counts(agent: Client, project: str, counts: Mapping[str, int | None]) -
 
 def is_stuck(service: ServiceStatus, waited_s: float) -> bool:
     is_crashing = any(
-        one.state == "failing" and not one.is_up and (one.exited or one.restarts >= RESTARTS_MAX)
-        for one in service.instances
+        instance.state == "failing" and not instance.is_up and (instance.exited or instance.restarts >= RESTARTS_MAX)
+        for instance in service.instances
     )
     return is_crashing or waited_s > (PLACED_WITHIN_S if service.state == "unplaced" else SETTLES_WITHIN_S)
 
 
 def describe_manual_counts(schedule: Mapping[str, Any], project: str, services: set[str]) -> Iterator[str]:
-    """Warnings for a deployment, whose counts lose against those set by hand."""
+    """Yield a warning for each count that was set by hand, and so overrides the file, and for each paused schedule."""
     for service, override in manual_counts(schedule, project).items():
         if service in services:
             by = f"by {override.by}" if override.by else "by hand"

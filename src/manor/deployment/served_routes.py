@@ -31,7 +31,10 @@ POLL_S: Final = 0.1
 
 @dataclass(slots=True)
 class _Survey:
-    """`served`: routes, each with a port on which a node serves it. `causes`: (route, why not) -> nodes."""
+    """What the nodes report about some routes.
+
+    `served`: routes, each with a port on which a node serves it. `causes`: (route, why not) -> nodes.
+    """
 
     served: list[tuple[Route, str]] = field(default_factory=list)
     causes: dict[tuple[str, str], set[str]] = field(default_factory=lambda: defaultdict(set))
@@ -48,7 +51,9 @@ class _Survey:
 def describe_served(
     agent: Client, routes: Sequence[Route], say: Callable[[str], None] = lambda _: None
 ) -> Iterator[str]:
-    """Nodes apply routes while the instances start, so there is usually nothing to wait for.
+    """Yield the ports and URLs that the nodes serve, and warnings about the others.
+
+    Nodes apply routes while the instances start, so there is usually nothing to wait for.
 
     Ends with DeployFailed if no node can open a route's ports, or if it leads to a wrong port (`target_ports.py`).
     A firewall may close one on purpose, so that only warns. `say` announces a long wait.
@@ -76,7 +81,7 @@ def describe_served(
 
 
 def check_served(agent: Client, role: str, warn: Callable[[str], None], daemons: Collection[str] | None = None) -> None:
-    """The warnings and the DeployFailed of `describe_served`, for what the schedule has of a role or some daemons."""
+    """Check the scheduled routes of a role, or of some of its daemons. Warns and raises like `describe_served`."""
 
     def is_wanted(service: str) -> bool:
         owner, _, daemon = service.partition("/")
@@ -228,7 +233,7 @@ def _has_ingress(report: NodeReport | None) -> bool:
 
 
 def _cause(route: Route, port: str, report: NodeReport | None, survey: _Survey, *, is_current: bool) -> str | None:
-    """Why a node does not serve a route on a port. Notes in `survey` if it cannot tell, or cannot yet."""
+    """Return why a node does not serve a route on a port. Notes in `survey` if it cannot tell, or cannot yet."""
     if report is not None and report.ingress is None:
         survey.too_old.add(report.hostname)
         return None

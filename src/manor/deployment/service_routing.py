@@ -53,7 +53,10 @@ def _is_starting(network: object, service: str) -> bool:
 
 
 def _is_behind(node: NodeInfo, generation: int) -> bool:
-    """A node without a running lithos, or with an older one, reports no `network` and is not awaited."""
+    """Return whether a node has yet to apply this generation of the routes.
+
+    A node without a running lithos, or with an older one, reports no `network` and is not awaited.
+    """
     if node.state != "alive" or node.mode.mode == "maintenance" or node.report is None:
         return False
     return node.report.network is not None and node.report.routes_generation < generation

@@ -17,7 +17,7 @@ from manor.verwalter.projects.services import role_state as role_state
 
 
 def schedule_of(envelope: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The schedule in a response of `/v1/schedule`."""
+    """Return the schedule in a response of `/v1/schedule`."""
     return envelope.get("schedule") or envelope.get("data") or {}
 
 
@@ -31,7 +31,7 @@ class ClusterView(ClusterServices):
 
 
 def pick_services(services: Mapping[str, ServiceStatus], names: list[str], project: str) -> list[ServiceStatus]:
-    """The named services, or all. Raises NotDeployed."""
+    """Return the named services, or all. Raises NotDeployed."""
     for name in names:
         if name not in services:
             raise NotDeployed(f"`{project}` has no deployed service `{name}`; it has {', '.join(services) or 'none'}")
@@ -39,7 +39,7 @@ def pick_services(services: Mapping[str, ServiceStatus], names: list[str], proje
 
 
 def long_running(view: ClusterView, project: str, names: list[str]) -> list[ServiceStatus]:
-    """The named services, or all that are not jobs. Every name is checked before anything changes."""
+    """Return the named services, or all that are not jobs. Every name is checked before anything changes."""
     services = pick_services(view.services(project), names, project)
     for service in services if names else ():
         if service.state == "job":

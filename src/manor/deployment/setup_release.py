@@ -22,7 +22,7 @@ _PINNED_WITHIN_S: Final = 60.0
 
 
 def started_services(agent: Client, view: ClusterView, project: str) -> list[str]:
-    """The services that earlier runs have started. As under Docker, they keep running."""
+    """Return the services that earlier runs have started. As under Docker, they keep running."""
     if not view.is_setup_only(project):
         return []
     release = fetch_release(agent, project, view.project(project).version)
@@ -86,9 +86,9 @@ def wait_for_pins(agent: Client, project: str, volumes: Collection[str]) -> Clus
     while True:
         view = ClusterView.fetch(agent)
         pins = {volume: view.volume_pin(project, volume) for volume in volumes}
-        left = [volume for volume, pin in pins.items() if pin is None or pin.state is State.CHOSEN]
-        if not left:
+        unpinned = [volume for volume, pin in pins.items() if pin is None or pin.state is State.CHOSEN]
+        if not unpinned:
             return view
         if time.monotonic() > deadline:
-            raise ManorError(f"the volume `{left[0]}` has got no node; see `manor volumes` and `manor status`")
+            raise ManorError(f"the volume `{unpinned[0]}` has got no node; see `manor volumes` and `manor status`")
         time.sleep(POLL_S)

@@ -1,4 +1,4 @@
-"""What a deployment says about local changes to shipped directories that do not reach the service.
+"""Warn of local changes to shipped directories that do not reach the service.
 
 Only a node knows what a service has written, so most of this is fetched after the rollout.
 """
@@ -51,7 +51,7 @@ def review_shipped_files(release: Release, current: Mapping[str, Any], existing:
 
 
 def record_file_counts(release: Release, sources: BindSources) -> None:
-    """Add to a built release what `lacking_files.py` compares."""
+    """Record the file counts of writable directories in a built release, for `lacking_files.py`."""
     volumes = sources.undeclared_directories()
     counts = {}
     for source, files in _files_by_source(release).items():
@@ -85,7 +85,7 @@ def _files_by_source(release: Release) -> dict[Path, set[str]]:
 
 
 def _shipped_files(root: Path, inside: str, source: Path) -> Iterator[str]:
-    """The local paths of the files that an image has at or below `inside`."""
+    """Return the local paths of the files that an image has at or below `inside`."""
     from manor.delivery.manifest import read_cached_hashes
 
     for path in map(os.fsdecode, read_cached_hashes(root.parent / "files", os.fsencode(inside))):

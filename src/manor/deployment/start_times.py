@@ -45,7 +45,9 @@ def limit_patience(release: Release) -> None:
 
 
 def record_base_images(release: Release, current: Mapping[str, Any]) -> None:
-    """Let the scheduler tell a new image from a changed setting, which also gives a service's image a new name.
+    """Record a digest of each patient daemon's base image.
+
+    The scheduler needs it to tell a new image from a changed setting, which renames the image too.
 
     This alone makes no new release out of the running one, `current`.
     """
@@ -59,7 +61,10 @@ def record_base_images(release: Release, current: Mapping[str, Any]) -> None:
 
 
 def _base_digest(root: Path) -> str:
-    """The names of layers stand for their content. Empty if the image has neither layers nor a list of its files."""
+    """Return a digest of an image without the files that manor adds.
+
+    The names of layers stand for their content. Empty if the image has neither layers nor a list of its files.
+    """
     from manor.delivery.manifest import read_cached_hashes
 
     parts = list(shared_layers(root))

@@ -10,12 +10,12 @@ from manor.verwalter.projects.compose import ProjectRelease
 
 
 def fetch_release(agent: Client | CachedReads, project: str, version: str | None) -> ProjectRelease:
-    """An empty one if the node does not have it."""
+    """Return a stored release, or an empty one if the node does not have it."""
     return ProjectRelease.read(fetch_release_file(agent, project, version))
 
 
 def fetch_release_file(agent: Client | CachedReads, project: str, version: str | None) -> dict[str, Any]:
-    """The whole document, with the keys that this version of manor does not know."""
+    """Return a stored release as a dictionary, with the keys that this version of manor does not know."""
     if version is None:
         return {}
     try:

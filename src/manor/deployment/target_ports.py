@@ -46,8 +46,10 @@ class ClosedTarget:
 
     @property
     def is_error(self) -> bool:
-        """A program that listens nowhere may still be starting."""
-        is_misdirected = all(one.ports or self.route.target in one.loopback_ports for one in self.instances)
+        """Whether the closed port fails the command. A program that listens nowhere may still be starting."""
+        is_misdirected = all(
+            instance.ports or self.route.target in instance.loopback_ports for instance in self.instances
+        )
         return self.is_essential and self.is_everywhere and is_misdirected and self.patience_s <= 0
 
     def __str__(self) -> str:
@@ -84,21 +86,21 @@ def wait_for_targets(
 
 
 def _fetch_open_ports(agent: Client, routes: Sequence[Route], nodes: Collection[str]) -> dict[str, list[OpenPorts]]:
-    """Service -> its ready instances."""
+    """Return, for each service, the open ports of a sample of its ready instances."""
     services = {route.service for route in routes}
     placed: dict[tuple[str, str], dict[str, str]] = defaultdict(dict)  # role and node -> instance -> service
     for instance in list_instances(dict(schedule_of(agent.get("/v1/schedule"))), {}):
         service = f"{instance.role}/{instance.daemon}"
         if service in services and instance.node in nodes:
             placed[instance.role, instance.node][instance.name] = service
-    found: dict[str, list[OpenPorts]] = defaultdict(list)
+    open_ports: dict[str, list[OpenPorts]] = defaultdict(list)
     for (role, node), instances in placed.items():
-        if all(len(found[service]) >= _SAMPLE_SIZE for service in instances.values()):
+        if all(len(open_ports[service]) >= _SAMPLE_SIZE for service in instances.values()):
             continue
         response = agent.get(f"/v1/listeners/{role}?node={quote(node)}", dict[str, OpenPorts])
         for name in instances.keys() & response.keys():
-            found[instances[name]].append(response[name])
-    return found
+            open_ports[instances[name]].append(response[name])
+    return open_ports
 
 
 def _find_closed(routes: Sequence[Route], open_ports: dict[str, list[OpenPorts]]) -> Iterator[ClosedTarget]:

@@ -33,8 +33,8 @@ def deliver_service(
 def _build_and_deliver(
     cluster: Cluster, agent: Client, compose: ComposeDeployment, service: str, display: Display
 ) -> Setup:
-    present = agent.get("/v1/roles")[compose.name]
-    container = compose.prepare(agent, present, destination(present), display).images[service]
+    role = agent.get("/v1/roles")[compose.name]
+    container = compose.prepare(agent, role, destination(role), display).images[service]
     assert compose.native is not None
     if needs_node(compose.native.containers):
         with open_node_build(agent, compose, display) as on_node:

@@ -26,13 +26,16 @@ RESTART_POLL_S: Final = 0.5
 
 
 class ScheduleWatch:
-    """Pauses between two looks at the cluster, which a new schedule cuts short. The first returns at once."""
+    """A sleep between two polls of the cluster, which a new schedule cuts short. The first returns at once."""
 
     def __init__(self) -> None:
         self._hash = ""
 
     def wait(self, agent: Client, at_most_s: float) -> bool:
-        """Return False if the node hangs or is off, so that the caller need not wait for it again."""
+        """Wait for the next schedule.
+
+        Return False if the node hangs or is off, so that the caller need not wait for it again.
+        """
         query = urlencode({"hash": self._hash, "timeout": round(at_most_s * 1000)})
         try:
             briefly = replace(agent, answer_within_s=at_most_s + QUICK_S)
@@ -48,14 +51,14 @@ def begin(agent: Client, release: Release, display: Display) -> None:
     """Start the update, unless it starts by itself. An update or rollback that is still running is waited for."""
     deadline, refusal, was_busy = time.monotonic() + ROLLBACK_WITHIN_S, None, False
     while True:
-        present = seen_release(agent, release)
-        if refusal is not None and update_target(present) not in (None, release.version):
-            present = _wait_for_update(agent, release, present, display)
+        role = seen_release(agent, release)
+        if refusal is not None and update_target(role) not in (None, release.version):
+            role = _wait_for_update(agent, release, role, display)
             deadline = time.monotonic() + ROLLBACK_WITHIN_S
             was_busy = True
-        if update_target(present) == release.version or present.get("version") in (None, release.version):
+        if update_target(role) == release.version or role.get("version") in (None, release.version):
             return
-        is_busy = bool(present.get("update"))
+        is_busy = bool(role.get("update"))
         if refusal is not None and (not (was_busy or is_busy) or time.monotonic() > deadline):
             raise refusal
         was_busy = is_busy
@@ -69,7 +72,7 @@ def begin(agent: Client, release: Release, display: Display) -> None:
             time.sleep(POLL_S)
         else:
             return
-        if is_busy and update_target(present) is None:
+        if is_busy and update_target(role) is None:
             show_row(display, release.name, "waiting for the rollback to finish")
             time.sleep(POLL_S)
 
@@ -82,21 +85,21 @@ def _wait_for_update(agent: Client, release: Release, role: Mapping[str, Any], d
     shown = None
     failure = f"{release.name}: {release.version} was not started"
     while True:
-        other = destination(role)
-        if other is None:
+        target = destination(role)
+        if target is None:
             raise DeployFailed(f"{failure}, because the project was removed meanwhile")
-        if other != source and version_key(other) > version_key(release.version):
-            raise DeployFailed(f"{failure}, because it would replace the newer {other}; deploy again if it should")
+        if target != source and version_key(target) > version_key(release.version):
+            raise DeployFailed(f"{failure}, because it would replace the newer {target}; deploy again if it should")
         if update_target(role) in (None, release.version):
             return role
         update = role["update"]
         if update.get("paused") or update.get("overdue") or time.monotonic() > deadline:
             state = "is paused" if update.get("paused") else "does not finish"
             remedy = f"see `manor status`, or revert it with `manor rollback -p {release.name}`"
-            raise DeployFailed(f"{failure}, because the update to {other} {state}; {remedy}")
-        if other != shown:
-            show_row(display, release.name, f"waiting for the update to {other} to finish")
-            shown = other
+            raise DeployFailed(f"{failure}, because the update to {target} {state}; {remedy}")
+        if target != shown:
+            show_row(display, release.name, f"waiting for the update to {target} to finish")
+            shown = target
         watch.wait(agent, UPDATE_POLL_S)
         role = retrying(lambda: agent.get("/v1/roles")).get(release.name) or role  # a restarted node lists none
 
@@ -146,13 +149,16 @@ def restart_service(agent: Client, project: str, service: str, say: Callable[[st
 
 
 def send_action(agent: Client, role: str, **action: object) -> None:
-    answer = act(agent, role=role, **action)
-    if not answer.get("ok", True):
-        raise DeployFailed(f"{role}: {answer.get('error')}")
+    response = act(agent, role=role, **action)
+    if not response.get("ok", True):
+        raise DeployFailed(f"{role}: {response.get('error')}")
 
 
 def previous_version(name: str, role: Mapping[str, Any]) -> str:
-    """The rollback target. If the scheduler names none: the source of the update, or the newest older good version."""
+    """Return the rollback target.
+
+    If the scheduler names none: the source of the update, or the newest older good version.
+    """
     if "rollback_to" in role:
         if role["rollback_to"] is None:
             raise DeployFailed(f"{name}: no good version served before {role.get('version')}; nothing was rolled back")
@@ -178,7 +184,10 @@ def destination(role: Mapping[str, Any]) -> str | None:
 
 
 def unsettled_version(role: Mapping[str, Any]) -> str | None:
-    """What a deployment without a change has to follow, so that repeating a failed one does not make it succeed."""
+    """Return the version that an unchanged deployment must still follow, or None.
+
+    Otherwise, repeating a failed deployment would make it succeed.
+    """
     is_first = "rollback_to" in role and role["rollback_to"] is None
     is_starting = role.get("ready", 0) < role.get("wanted", 0) or role.get("waits_for") or role.get("unproven")
     is_unsettled = (is_first and is_starting) or any(

@@ -38,12 +38,16 @@ def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -
 
 
 def next_version(present: Mapping[str, Any], now: datetime) -> str:
-    """The next `vDATE.N` that none of these roles has used."""
+    """Return the next `vDATE.N` that none of these roles has used."""
     prefix = f"v{now:%Y%m%d}."
     known = [role.get("version") or "" for role in present.values()]
     for key in ("versions", "failed_versions", "bad_versions"):
         known += [version for role in present.values() for version in role.get(key) or ()]
-    numbers = [int(v.removeprefix(prefix)) for v in known if v.startswith(prefix) and v[len(prefix) :].isdecimal()]
+    numbers = [
+        int(version.removeprefix(prefix))
+        for version in known
+        if version.startswith(prefix) and version[len(prefix) :].isdecimal()
+    ]
     return f"{prefix}{max(numbers, default=0) + 1}"
 
 
@@ -56,16 +60,19 @@ def deliver_all(
     *,
     renumber: bool = False,
 ) -> None:
-    """Releases of roles linked by `with` arrive in quick succession, the one with the migrations first."""
-    graph = {one.name: (present.get(one.name) or {}).get("with") or () for one in releases}
+    """Deliver the releases' images, then publish the releases.
+
+    Releases of roles linked by `with` arrive in quick succession, the one with the migrations first.
+    """
+    graph = {release.name: (present.get(release.name) or {}).get("with") or () for release in releases}
     order, are_linked = list(graphlib.TopologicalSorter(graph).static_order()), any(graph.values())
-    for group in [releases] if are_linked else [[one] for one in releases]:
-        for one in group:
-            deliver(cluster, one, display, publish=False)
-        for one in sorted(group, key=lambda one: order.index(one.name)):
-            publish_release(agent, one, display, renumber=renumber and not are_linked)
-    for one in releases if are_linked else ():
-        seen_release(agent, one)
+    for group in [releases] if are_linked else [[release] for release in releases]:
+        for release in group:
+            deliver(cluster, release, display, publish=False)
+        for release in sorted(group, key=lambda release: order.index(release.name)):
+            publish_release(agent, release, display, renumber=renumber and not are_linked)
+    for release in releases if are_linked else ():
+        seen_release(agent, release)
 
 
 def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bool = True) -> None:
@@ -73,11 +80,11 @@ def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bo
     if release.deliver_images is not None:
         assert not publish, "`deliver_all` publishes it"
         return release.deliver_images(release)
-    agent, way = retrying(lambda: open_upload_channel(cluster))
+    agent, transport = retrying(lambda: open_upload_channel(cluster))
 
     def send(name: str, path: Path, metadata: Mapping[str, Any] | None = None) -> None:
         options = Options(
-            image=path, sandbox=release.sandbox, name=name, way=way, has_responded=True,
+            image=path, sandbox=release.sandbox, name=name, way=transport, has_responded=True,
             role=release.name, version=release.version, metadata=metadata, times=release.times_of(name),
         )  # fmt: skip
         if push(options, agent, display):

@@ -24,7 +24,7 @@ _POLL_S: Final = 1.0
 
 
 def fetch_releases(agent: Client, role: str) -> list[ReleaseInfo] | None:
-    """None if the role is unknown, or the node is too old to keep a history."""
+    """Return a role's release history, or None if the role is unknown or the node is too old to keep one."""
     try:
         releases: list[ReleaseInfo] = agent.get(f"/v1/releases/{role}/history", list[ReleaseInfo])
     except Refused as error:
@@ -47,36 +47,38 @@ def report_verdicts(
 
     `watch_s` says how long to observe a role's first release, which the cluster has nothing to compare with.
     """
-    left = dict(targets)
+    pending = dict(targets)
     announced = set()
     began_at = time.monotonic()
-    answered_at = time.monotonic()
-    while left:
-        name, version = next(iter(left.items()))
+    responded_at = time.monotonic()
+    while pending:
+        name, version = next(iter(pending.items()))
         try:
             verdict = _fetch_verdict(agent, name, version, thorough=wait)
-            found = _fetch_failures(agent, name) if wait else []
+            failures = _fetch_failures(agent, name) if wait else []
             if wait and verdict is not None:
-                _refuse_if_undecided_and_failing(name, verdict, found)
-            is_first = wait and verdict is None and name in watch_s and _is_healthy_first(agent, name, version, found)
+                _refuse_if_undecided_and_failing(name, verdict, failures)
+            is_first = (
+                wait and verdict is None and name in watch_s and _is_healthy_first(agent, name, version, failures)
+            )
         except ClientError as error:
             if not wait:  # the deployment itself has succeeded
                 return
-            if time.monotonic() - answered_at > LEADER_WITHIN_S:
+            if time.monotonic() - responded_at > LEADER_WITHIN_S:
                 raise DeployFailed(f"{name}: no verdict on {version}: {error}; see `manor releases` later") from error
             time.sleep(_POLL_S)
             agent = cluster.another_agent()
             continue
-        answered_at = time.monotonic()
+        responded_at = time.monotonic()
         if is_first:
             if name not in announced:
                 announced.add(name)
                 display.say(f"{name}: {version} is the first release; observing it for {watch_s[name]:.0f} s")
-            if answered_at - began_at < watch_s[name]:
+            if responded_at - began_at < watch_s[name]:
                 time.sleep(_POLL_S)
             else:
                 display.say(f"{name}: {version} has no crash loop, and no service that fails many requests")
-                del left[name]
+                del pending[name]
             continue
         is_watched = verdict is not None and verdict.outcome == "watching"
         if verdict is not None and is_watched and name not in announced:
@@ -90,24 +92,26 @@ def report_verdicts(
         if wait or (verdict is not None and not is_watched):
             display.say(_describe_outcome(name, version, verdict))
         if verdict is not None:
-            for failure in found:
+            for failure in failures:
                 display.say(f"warning: {visible(failure)}")
-        del left[name]
+        del pending[name]
 
 
 def watch_seconds(releases: Iterable[Release]) -> dict[str, float]:
-    """By role, unless its watch is off."""
-    watches = {one.name: msgspec.convert(one.metadata.get("update_watch") or {}, UpdateWatch) for one in releases}
+    """Return how long each role's release is watched. Roles whose watch is off are left out."""
+    watches = {
+        release.name: msgspec.convert(release.metadata.get("update_watch") or {}, UpdateWatch) for release in releases
+    }
     return {name: watch.seconds for name, watch in watches.items() if watch.action != "off"}
 
 
-def _is_healthy_first(agent: Client, name: str, version: str, found: list[str]) -> bool:
-    """False if another release has served before. Raises DeployFailed if none has, and this one fails."""
+def _is_healthy_first(agent: Client, name: str, version: str, problems: list[str]) -> bool:
+    """Return whether the version is the role's first release. Raises DeployFailed if it is, and is failing."""
     role = msgspec.convert(agent.get("/v1/roles").get(name) or {}, RoleInfo)
     if role.rollback_to is not None or role.version != version:
         return False
     failures = [f"{service}: {cause}" for service, cause in role.given_up.items()]
-    failures += found
+    failures += problems
     if failures:
         raise DeployFailed(
             f"{name}: {version} is failing: {visible(failures[0])}\n"
@@ -117,7 +121,10 @@ def _is_healthy_first(agent: Client, name: str, version: str, found: list[str]) 
 
 
 def _fetch_failures(agent: Client, name: str) -> list[str]:
-    """The role's crash loops and failing services. Raises NoConnection without a leader, which alone knows them."""
+    """Return the role's crash loops and failing services.
+
+    Raises NoConnection without a leader, which alone knows them.
+    """
     problems = fetch_problems(agent).problems
     if lost := leader_problem(problems):
         raise NoConnection(lost.message)
@@ -125,11 +132,11 @@ def _fetch_failures(agent: Client, name: str) -> list[str]:
     return [problem.message for problem in problems if problem.role == name and problem.kind in kinds]
 
 
-def _refuse_if_undecided_and_failing(name: str, verdict: Verdict, found: list[str]) -> None:
+def _refuse_if_undecided_and_failing(name: str, verdict: Verdict, problems: list[str]) -> None:
     version = verdict.version
     if verdict.unmeasured:
         raise DeployFailed(f"{name}: {version} runs, but metrics were missing to judge it; see `manor status`")
-    failures = [verdict.reason or ""] if verdict.hangs else found
+    failures = [verdict.reason or ""] if verdict.hangs else problems
     if failures and verdict.outcome == "inconclusive":
         raise DeployFailed(
             f"{name}: {version} is failing: {visible(failures[0])}\n"
@@ -138,7 +145,10 @@ def _refuse_if_undecided_and_failing(name: str, verdict: Verdict, found: list[st
 
 
 def _fetch_verdict(agent: Client, name: str, version: str, *, thorough: bool) -> Verdict | None:
-    """`thorough` also finds one that a later deployment has displaced."""
+    """Return the verdict on a version, or None.
+
+    Raises DeployFailed if it was rolled back. `thorough` also finds one that a later deployment has displaced.
+    """
     role = msgspec.convert(agent.get("/v1/roles").get(name) or {}, RoleInfo)
     if failure := role.failed_versions.get(version):
         deadline = time.monotonic() + ROLLED_BACK_WITHIN_S
@@ -161,10 +171,10 @@ def _fetch_verdict(agent: Client, name: str, version: str, *, thorough: bool) ->
 
 
 def _describe_outcome(name: str, version: str, verdict: Verdict | None) -> str:
-    """Raises DeployFailed if it is bad."""
+    """Return the message for a verdict. Raises DeployFailed if the release is worse or was rolled back."""
     if verdict is None:
         return f"{name}: {version} is not being watched, so it gets no verdict"
-    evidence = "".join(f"\n    {one}" for one in verdict.evidence)
+    evidence = "".join(f"\n    {line}" for line in verdict.evidence)
     match verdict.outcome:
         case "rolled back":
             raise DeployFailed(_rolled_back(name, version, verdict.reason))

@@ -1,4 +1,4 @@
-"""What a deployment says about a Compose project's volumes: before the build, and what only the build reveals."""
+"""Notices about a Compose project's volumes: those known before the build, and those that only the build reveals."""
 
 from __future__ import annotations
 
