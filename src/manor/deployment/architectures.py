@@ -40,19 +40,22 @@ def project_architecture(
 
     Volumes and constraints decide, then `platform`, then `choose_architecture`. Raises DeployFailed.
     """
-    by_node, volumes = node_architectures(nodes), role.get("volumes") or {}
+    by_node = node_architectures(nodes)
+    volumes = role.get("volumes") or {}
     available = set(by_node.values())
     if len(available | _recorded(running)) > 1:
         pins = [*_volume_pins(project, by_node, volumes, running), *_constraint_pins(project, nodes)]
-        if conflicting := next((pin for pin in pins if pin.architecture != pins[0].architecture), None):
+        conflict = next((pin for pin in pins if pin.architecture != pins[0].architecture), None)
+        if conflict:
             raise DeployFailed(
-                f"{project.at('services', *conflicting.key)}: {conflicting}, but {pins[0]}, and a project is built for one "
-                "architecture; place both on the same one, or split the project"
+                f"{project.at('services', *conflict.key)}: {conflict}, but {pins[0]}, and a project is built "
+                "for one architecture; place both on the same one, or split the project"
             )
         if pins:
             return pins[0].architecture
         platforms = (str(service.get("platform")).split("/") for service in project.data["services"].values())
-        if len(requested := available & {word for platform in platforms for word in platform}) == 1:
+        requested = available & {word for platform in platforms for word in platform}
+        if len(requested) == 1:
             return requested.pop()
     return choose_architecture(by_node, running, {*(role.get("nodes") or ()), *volumes.values()})
 
@@ -77,7 +80,8 @@ def _constraint_pins(project: Project, nodes: Mapping[str, NodeInfo]) -> Iterato
         # The compiler reports bad constraints.
         if rules := declare_placement(Service(name, project, Diagnostics())).get("require"):
             hosts = [host for host in by_node if all(holds(rule, host, labels[host]) for rule in rules)]
-            if len(allowed := {by_node[host] for host in hosts}) == 1:
+            allowed = {by_node[host] for host in hosts}
+            if len(allowed) == 1:
                 key = (name, "deploy", "placement", "constraints")
                 yield _Pin(allowed.pop(), key, "its constraints allow no other node")
 
@@ -87,7 +91,8 @@ def choose_architecture(nodes: Mapping[str, str], running: Mapping[str, Any], us
 
     None if all nodes are alike and the running release has no record: adding one would make it a new release.
     """
-    counts, recorded = Counter(nodes.values()), _recorded(running)
+    counts = Counter(nodes.values())
+    recorded = _recorded(running)
     if not counts or (len(counts) == 1 and _processes(running) and not recorded):
         return None
     in_use = Counter(nodes[name] for name in used if name in nodes)
@@ -101,8 +106,10 @@ def record_architecture(release: dict[str, Any], architecture: str) -> None:
 
 def record_if_rebuilt(release: dict[str, Any], running: Mapping[str, Any], nodes: Mapping[str, str]) -> None:
     """Record the architecture in a release that is new anyway, before a node of another architecture joins."""
-    new, old = ({process.get("image") for process in _processes(metadata).values()} for metadata in (release, running))
-    if new != old and not _recorded(release) and len(available := set(nodes.values())) == 1:
+    new_images = {process.get("image") for process in _processes(release).values()}
+    old_images = {process.get("image") for process in _processes(running).values()}
+    available = set(nodes.values())
+    if new_images != old_images and not _recorded(release) and len(available) == 1:
         record_architecture(release, available.pop())
 
 

@@ -43,14 +43,17 @@ def describe_file(path: Path) -> File | None:
     if stat.S_ISREG(mode):
         with open(path, "rb") as file:
             return File("x" if mode & 0o100 else "f", hashlib.file_digest(file, "sha256").hexdigest())
-    return File("l", os.readlink(path)) if stat.S_ISLNK(mode) else File("d") if stat.S_ISDIR(mode) else None
+    if stat.S_ISLNK(mode):
+        return File("l", os.readlink(path))
+    return File("d") if stat.S_ISDIR(mode) else None
 
 
 class BuildContext:
     """The inputs of generated containers. The `private` files are left out unless a Dockerfile copies them."""
 
     def __init__(self, root: Path, containers: Mapping[str, Data], private: frozenset[Path] = frozenset()) -> None:
-        self._root, self._private = root, private
+        self._root = root
+        self._private = private
         self.files: dict[str, File] = {}
         self.registries: set[str] = set()
         for step in (step for container in containers.values() for step in container["setup"]):
@@ -90,7 +93,8 @@ class BuildContext:
         context = options.get("context", ".")
         file = options.get("path") or f"{context}/Dockerfile"
         self._add(file)
-        text, copied = options.get("text") or self._read(file), set[Path]()
+        text = options.get("text") or self._read(file)
+        copied = set[Path]()
         parsed = None
         with contextlib.suppress(ManorError):  # the build reports it
             parsed = ParsedDockerfile(text, file, options.get("target"), options.get("args", {}))
@@ -122,24 +126,28 @@ class BuildContext:
             real = os.path.normpath(f"{real}/{name}")
             if real.split("/")[0] in ("..", "") or not (self._root / real).exists():
                 return None
-            if (file := self.files.get(real) or describe_file(self._root / real)) is None:
+            file = self.files.get(real) or describe_file(self._root / real)
+            if file is None:
                 return None
             if real != ".":
                 self.files[real] = file
             if file.kind == "l":
-                if (target := self._add(os.path.join(os.path.dirname(real), file.content))) is None:
+                target = self._add(os.path.join(os.path.dirname(real), file.content))
+                if target is None:
                     return None
                 real = target
         return real
 
     def _add_tree(self, path: str, selection: FileFilter, left_out: frozenset[Path] = frozenset()) -> None:
-        if (top := self._add(path)) is None or not (self._root / top).is_dir():
+        top = self._add(path)
+        if top is None or not (self._root / top).is_dir():
             return
         prefixes = [""]
         while prefixes:
             prefix = prefixes.pop()
             for entry in (self._root / top / prefix).iterdir():
-                name, is_directory = prefix + entry.name, entry.is_dir() and not entry.is_symlink()
+                name = prefix + entry.name
+                is_directory = entry.is_dir() and not entry.is_symlink()
                 if is_directory and selection.enters(name):
                     prefixes.append(f"{name}/")
                 is_taken = entry not in left_out and selection.takes(name, is_directory=is_directory)

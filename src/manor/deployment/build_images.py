@@ -30,7 +30,11 @@ _BUILDER: Final = re.compile(r"vagga: (?:building|pulling \S+) with (docker|buil
 def needs_node(containers: Mapping[str, Any], option: str | None = None) -> bool:
     """Return whether a node builds a Compose project's generated containers. `option` is `--builder`."""
     steps = {container["setup"][0].tag for container in containers.values()}
-    programs = ("buildah", "skopeo") if "Dockerfile" in steps else ("skopeo",) if "Image" in steps else ()
+    programs: tuple[str, ...] = ()
+    if "Dockerfile" in steps:
+        programs = ("buildah", "skopeo")
+    elif "Image" in steps:
+        programs = ("skopeo",)
     return builds_on_node(requested_builder(option), programs)
 
 
@@ -66,7 +70,8 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
     if not containers:
         return
     last_lines: collections.deque[str] = collections.deque(maxlen=LAST_LINES)
-    is_built, builders = threading.Event(), set[str]()
+    is_built = threading.Event()
+    builders = set[str]()
     process = run_in_standby(directory, [*command, *containers]) or subprocess.Popen(
         [_vagga(), *command, *containers], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
         stderr=subprocess.PIPE, text=True, errors="replace",
@@ -74,7 +79,8 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
 
     def relay() -> None:
         assert process.stderr is not None
-        labels, previous = set[str](), ""
+        labels = set[str]()
+        previous = ""
         with process.stderr:
             for line in filter(None, map(str.strip, process.stderr)):
                 label = line.partition(" ")[0]
@@ -83,7 +89,8 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
                 if label in labels and label != previous:  # vagga ends with the output of the build that failed
                     previous = label
                     last_lines.clear()
-                last_lines.append(line := _REPEATED_NAME.sub("", line))
+                line = _REPEATED_NAME.sub("", line)
+                last_lines.append(line)
                 builders.update(_BUILDER.findall(line))
                 if "vagga: warning: " in line:  # it may be why the release will not start
                     display.say(line)
@@ -91,7 +98,8 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
                     show_progress(display, line)
         process.wait(BUILD_TIMEOUT_S)
 
-    (relaying := threading.Thread(target=relay, name="vagga-output")).start()  # Python waits for it at exit
+    relaying = threading.Thread(target=relay, name="vagga-output")
+    relaying.start()  # Python waits for it at exit
     assert process.stdout is not None
     with process.stdout:
         names = list(itertools.islice(process.stdout, len(containers)))  # one line for each finished image

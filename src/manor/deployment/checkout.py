@@ -26,7 +26,8 @@ _SCP_STYLE: Final = re.compile(r"(?:[^/]*@)?([^/:]+:.*)", re.DOTALL)
 
 def read_origin(directory: Path) -> Origin:
     """Describe a deployment of the project in `directory`, by this user, now."""
-    now, deployer = time.time_ns() // 1_000_000, _git(directory, "config", "user.email") or _login()
+    now = time.time_ns() // 1_000_000
+    deployer = _git(directory, "config", "user.email") or _login()
     head = _git(directory, "log", "-1", "--no-show-signature", "--format=%H %ct %s")
     if not head:
         return Origin(deployer=_plain(deployer), deployed_at=now)
@@ -61,7 +62,8 @@ def without_credentials(url: str) -> str:
     """Remove the user, password and query: CI systems put tokens in each of them."""
     if match := _URL.fullmatch(url):
         return match[1] + match[2]
-    return match[1] if (match := _SCP_STYLE.fullmatch(url)) else url
+    match = _SCP_STYLE.fullmatch(url)
+    return match[1] if match else url
 
 
 def _git(directory: Path, *arguments: str) -> str:

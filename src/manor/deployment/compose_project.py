@@ -130,8 +130,10 @@ class ComposeDeployment:
 
     def compile(self, check_routes: RouteCheck | None = None) -> NativeProject:
         """Compile for the cluster as it was last seen."""
-        facts, encryptor = self._facts, self._facts.encryptor
-        encryptor.known, encryptor.used = encryptor.used | encryptor.known, {}
+        facts = self._facts
+        encryptor = self._facts.encryptor
+        encryptor.known = encryptor.used | encryptor.known
+        encryptor.used = {}
         running = ProjectRelease.read(facts.current)
         target = Target(
             encrypt=encryptor.encrypt,
@@ -338,7 +340,8 @@ class ComposeDeployment:
         )
 
     def _choose_architecture(self, nodes: Mapping[str, NodeInfo], present: Mapping[str, Any], display: Display) -> None:
-        facts, by_node = self._facts, architectures.node_architectures(nodes)
+        facts = self._facts
+        by_node = architectures.node_architectures(nodes)
         self._node_architectures = by_node
         chosen = facts.restricted_to = architectures.project_architecture(self.project, nodes, present, facts.current)
         if chosen is not None:

@@ -37,9 +37,11 @@ class DependencyPlan:
 
 
 def dependency_graph(view: ClusterView, project: str, local: Project | None) -> Graph:
-    """What each service depends on: by the Compose file, and for services that it lacks, by the serving release."""
+    """Return each service's dependencies, from the Compose file or else from the serving release."""
     graph: dict[str, list[Dependency]] = {}
-    if (state := role_state(view.schedule, project)) and state.slots and (slot := state.slots[state.slot]).declaration:
+    state = role_state(view.schedule, project)
+    slot = state.slots[state.slot] if state and state.slots else None
+    if slot is not None and slot.declaration:
         role = declared_role(slot.declaration, slot.daemons, slot.commands)
         graph |= {name: list(map(Dependency, daemon.after)) for name, daemon in role.daemons.items()}
         graph |= {name: list(map(Dependency, command.after)) for name, command in role.commands.items()}
@@ -75,7 +77,8 @@ def plan_dependencies(graph: Graph, services: Mapping[str, ServiceStatus], servi
 
     Raises ManorError if a required one is not deployed. Jobs have run with the deployment, and do not run again.
     """
-    plan, visited = DependencyPlan(), [service]
+    plan = DependencyPlan()
+    visited = [service]
     for name in visited:
         for dependency in graph.get(name, ()):
             status = services.get(dependency.service)
@@ -87,7 +90,8 @@ def plan_dependencies(graph: Graph, services: Mapping[str, ServiceStatus], servi
                 continue
             if dependency.service not in visited:
                 visited.append(dependency.service)
-                plan.stopped += [dependency.service] if status.manual_count == 0 else []
+                if status.manual_count == 0:
+                    plan.stopped.append(dependency.service)
             if status.manual_count == 0 or (status.state not in ("job", "stopped", "completed") and not status.is_up):
                 plan.awaited.append(dependency)
     return plan

@@ -72,7 +72,7 @@ def residents(view: ClusterView, node: str) -> Iterator[Resident]:
 
 
 def host_writers(view: ClusterView, node: str) -> list[str]:
-    """The services that run only on the node and write to its own paths, yet would move: their files would not."""
+    """Return the services that run only on the node and write to its own paths, yet would move without their files."""
     report = view.nodes[node].report if node in view.nodes else None
     reported = (report.instances if report else None) or {}
     writers = {

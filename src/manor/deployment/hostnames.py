@@ -34,7 +34,8 @@ def find_kept_hostnames(
         nodes = {volumes[volume] for volume in daemon.named_volumes if volume in volumes}
         if not running.get("daemons") and not nodes:
             continue  # its data was removed too
-        if (record := daemon.hostname) is not None:
+        record = daemon.hostname
+        if record is not None:
             hostname = record.kept if record.stated == (project.services[service].hostname or "") else None
         else:  # without a named volume, its image may still have a VOLUME
             nodes = nodes or _nodes_of(agent, name, service)

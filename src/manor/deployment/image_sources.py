@@ -18,7 +18,8 @@ def image_source(project: Project, process: str) -> ImageSource | None:
 
     Paths are relative, so that every checkout makes the same release.
     """
-    if (service := project.spec.services.get(process)) is None:
+    service = project.spec.services.get(process)
+    if service is None:
         return None
     context = None if service.build is None else os.path.relpath(service.build.context, project.directory)
     return ImageSource(image=str(service.image) or None, build=context)
@@ -27,7 +28,8 @@ def image_source(project: Project, process: str) -> ImageSource | None:
 def record_image_sources(release: dict[str, Any], project: Project) -> None:
     """Write each service's `image` and `build` into a release. Kept for existing callers."""
     for name, process in (release["daemons"] | release["commands"]).items():
-        if (source := image_source(project, name)) is not None:
+        source = image_source(project, name)
+        if source is not None:
             process[SOURCE_KEY] = msgspec.to_builtins(source)
 
 
@@ -36,7 +38,8 @@ def known_images(release: Mapping[str, Any]) -> KnownImages:
 
     A release without these records has built whatever had a `build`.
     """
-    built, pulled = set(), set()
+    built = set()
+    pulled = set()
     for name, record in ProjectRelease.read(release).services.items():
         source = record.source or ImageSource()
         if source.image and source.build is None:

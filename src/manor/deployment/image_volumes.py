@@ -45,7 +45,8 @@ def find_image_volumes(
     known: dict[str, list[str]] = {}
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         known = {} if refresh else msgspec.json.decode(cache.read_bytes(), type=dict[str, list[str]])
-    if missing := {key: recipe for recipe, key in keys.items() if key not in known}:
+    missing = {key: recipe for recipe, key in keys.items() if key not in known}
+    if missing:
         from concurrent.futures import ThreadPoolExecutor
 
         with ThreadPoolExecutor(THREADS_MAX) as pool:
@@ -60,14 +61,16 @@ def _recipe(containers: Mapping[str, Data], name: str, root: Path) -> _Recipe:
     step = containers[name]["setup"][0]
     if step.tag == "Container":
         return _recipe(containers, step.value, root)
-    options, architecture = step.value, step.value.get("architecture")
+    options = step.value
+    architecture = step.value.get("architecture")
     if step.tag == "Image":
         return _Recipe(options["reference"], architecture)
     return _dockerfile_recipe(options, architecture, root)
 
 
 def _dockerfile_recipe(options: Data, architecture: str | None, root: Path) -> _Recipe:
-    if (parsed := parse_dockerfile(options, root)) is None:
+    parsed = parse_dockerfile(options, root)
+    if parsed is None:
         return _Recipe()
     base, added = parsed.volumes()
     if base is None or base.name in options.get("contexts", {}):

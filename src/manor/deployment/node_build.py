@@ -63,7 +63,8 @@ def choose_node(agent: Client, project: str, architecture: str) -> str:
         group = alive[start : start + NODES_ASKED]
         with ThreadPoolExecutor(4) as pool:
             hosts = {node: host for node, host in zip(group, pool.map(ask, group), strict=True) if host}
-        if usable := [node for node, host in hosts.items() if host.version == protocol.VERSION]:
+        usable = [node for node, host in hosts.items() if host.version == protocol.VERSION]
+        if usable:
             return max(usable, key=lambda node: (hosts[node].last_used, hosts[node].has_tools))
         if hosts:
             remedy = "they have another version of manor, so install that one here, or run `manor setup`"
@@ -83,11 +84,14 @@ def open_node_build(agent: Client, compose: ComposeDeployment, display: Display)
 
 class NodeBuild:
     def __init__(self, agent: Client, compose: ComposeDeployment, display: Display) -> None:
-        self._agent, self._compose, self._display = agent, compose, display
+        self._agent = agent
+        self._compose = compose
+        self._display = display
         machine = agent.get(f"/v1/delivery/base/{compose.name}")["machine"]
         self._architecture = compose.restricted_to or ARCHITECTURES.get(machine, machine)
         self._node = choose_node(agent, compose.name, self._architecture)
-        self._query, self._closed = f"?node={quote(self._node)}", threading.Event()
+        self._query = f"?node={quote(self._node)}"
+        self._closed = threading.Event()
         path = f"/v1/builds/{compose.name}"
         self._path = f"{path}/{agent.send('POST', path + self._query, {})['id']}"
 
@@ -215,7 +219,8 @@ class NodeBuild:
         return directory / name / "root"
 
     def _ask(self, message: protocol.Message) -> protocol.Reply:
-        if (reply := self._exchange(message)).error:
+        reply = self._exchange(message)
+        if reply.error:
             raise DeployFailed(f"{self._node}: {reply.error}")
         return reply
 

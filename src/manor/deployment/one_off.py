@@ -24,14 +24,20 @@ class OneOff:
 def deployed_setup(view: ClusterView, project: str, service: str) -> Setup | None:
     """Return how the serving version starts a service; for one that only a running update brings, how that does."""
     state = role_state(view.schedule, project)
-    slots = [state.slots[state.slot], *state.slots.values()] if state is not None and state.slots else []
-    return next((setup for slot in slots if (setup := (slot.commands | slot.daemons).get(service))), None)
+    if state is None or not state.slots:
+        return None
+    for slot in (state.slots[state.slot], *state.slots.values()):
+        setups = slot.commands | slot.daemons
+        if service in setups:
+            return setups[service]
+    return None
 
 
 def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, reachable: Collection[str]) -> OneOff:
     """Choose the node with the service's volumes, else one that runs it or its project. Raises ManorError."""
     role = view.project(project)
-    sandbox, volume_node = role.sandbox or project, _volume_node(view, project, setup.volumes)
+    sandbox = role.sandbox or project
+    volume_node = _volume_node(view, project, setup.volumes)
     volume_node = volume_node or _volume_node(view, project, _written_volumes(view, project, setup)[:1])
     instances = [instance for instance in view.instances if (instance.role, instance.daemon) == (project, service)]
     entries = {
@@ -73,9 +79,11 @@ def runs_on_volumes(view: ClusterView, volumes: Collection[str], *, with_jobs: b
 
 def per_node_volumes(view: ClusterView, project: str) -> set[str]:
     """Return the volumes that only services on every node mount. They are never pinned."""
-    per_node, counted = set[str](), set[str]()
+    per_node = set[str]()
+    counted = set[str]()
     for name, daemon in declared_daemons(view, project).items():
-        if (setup := deployed_setup(view, project, name)) is not None:
+        setup = deployed_setup(view, project, name)
+        if setup is not None:
             volumes = per_node if isinstance(daemon.instances, PerNode) else counted
             volumes.update(setup.volumes, setup.shipped_volumes)
     return per_node - counted

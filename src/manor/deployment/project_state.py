@@ -85,9 +85,8 @@ def fetch_metadata(reads: CachedReads, project: str, version: str | None) -> Map
     try:
         return fetch_release_file(reads, project, version)
     except Refused as error:
-        if (
-            error.status != 403 and error.document.get("code") != "no-key"
-        ):  # a token that may only read can make a dry run
+        is_withheld = error.status == 403 or error.document.get("code") == "no-key"
+        if not is_withheld:  # a token that may only read can make a dry run
             raise
         return {}
 

@@ -30,7 +30,8 @@ def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles
     declaring = [release for release in releases if not is_in_roles_file(roles.get(release.name) or {})]
     wanted = [route for release in declaring for route in routes_of(release)]
     _check_cluster_ports(agent, {release.name: _count_ports(release) for release in declaring})
-    if problems := route_problems(agent, {release.name for release in declaring}, wanted):
+    problems = route_problems(agent, {release.name for release in declaring}, wanted)
+    if problems:
         raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
     return list(dict.fromkeys(route.domain for route in wanted if route.domain and "*" not in route.domain))
 
@@ -78,7 +79,8 @@ def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: 
     default = fetch_default_sandbox(agent)
     allowances = {role: default.allowances_of(role) for role in {route.role for route in wanted}}
     for route in wanted:
-        if (allowed := allowances[route.role]) and (problem := sandbox_problem(route, allowed)):
+        allowed = allowances[route.role]
+        if allowed and (problem := sandbox_problem(route, allowed)):
             problems[route] = problem
     extended = [route for route in wanted if route.options]
     compressed = [route for route in wanted if route.options and route.options.compress]
@@ -91,7 +93,7 @@ def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: 
 
 
 def old_ingress_nodes(agent: Client | CachedReads, needed: int = LONG_ROUTES_FORMAT) -> list[str]:
-    """The live nodes below an ingress format: by default, those that know neither long routes nor maintenance pages."""
+    """Return the live nodes below an ingress format: by default, that of long routes and maintenance pages."""
     nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
     reports = {name: node.report for name, node in nodes.items() if node.state != "dead" and node.report}
     return sorted(name for name, report in reports.items() if report.ingress_format < needed)

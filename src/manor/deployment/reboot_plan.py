@@ -27,7 +27,8 @@ def require_rebootable(view: ClusterView, node: str) -> None:
     if state != "alive":
         raise ManorError(f"{node} is {state}, so it cannot be drained; see `manor status`, or name the other nodes")
     down = sorted(name for name, info in view.nodes.items() if info.state != "alive")
-    if down and 2 * (len(view.nodes) - len(down) - 1) <= len(view.nodes):
+    remaining = len(view.nodes) - len(down) - 1
+    if down and 2 * remaining <= len(view.nodes):
         raise ManorError(f"without {node} the cluster would have no majority; first bring back {', '.join(down)}")
 
 
@@ -38,7 +39,8 @@ def require_harmless(view: ClusterView, node: str) -> None:
             f"{writers} would move away from the host paths on {node} that it writes to; deploy it with the constraint "
             f"`node.hostname == {node}`, or add --force if the nodes share those paths"
         )
-    if paused := ", ".join(name for name, role in view.projects.items() if role.update and role.update.paused):
+    paused = ", ".join(name for name, role in view.projects.items() if role.update and role.update.paused)
+    if paused:
         raise ManorError(f"the update of {paused} is paused; finish it or roll it back, or add --force")
 
 
@@ -67,7 +69,8 @@ def pauses(view: ClusterView, names: Sequence[str]) -> dict[str, list[Resident]]
     for name in names:
         if view.nodes[name].mode.mode != "active":
             view = ClusterView(view.schedule, {**view.nodes, name: replace(view.nodes[name], mode=NodeMode())})
-        if pausing := [resident for resident in residents(view, name) if resident.tie is not None and resident.pauses]:
+        pausing = [resident for resident in residents(view, name) if resident.tie is not None and resident.pauses]
+        if pausing:
             by_node[name] = pausing
     return by_node
 

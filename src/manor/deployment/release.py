@@ -96,7 +96,9 @@ class Release:
         root = self.root_of(image_name)
         if root is None and (layer := self.layers().get(image_name)):
             return image_times(layer, {})
-        return None if root is None or image_name not in self.mounted else image_times(root, self.mounted[image_name])
+        if root is None or image_name not in self.mounted:
+            return None
+        return image_times(root, self.mounted[image_name])
 
     def contents(self) -> Version:
         """Return the metadata as the scheduler reads it. Raises DeployFailed."""
@@ -160,7 +162,8 @@ def _add_process(release: Release, name: str, image_name: str, image: Path) -> N
     config = IMAGE_CONFIG if only_generated else f"/config/{name}.yaml"
     process = dict(_processes(release)).get(name)
     if process is None:
-        kind, process = _kind(root, config), {}
+        kind = _kind(root, config)
+        process = {}
         release.metadata[kind] = {**(release.metadata.get(kind) or {}), name: process}
     process.update(image=image_name, config=process.get("config") or config)
 
@@ -168,7 +171,8 @@ def _add_process(release: Release, name: str, image_name: str, image: Path) -> N
 def _add_volumes_and_ports(release: Release) -> None:
     """Copy from the container configs what the scheduler needs to know; it cannot look into images."""
     for name, process in _processes(release):
-        if (root := release.root_of(str(process["image"]))) is None:
+        root = release.root_of(str(process["image"]))
+        if root is None:
             continue
         with contextlib.suppress(ConfigError):  # lithos reports it if the process is ever scheduled
             config = release.read_config(root, str(process.get("config") or f"/config/{name}.yaml")).value
@@ -244,7 +248,8 @@ def require_declarable(
     say: Callable[[str], None] = lambda _: None,
 ) -> bool:
     """Return whether the release will declare its role. Raises DeployFailed if it has to, but may not."""
-    name, declares = release.name, isinstance(release.metadata.get("role"), dict)
+    name = release.name
+    declares = isinstance(release.metadata.get("role"), dict)
     is_scheduled = bool(present.get("version") or present.get("title"))  # and not merely left over on some node
     if is_scheduled and present.get("declared_by") != "release":
         if declares:
@@ -267,7 +272,8 @@ def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) ->
     """Apply lithos' own rules here, so that nothing is delivered that the nodes would refuse. Raises DeployFailed."""
     errors = []
     for name, entry in _entries(release):
-        if (root := release.root_of(entry.image)) is None:
+        root = release.root_of(entry.image)
+        if root is None:
             continue
         config = release.read_config(root, entry.config)
         instance = InstanceName.parse(f"{release.name}/{'cmd.' if entry.kind == 'Command' else ''}{name}.0")
@@ -286,7 +292,8 @@ def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) ->
 
 def refuse_sandbox_errors(name: str, errors: list[str]) -> None:
     """Raise DeployFailed with the default sandbox's errors, if there are any."""
-    if lines := "".join(f"\n    {error}" for error in dict.fromkeys(errors)):
+    lines = "".join(f"\n    {error}" for error in dict.fromkeys(errors))
+    if lines:
         raise DeployFailed(
             f"{name} cannot run in the default sandbox:{lines}\n"
             f"To allow more, an administrator runs `manor sandbox allow {name}`, or "

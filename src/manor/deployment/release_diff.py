@@ -58,7 +58,8 @@ def images_to_send(agent: Client, release: Release) -> Iterator[dict[str, Path]]
 
     An upload can fill a disk, whose node then deletes an unused image that this release was going to reuse.
     """
-    layers, sent = release.layers(), set[str]()
+    layers = release.layers()
+    sent = set[str]()
     while missing := {name: path for name, path in undelivered_images(agent, release).items() if name not in sent}:
         group = {name: path for name, path in missing.items() if name in layers} or missing
         sent.update(group)

@@ -25,7 +25,7 @@ _NODES: Final = "/v1/nodes?brief=1"
 _POLL_S: Final = 0.5
 _REPORTED_WITHIN_S: Final = 60.0
 _ERROR_LASTS_S: Final = 30.0
-_TAKEOVER_WITHIN_S: Final = 360.0  # the previous node may take that long to stop the users
+_TAKEOVER_WITHIN_S: Final = 360.0  # the previous node may take that long to stop the services
 
 
 def check_replication(reads: CachedReads, role: str, declaration: Mapping[str, Any], at: Callable[[str], str]) -> None:

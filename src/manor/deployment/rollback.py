@@ -84,10 +84,12 @@ def rollback_target(name: str, role: Mapping[str, Any], version: str | None) -> 
         raise DeployFailed(f"`{name}` is not deployed; run `manor deploy`")
     if version is None or version == role.get("rollback_to"):
         return previous_version(name, role)
-    if version not in (known := role.get("versions") or ()):
+    known = role.get("versions") or ()
+    if version not in known:
         raise DeployFailed(f"{name}: the nodes do not keep a release {version}; they keep {', '.join(known)}")
     if role.get("update") and version not in (role["update"].get("from"), role.get("rollback_to")):
-        running = f"an update to {target}" if (target := update_target(role)) else "a rollback"
+        target = update_target(role)
+        running = f"an update to {target}" if target else "a rollback"
         remedy = f"wait for its end, or undo it with `manor rollback -p {name}`"
         raise DeployFailed(f"{name}: {running} is running; {remedy}")
     return version

@@ -24,7 +24,8 @@ def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None
 
     The scheduler would skip them, and never moves an instance later.
     """
-    deadline, is_announced = time.monotonic() + IMAGES_WITHIN_S, False
+    deadline = time.monotonic() + IMAGES_WITHIN_S
+    is_announced = False
     while lacking := ", ".join(nodes_without_images(ClusterView.fetch(agent), project, counts)):
         if time.monotonic() > deadline:
             say(f"warning: the image has not reached {lacking}, which gets no new instance; see `manor status`")
@@ -37,10 +38,12 @@ def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None
 
 def nodes_without_images(view: ClusterView, project: str, counts: Mapping[str, int | None]) -> list[str]:
     """Return the nodes that would get some of the additional instances, if they had the image."""
-    state, sandbox = role_state(view.schedule, project), view.project(project).sandbox
+    state = role_state(view.schedule, project)
+    sandbox = view.project(project).sandbox
     if state is None or not state.slots or sandbox is None:
         return []
-    services, setups = view.services(project), state.slots[state.slot].daemons
+    services = view.services(project)
+    setups = state.slots[state.slot].daemons
     growing = [name for name, count in counts.items() if name in setups and _may_grow(services[name], count)]
     images = {setups[name].image for name in growing if not setups[name].volumes}  # a volume decides the node
     active = {name: node for name, node in view.nodes.items() if node.state == "alive" and node.mode.mode == "active"}

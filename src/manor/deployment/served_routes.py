@@ -130,7 +130,8 @@ def _describe_unknown(error: ClientError) -> str:
 
 def _warnings(survey: _Survey) -> Iterator[str]:
     for (subject, cause), nodes in survey.causes.items():
-        yield f"{subject} is not served{f' on {name_nodes(nodes)}' if nodes else ''}: {cause}"
+        where = f" on {name_nodes(nodes)}" if nodes else ""
+        yield f"{subject} is not served{where}: {cause}"
     for text, nodes in survey.restrictions.items():
         yield f"on {name_nodes(nodes)}, {text}"
     yield from survey.target_warnings
@@ -144,7 +145,8 @@ def _require_open_ports(survey: _Survey) -> None:
         raise DeployFailed(
             f"the release runs, but {nodes} not applied its passwords and allow lists; see `manor status`"
         )
-    if lost := sorted(survey.refused - {(route.service, str(route)) for route, _ in survey.served}):
+    lost = sorted(survey.refused - {(route.service, str(route)) for route, _ in survey.served})
+    if lost:
         listed = ", ".join(f"{route} of {service}" for service, route in lost)
         raise DeployFailed(f"the release runs, but no node serves {listed}; free the port, or publish another")
 

@@ -21,7 +21,8 @@ _ADDED_TO_IMAGES: Final = (b"config/", b".manor/")
 
 def extend_up_timeout(release: Release) -> None:
     """Raise `up-timeout` if the checks need longer. Their waits add up, because services may start one by one."""
-    needed_s, longest_period_s = float(STARTS_WITHIN_S), 0.0
+    needed_s = float(STARTS_WITHIN_S)
+    longest_period_s = 0.0
     for daemon in release.metadata["daemons"].values():
         root = release.root_of(daemon["image"])
         probe = None if root is None else release.read_config(root, daemon["config"]).value.readiness

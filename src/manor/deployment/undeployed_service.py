@@ -46,7 +46,8 @@ def _build_and_deliver(
         release = _release(compose, container, compose.root / ".vagga" / container)
         deliver(cluster, release, display, publish=False)
     config = read_container(find_source(release.image).root, CONFIG).value
-    volumes, shipped = list(config.named_volumes), list(config.shipped_volumes)
+    volumes = list(config.named_volumes)
+    shipped = list(config.shipped_volumes)
     return Setup(image=release.image_name, config=CONFIG, volumes=volumes, shipped_volumes=shipped)
 
 

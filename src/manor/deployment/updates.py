@@ -49,7 +49,9 @@ class ScheduleWatch:
 
 def begin(agent: Client, release: Release, display: Display) -> None:
     """Start the update, unless it starts by itself. An update or rollback that is still running is waited for."""
-    deadline, refusal, was_busy = time.monotonic() + ROLLBACK_WITHIN_S, None, False
+    deadline = time.monotonic() + ROLLBACK_WITHIN_S
+    refusal = None
+    was_busy = False
     while True:
         role = seen_release(agent, release)
         if refusal is not None and update_target(role) not in (None, release.version):
@@ -106,7 +108,8 @@ def _wait_for_update(agent: Client, release: Release, role: Mapping[str, Any], d
 
 def seen_release(agent: Client, release: Release) -> Mapping[str, Any]:
     """Wait until the scheduler lists the release, and return the role."""
-    deadline, watch = time.monotonic() + SEEN_WITHIN_S, ScheduleWatch()
+    deadline = time.monotonic() + SEEN_WITHIN_S
+    watch = ScheduleWatch()
     while True:
         role: dict[str, Any] = retrying(lambda: agent.get("/v1/roles")).get(release.name) or {}
         listed = [*(role.get("versions") or ()), *(role.get("bad_versions") or ())]
@@ -190,7 +193,6 @@ def unsettled_version(role: Mapping[str, Any]) -> str | None:
     """
     is_first = "rollback_to" in role and role["rollback_to"] is None
     is_starting = role.get("ready", 0) < role.get("wanted", 0) or role.get("waits_for") or role.get("unproven")
-    is_unsettled = (is_first and is_starting) or any(
-        role.get(key) for key in ("update", "cutover", "crash_loops", "given_up")
-    )
+    is_changing_or_failing = any(role.get(key) for key in ("update", "cutover", "crash_loops", "given_up"))
+    is_unsettled = (is_first and is_starting) or is_changing_or_failing
     return destination(role) if is_unsettled else None

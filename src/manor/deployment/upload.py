@@ -43,11 +43,8 @@ def next_version(present: Mapping[str, Any], now: datetime) -> str:
     known = [role.get("version") or "" for role in present.values()]
     for key in ("versions", "failed_versions", "bad_versions"):
         known += [version for role in present.values() for version in role.get(key) or ()]
-    numbers = [
-        int(version.removeprefix(prefix))
-        for version in known
-        if version.startswith(prefix) and version[len(prefix) :].isdecimal()
-    ]
+    suffixes = [version.removeprefix(prefix) for version in known if version.startswith(prefix)]
+    numbers = [int(suffix) for suffix in suffixes if suffix.isdecimal()]
     return f"{prefix}{max(numbers, default=0) + 1}"
 
 
@@ -65,14 +62,17 @@ def deliver_all(
     Releases of roles linked by `with` arrive in quick succession, the one with the migrations first.
     """
     graph = {release.name: (present.get(release.name) or {}).get("with") or () for release in releases}
-    order, are_linked = list(graphlib.TopologicalSorter(graph).static_order()), any(graph.values())
-    for group in [releases] if are_linked else [[release] for release in releases]:
+    order = list(graphlib.TopologicalSorter(graph).static_order())
+    are_linked = any(graph.values())
+    groups = [releases] if are_linked else [[release] for release in releases]
+    for group in groups:
         for release in group:
             deliver(cluster, release, display, publish=False)
         for release in sorted(group, key=lambda release: order.index(release.name)):
             publish_release(agent, release, display, renumber=renumber and not are_linked)
-    for release in releases if are_linked else ():
-        seen_release(agent, release)
+    if are_linked:
+        for release in releases:
+            seen_release(agent, release)
 
 
 def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bool = True) -> None:

@@ -58,7 +58,8 @@ def review_volumes(
 def built_daemons(release: Release) -> Iterator[tuple[str, dict[str, Any], Path, ContainerConfig]]:
     """Yield the name, entry, image directory and config of each daemon whose image this release has built."""
     for name, daemon in release.metadata["daemons"].items():
-        if (root := release.root_of(daemon["image"])) is not None:
+        root = release.root_of(daemon["image"])
+        if root is not None:
             yield name, daemon, root, release.read_config(root, daemon["config"]).value
 
 
@@ -83,7 +84,8 @@ def _digest_below(root: Path, config: ContainerConfig, mount_point: str) -> str 
     """Hash the image's files that a volume covers. None if there are none."""
     from manor.delivery.manifest import read_cached_hashes
 
-    prefix, hidden = os.fsencode(mount_point[1:] + "/"), {os.fsencode(path[1:]) for path in config.hidden_files}
+    prefix = os.fsencode(mount_point[1:] + "/")
+    hidden = {os.fsencode(path[1:]) for path in config.hidden_files}
     files: dict[bytes, str] = {}
     for layer in (*shared_layers(root).values(), root):
         deletions = read_layer_file(layer)
