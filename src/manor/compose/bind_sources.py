@@ -87,7 +87,10 @@ def _is_missing_file(path: Path) -> bool:
 
 
 def _is_database(directory: Path, names: set[str]) -> bool:
-    """PostgreSQL's files may also be in a lone subdirectory: `pgdata`, or `18/docker` from version 18 on."""
+    """Return whether a directory holds a database's files.
+
+    PostgreSQL's files may also be in a lone subdirectory: `pgdata`, or `18/docker` from version 18 on.
+    """
     has_one_entry = len(names - PLACEHOLDERS) == 1
     nested = (file for pattern in ("*/PG_VERSION", "*/docker/PG_VERSION") for file in directory.glob(pattern))
     return any(map(_DATABASE_FILE.fullmatch, names)) or (has_one_entry and any(nested))
@@ -128,7 +131,7 @@ class BindSources:
         return self._sources[path]
 
     def owner(self, source: Source) -> Source:
-        """The source that holds this one's files: itself, or the volume of which it is a part."""
+        """Return the source that holds this one's files: itself, or the volume of which it is a part."""
         outer = self.volume_around(source)
         if (
             outer is None
@@ -197,7 +200,10 @@ class BindSources:
         return self._signs_of_data[path]
 
     def unshipped_file(self, source: Source) -> Path | None:
-        """A local file in a project directory whose volume gets no files. Other mounts and databases do not count."""
+        """Return a local file in a project directory whose volume gets no files, or None.
+
+        Other mounts and databases do not count.
+        """
         owner = self.owner(source)
         is_shipped = owner.kind is not Kind.DATA and not self.is_no_longer_shipped(owner)
         if is_shipped or self._declared.get(owner.path) == DATA or not source.path.is_relative_to(self._root):
@@ -209,8 +215,8 @@ class BindSources:
             names = {name for name in (*subdirectories, *files) if parent / name not in self._sources} - PLACEHOLDERS
             if any(map(_DATABASE_FILE.fullmatch, names)):
                 names.clear()
-            if found := names.intersection(files):
-                return parent / min(found)
+            if unshipped := names.intersection(files):
+                return parent / min(unshipped)
             subdirectories[:] = sorted(names)
         return None
 
@@ -219,18 +225,19 @@ class BindSources:
         return next((candidate for candidate in outer if candidate.is_volume), None)
 
     def volumes_inside(self, source: Source) -> Iterator[Source]:
-        """The directories below a source that are volumes of their own."""
+        """Yield the directories below a source that are volumes of their own."""
         for inner in self._sources.values():
             is_inner_volume = source.path in inner.path.parents and inner.is_volume
             if is_inner_volume and not os.path.isfile(inner.path) and self.owner(inner) == inner:
                 yield inner
 
     def data_inside(self, source: Source) -> Iterator[Source]:
-        """The directories below a source whose local files are never shipped."""
+        """Yield the directories below a source whose local files are never shipped."""
         inside = (inner for inner in self._sources.values() if source.path in inner.path.parents)
         return (inner for inner in inside if inner.kind is Kind.DATA)
 
     def _joins(self, inner: Source, outer: Source) -> bool:
+        """Return whether the inner source becomes a part of the outer one's volume."""
         is_file = os.path.isfile(inner.path)
         if inner.kind is Kind.HOST:
             return not self._must_be_on_host(inner.path, inner.key) and not inner.path.is_relative_to(self._root)
@@ -268,15 +275,15 @@ class BindSources:
                 yield Source(parent, outer, Kind.DATA, record.volume)
 
     def _add_unwritten_data(self, sources: dict[Path, Source]) -> None:
-        """A read-only directory beside the project's data is data too, such as that of an optional service."""
+        """Turn each read-only directory beside the project's data into data, such as that of an optional service."""
         data = [source.path for source in sources.values() if source.kind is Kind.DATA]
         for path, source in sources.items():
             parent = os.path.dirname(source.key)
             is_common_place = len(path.parent.parts) < 3 or _SYSTEM_PATH.fullmatch(parent) or parent in _COMMON_PLACES
             if source.kind is not Kind.HOST or is_common_place or self._must_be_on_host(path, source.key):
                 continue
-            is_inside_data = any(path.is_relative_to(other) for other in data)
-            if not is_inside_data and any(other.parent == path.parent for other in data):
+            is_inside_data = any(path.is_relative_to(data_path) for data_path in data)
+            if not is_inside_data and any(data_path.parent == path.parent for data_path in data):
                 sources[path] = replace(source, kind=Kind.DATA)
 
     def _key(self, mount: Mount) -> str:
@@ -333,7 +340,7 @@ class BindSources:
         return DATA if is_written and self.sign_of_data(path) else FILES
 
     def _must_be_on_host(self, path: Path, key: str) -> bool:
-        """Whether the project's sandbox mounts it, or it is a file or belongs to the system."""
+        """Return whether the project's sandbox mounts it, or it is a file or belongs to the system."""
         allowed = self._target.allowances
         if self._target.own_sandbox and (allowed is None or allowed.covers(Allowances(readonly_paths=(str(path),)))):
             return True

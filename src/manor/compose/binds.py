@@ -92,7 +92,10 @@ class Binds:
                 yield posixpath.join(mount.target, file.relative_to(path)), self._encrypt_file(key, name, file)
 
     def _is_missing_directory(self, mount: Mount) -> bool:
-        """Docker creates it. It stays an error in place of a file, or of content that the service may have now."""
+        """Return whether a mount's source is a missing directory, which is mounted empty as under Docker.
+
+        It stays an error in place of a file, or of content that the service may have now.
+        """
         service = self._service
         if mount.target not in service.target.empty_mounts.get(service.name, [mount.target]):
             return False
@@ -132,7 +135,7 @@ class Binds:
 
     @staticmethod
     def _is_apart(source: Source) -> bool:
-        """Whether a mount of a directory around it does not show it."""
+        """Return whether a source is invisible through a mount of a directory around it."""
         return source.kind is Kind.CONTENT or (source.kind is Kind.SHIPPED and os.path.isfile(source.path))
 
     def _volume(self, key: KeyPath, source: Source, *, read_only: bool) -> Tagged | None:
@@ -183,7 +186,10 @@ class Binds:
         return inside
 
     def _copy_directory(self, source: Source, work_path: str, inside: str) -> Iterator[Tagged]:
-        """What is mounted inside it is left out. Only its mount point remains, which a read-only mount needs."""
+        """Yield the steps that ship a directory.
+
+        Of what is mounted inside it, only the mount point remains, which a read-only mount needs.
+        """
         apart = {inner.path for inner in (*self._sources.volumes_inside(source), *self._sources.data_inside(source))}
         volumes = sorted({str(path.relative_to(source.path)) for path in apart} | self._covered(source))
         secrets = [str(file.relative_to(source.path)) for file in self._secrets_inside(source)]
@@ -197,7 +203,7 @@ class Binds:
             yield Tagged("Text", {inside + TRACKED_SUFFIX: format_tracked(tracked)})
 
     def _covered(self, source: Source) -> set[str]:
-        """The subdirectories that another volume hides wherever this source is mounted, such as node_modules."""
+        """Return the subdirectories that another volume hides wherever this source is mounted, such as node_modules."""
         covered = [
             {
                 posixpath.relpath(inner.target, mount.target)
@@ -210,7 +216,10 @@ class Binds:
         return set.intersection(*covered) if covered else set()
 
     def _secrets_inside(self, source: Source) -> list[Path]:
-        """The project's own .env and secret files below a shipped directory. They must not travel in clear text."""
+        """Return the project's own .env and secret files below a shipped directory.
+
+        They must not travel in clear text.
+        """
         project = self._service.project
         declared = sorted(secret_files(project))
         beside = [file for file in project.directory.iterdir() if SECRET_NAME.search(file.name)]

@@ -44,7 +44,10 @@ def access_options(service: Service, build: Build, root: Path) -> Data:
 
 
 def build_credentials(project: Project) -> BuildCredentials:
-    """Read what the builds are granted. What is missing is reported only by a build that has to run."""
+    """Read the secrets and SSH keys that the builds are granted.
+
+    What is missing is reported only by a build that has to run.
+    """
     secrets, ssh = {}, {}
     for service_name, service in project.spec.services.items():
         if (build := service.build or service.unused_build) is None:

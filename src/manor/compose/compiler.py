@@ -88,7 +88,10 @@ class NativeProject:
 
 
 def compile_project(project: Project, target: Target, diagnostics: Diagnostics) -> NativeProject:
-    """Raises ConfigError with all errors, including those that `diagnostics` already holds."""
+    """Compile a project for a cluster.
+
+    Raises ConfigError with all errors, including those that `diagnostics` already holds.
+    """
     if has_routers(project):
         from manor.compose.traefik.translation import translate_traefik
 

@@ -35,7 +35,10 @@ class CurrentTags:
             self._lookups = msgspec.json.decode(self._file.read_bytes(), type=dict[str, _Lookup])
 
     def pull_problem(self, image: str, architecture: str | None = None) -> str | None:
-        """Why the registry does not serve this image. Without a program to ask it, the pull will tell."""
+        """Return why the registry does not serve an image, or None.
+
+        Also None if no program here can query registries.
+        """
         from manor.vagga.inputs.registry_tags import can_ask_registries
 
         reference = f"docker://{image}"

@@ -16,7 +16,10 @@ from manor.lithos.process_config import encrypt_secret
 
 
 class Encryptor(msgspec.Struct, kw_only=True):
-    """Without a public key it returns a placeholder. `known` and `used` map fingerprints to ciphertexts."""
+    """Encrypts a role's secrets.
+
+    Without a public key it returns a placeholder. `known` and `used` map fingerprints to ciphertexts.
+    """
 
     role: str
     public_key: str | None = None

@@ -76,7 +76,7 @@ def keys_of(mapping: type[msgspec.Struct]) -> tuple[str, ...]:
 
 
 def compose_schema() -> dict[str, Any]:
-    """A schema for whole Compose files that says nothing of their other keys, so it combines with Compose's own."""
+    """Return a JSON Schema of `x-manor` in a Compose file. It allows all other keys, to combine with Compose's own."""
 
     def of_each(extension: object) -> dict[str, Any]:
         return {"additionalProperties": {"properties": {"x-manor": schema_of(extension)}}}

@@ -14,7 +14,10 @@ Stage = Literal["post_start", "pre_stop"]
 
 
 def read_hooks(service: Service, stage: Stage) -> list[Hook]:
-    """Check the hooks. A variable without a value is taken from the caller's environment, if it is there."""
+    """Return a service's valid hooks of one stage, and report the others.
+
+    A variable without a value is taken from the caller's environment, if it is there.
+    """
     hooks = []
     for index, spec in enumerate(service.spec.post_start if stage == "post_start" else service.spec.pre_stop):
         if spec.privileged:
@@ -36,12 +39,15 @@ def read_hooks(service: Service, stage: Stage) -> list[Hook]:
 
 
 def pre_stop_timeout_s(service: Service) -> float:
-    """Compose waits for ever, but a node must be able to stop a container when nobody is watching."""
+    """Return the time limit of the `pre_stop` hooks.
+
+    Compose waits for ever, but a node must be able to stop a container when nobody is watching.
+    """
     return max(PRE_STOP_TIMEOUT_S, service.spec.stop_grace_period or 0) if service.spec.pre_stop else 0
 
 
 def hook_options(service: Service, secrets: SecretArguments) -> Data:
-    """Return these options of the lithos container config."""
+    """Return the hook options of the lithos container config."""
 
     def translate(stage: Stage) -> list[Data]:
         hooks = read_hooks(service, stage)

@@ -35,36 +35,36 @@ def choose_images(project: Project, known: KnownImages, diagnostics: Diagnostics
     for name, spec in project.spec.services.items():
         if spec.build and spec.image:
             by_image[short_name(spec.image)].append(Service(name, project, diagnostics))
-    pulling = [user.name for users in by_image.values() if _is_pulled(users, known) for user in users]
+    pulling = [service.name for sharing in by_image.values() if _is_pulled(sharing, known) for service in sharing]
     for name in pulling:
         services[name] = {UNUSED_BUILD if key == "build" else key: value for key, value in services[name].items()}
     return replace(project, data=project.data | {"services": services}) if pulling else project
 
 
-def _is_pulled(users: list[Service], known: KnownImages) -> bool:
-    """Decide for all services that have a `build` for one image."""
-    if any(user.spec.pull_policy in ("build", "never") for user in users):
+def _is_pulled(services: list[Service], known: KnownImages) -> bool:
+    """Return whether an image is pulled rather than built. `services` are all that have a `build` for it."""
+    if any(service.spec.pull_policy in ("build", "never") for service in services):
         return False
-    service = min(users, key=lambda user: bool(user.spec.pull_policy))
-    spec = service.spec
+    deciding = min(services, key=lambda service: bool(service.spec.pull_policy))
+    spec = deciding.spec
     assert spec.build is not None
-    if any(user.name in known.built for user in users) and not (spec.pull_policy and known.refresh):
-        _say_that_it_is_built(service)
+    if any(service.name in known.built for service in services) and not (spec.pull_policy and known.refresh):
+        _say_that_it_is_built(deciding)
         return False
     if spec.build.dockerfile_inline is None and not os.path.isfile(dockerfile_of(spec.build)):
         is_local_name = "/" not in spec.image  # a registry may have it for another program
         if is_local_name and not spec.pull_policy:
             return False
-        service.warn(("build",), f"there is no Dockerfile here, so {spec.image} is pulled; remove `build`")
+        deciding.warn(("build",), f"there is no Dockerfile here, so {spec.image} is pulled; remove `build`")
         return True
     if not spec.pull_policy:
-        _say_that_it_is_built(service)
+        _say_that_it_is_built(deciding)
         return False
-    must_pull = any(user.name in known.pulled for user in users) or spec.image.startswith(LOCAL_TRANSPORTS)
+    must_pull = any(service.name in known.pulled for service in services) or spec.image.startswith(LOCAL_TRANSPORTS)
     if not must_pull and (problem := known.pull_problem(spec.image)):
-        service.warn(("image",), f"{spec.image} is built, because it cannot be pulled: {problem}")
+        deciding.warn(("image",), f"{spec.image} is built, because it cannot be pulled: {problem}")
         return False
-    service.warn(("build",), f"{spec.image} is pulled, as `pull_policy` says; to build it, write `pull_policy: build`")
+    deciding.warn(("build",), f"{spec.image} is pulled, as `pull_policy` says; to build it, write `pull_policy: build`")
     return True
 
 

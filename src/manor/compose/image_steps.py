@@ -23,7 +23,7 @@ class Source(NamedTuple):
 
 
 def parse_dockerfile(options: Data, root: Path) -> ParsedDockerfile | None:
-    """None if it is missing or invalid, which the build reports."""
+    """Return a step's parsed Dockerfile, or None if it is missing or invalid, which the build reports."""
     try:
         text = options.get("text") or read_at_most(root / options["path"], MIB).decode("utf-8-sig", errors="replace")
         return ParsedDockerfile(text, "Dockerfile", options.get("target"), options.get("args", {}))
@@ -39,7 +39,7 @@ def dockerfiles_of(options: Data) -> Iterator[Data]:
 
 
 def image_sources(step: Tagged, root: Path) -> list[Source]:
-    """The existing images that a step is made from."""
+    """Return the existing images that a step is made from."""
     architecture = step.value.get("architecture")
     if step.tag == "Image":
         return [Source(step.value["reference"], architecture)]

@@ -62,7 +62,7 @@ def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, 
 
 
 def _builders(services: Iterable[Service]) -> dict[str, Service]:
-    """The services that have a build, by each name under which another one can use its result."""
+    """Return the services that have a build, by each name under which another one can use its result."""
     builders = {}
     for service in services:
         if service.spec.build or service.spec.unused_build:
@@ -78,8 +78,8 @@ def _tags(service: Service) -> list[str]:
 
 
 def _warn_of_inactive_builder(service: Service, key: str, image: str) -> None:
-    for name, other in service.project.inactive.items():
-        if other.get("build") and short_name(other.get("image", "")) == short_name(image):
+    for name, inactive in service.project.inactive.items():
+        if inactive.get("build") and short_name(inactive.get("image", "")) == short_name(image):
             cause = f"{image} is pulled, because `{name}`, which builds it, is in an inactive profile"
             service.warn((key,), f"{cause}; give that service `scale: 0` instead")
 
@@ -161,17 +161,20 @@ def _build_options(service: Service, build: Build, root: Path) -> Data:
 
 
 def _import_options(service: Service) -> Data:
-    """`manor up` runs this image as it is, so it must have no file of manor's. A deployment adds its own config."""
+    """Return the options that `!Image` and `!Dockerfile` steps share.
+
+    `manor up` runs this image as it is, so it must have no file of manor's. A deployment adds its own config.
+    """
     return {"architecture": service.target.architecture, "lithos-config": False}
 
 
 def copies_dotenv(build: Build | Data) -> bool:
-    """Whether the build would put .env into the image."""
+    """Return whether the build would put .env into the image."""
     return copies_file(build if isinstance(build, Build) else msgspec.convert(dict(build), Build), ".env")
 
 
 def copies_file(build: Build, name: str) -> bool:
-    """Whether a COPY or ADD would put this file of the build context into the final image."""
+    """Return whether a COPY or ADD would put this file of the build context into the final image."""
     context, dockerfile = Path(build.context), dockerfile_of(build)
     ignore = next(filter(os.path.isfile, (Path(f"{dockerfile}.dockerignore"), context / ".dockerignore")), None)
     try:

@@ -37,7 +37,7 @@ GENERATED_FILES: Final = tuple(
 
 
 def volume_name(project: Project, key: str) -> str:
-    """Volumes belong to a role, so they need no prefix."""
+    """Return a volume's name on the cluster. It has no project prefix, because volumes belong to a role."""
     name = project.spec.volumes[key].name if key in project.spec.volumes else key
     return key if name == f"{project.name}_{key}" else name
 
@@ -47,7 +47,7 @@ def external_volumes(project: Project) -> list[str]:
 
 
 def is_switched_on(service: Service, key: str) -> bool:
-    """A key of `x-manor` that is true by default."""
+    """Return the value of a switch in `x-manor` that is true by default."""
     try:
         return parse_boolean(str(service.extension.get(key, True)))
     except ValueError as error:
@@ -248,7 +248,10 @@ def _tmpfs_owner(service: Service, index: int) -> dict[str, int]:
 
 
 def _tmpfs(size: int | None, mode: int | None = None, owner: dict[str, int] | None = None) -> Tagged:
-    """A tmpfs that is closed to others and names no owner is the process's: no setuid helper could hand it over."""
+    """Return a `!Tmpfs` volume.
+
+    A tmpfs that is closed to others and names no owner is the process's: no setuid helper could hand it over.
+    """
     mode = mode or TMPFS_MODE
     default_owner = {} if mode & stat.S_IWOTH else {"user": None, "group": None}
     return Tagged("Tmpfs", {"size": size or TMPFS_BYTES, "mode": f"0o{mode:o}", **(owner or default_owner)})

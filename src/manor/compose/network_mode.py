@@ -19,7 +19,7 @@ _NAME_LENGTH_MAX: Final = 64  # of a volume
 
 
 def _joined_name(service: Service) -> str | None:
-    """The service that `network_mode` names, directly or by its `container_name`."""
+    """Return the service that `network_mode` names, directly or by its `container_name`."""
     kind, _, name = (service.spec.network_mode or "").partition(":")
     for other, spec in service.project.spec.services.items():
         if name and (kind, name) in (("service", other), ("container", spec.container_name)):
@@ -41,7 +41,7 @@ def is_on_host_network(service: Service) -> bool:
 
 
 def shares_network(service: Service) -> bool:
-    """Whether the service is in the network of another, or another is in its network."""
+    """Return whether the service is in the network of another, or another is in its network."""
     others = (replace(service, name=name) for name in service.project.spec.services)
     return _joined_name(service) is not None or any(_joined_name(other) == service.name for other in others)
 
@@ -91,13 +91,13 @@ def _group_name(service: Service) -> str:
 
 
 def namespace_options(service: Service) -> Data:
-    """Return these options of the lithos container config."""
+    """Return the options of the lithos container config that choose the network namespace."""
     if is_on_host_network(service):
         return {"host-network": True}
     return {"shared-network": _group_name(service)} if shares_network(service) else {}
 
 
 def anchor_volume(service: Service) -> dict[str, Tagged]:
-    """Services that share a network mount one empty volume, which makes the scheduler keep them on one node."""
+    """Return the empty volume that services on one shared network mount, so that the scheduler keeps them together."""
     options = {"name": _group_name(service), "read-only": True, "seed": False}
     return {ANCHOR_PATH: Tagged("Volume", options)} if shares_network(service) else {}

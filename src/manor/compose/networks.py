@@ -28,7 +28,7 @@ def network_names(service: Service) -> list[str]:
 
 
 def is_internal(service: Service) -> bool:
-    """Whether the service reaches nothing outside its networks."""
+    """Return whether the service reaches nothing outside its networks."""
     owner = network_owner(service)
     if owner.spec.network_mode in ("none", "host"):
         return owner.spec.network_mode == "none"
@@ -42,10 +42,10 @@ def extra_hosts(service: Service) -> list[tuple[str, str]]:
 
 
 def _addresses_by_name(service: Service) -> dict[str, str | list[str]]:
-    found: dict[str, list[str]] = {}
+    by_name: dict[str, list[str]] = {}
     for name, address in extra_hosts(service):
-        found.setdefault(name, []).append(address)
-    return {name: addresses if addresses[1:] else addresses[0] for name, addresses in found.items()}
+        by_name.setdefault(name, []).append(address)
+    return {name: addresses if addresses[1:] else addresses[0] for name, addresses in by_name.items()}
 
 
 def network_options(service: Service) -> Data:
@@ -61,14 +61,14 @@ def network_options(service: Service) -> Data:
 
 
 def _closed_ports(service: Service, host: str) -> str | None:
-    """Say how to open the ports of the node that the service seems to use, under the name `host`."""
+    """Return advice on opening the node's ports that the service seems to use under the name `host`, or None."""
     spec, allowed = service.spec, service.target.allowances or Allowances()
     texts = [*spec.variables.values(), *(spec.command or ()), *(spec.entrypoint or ())]
-    found = re.findall(rf"(?<![\w.-]){re.escape(host)}:([0-9]{{1,5}})\b", "\n".join(texts))
+    mentioned = re.findall(rf"(?<![\w.-]){re.escape(host)}:([0-9]{{1,5}})\b", "\n".join(texts))
     for variable, value in spec.variables.items():  # DB_HOST with DB_PORT
         if value == host and variable.endswith("HOST"):
-            found += re.findall(r"\A[0-9]{1,5}\Z", spec.variables.get(f"{variable.removesuffix('HOST')}PORT", ""))
-    used = sorted({port for port in map(int, found) if 1 <= port <= 65_535})
+            mentioned += re.findall(r"\A[0-9]{1,5}\Z", spec.variables.get(f"{variable.removesuffix('HOST')}PORT", ""))
+    used = sorted({port for port in map(int, mentioned) if 1 <= port <= 65_535})
     needed = Allowances(host_ports=tuple(port for port in used if not contains(MasterConfig().open_host_ports, port)))
     start = f"`{host}` is the node that runs the instance"
     if not allowed.covers(needed):

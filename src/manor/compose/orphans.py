@@ -13,11 +13,11 @@ SETUP_KEY: Final = "setup_services"  # in a release that `manor run` made: the s
 def find_orphans(release: Data, current: Data) -> dict[str, str]:
     """Return the daemons and scheduled commands that only the current release has, each with its kind."""
     declared, names = current.get("role") or {}, {*release["daemons"], *release["commands"]}
-    scheduled = (name for name, one in (declared.get("commands") or {}).items() if (one or {}).get("schedule"))
-    found = dict.fromkeys(current.get("daemons") or (), "daemons") | dict.fromkeys(scheduled, "commands")
+    scheduled = (name for name, command in (declared.get("commands") or {}).items() if (command or {}).get("schedule"))
+    kinds = dict.fromkeys(current.get("daemons") or (), "daemons") | dict.fromkeys(scheduled, "commands")
     if SETUP_KEY in current:  # the others have never run
-        found = {name: kind for name, kind in found.items() if name in current[SETUP_KEY]}
-    return {name: kind for name, kind in found.items() if name not in names}
+        kinds = {name: kind for name, kind in kinds.items() if name in current[SETUP_KEY]}
+    return {name: kind for name, kind in kinds.items() if name not in names}
 
 
 def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:
@@ -34,7 +34,10 @@ def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:
 def volume_conflicts(
     release: Data, current: Data, orphans: dict[str, str], existing: Collection[str] = ()
 ) -> Iterator[str]:
-    """A renamed database must not start on the volume that its former self still writes to."""
+    """Yield a line for each volume that a new service would share with an orphan.
+
+    A renamed database must not start on the volume that its former self still writes to.
+    """
 
     def with_data(process: Data) -> set[str]:
         return {*process.get("named_volumes", ()), *set(process.get("shipped_volumes", ())).intersection(existing)}

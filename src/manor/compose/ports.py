@@ -38,19 +38,19 @@ def listening_ports(service: Service) -> list[str]:
 
 def routes(service: Service) -> dict[KeyPath, DeclaredRoute]:
     """Return `x-manor.routes`. The port defaults to the only one that the other routes, or else the file, name."""
-    found = long_routes(service)
-    named = {route.port for route in found.values() if route.port}
+    by_key = long_routes(service)
+    named = {route.port for route in by_key.values() if route.port}
     named.update(int(domain.rpartition(":")[2]) for domain in domains(service))
     candidates = sorted(named) or _http_ports(service)
-    for path, route in found.items():
+    for path, route in by_key.items():
         if route.port is None and candidates:
             if len(candidates) > 1 and not route.redirect:
                 service.error(path, f"cannot tell which port serves `{route.domain}`; add `port`")
-            found[path] = route = msgspec.structs.replace(route, port=candidates[0])
+            by_key[path] = route = msgspec.structs.replace(route, port=candidates[0])
         for index, port in enumerate(service.spec.ports if route.is_protected else ()):
             if port.target == route.port and port.host_ip not in ("127.0.0.1", "::1") and port.published != "80":
                 service.warn(("ports", index), f"this port bypasses the protection of `{route.domain}`; remove it")
-    return found
+    return by_key
 
 
 def _http_ports(service: Service) -> list[int]:
@@ -79,17 +79,17 @@ def domains(service: Service) -> list[str]:
 def _domains(service: Service) -> dict[KeyPath, str]:
     written = service.extension.get("domains") or []
     candidates = _http_ports(service)
-    found: dict[KeyPath, str] = {}
+    by_key: dict[KeyPath, str] = {}
     for index, domain in enumerate(written if isinstance(written, list) else [written]):
         host, _, port = str(domain).lower().partition(":")
         path = ("x-manor", "domains", index)
         if not isinstance(domain, str) or (port and not port.isdecimal()):
             service.error(path, "not a domain; write `example.com` or `example.com:8000`, without a scheme or path")
         elif port or len(candidates) == 1:
-            found[path] = f"{host}:{port or candidates[0]}"
+            by_key[path] = f"{host}:{port or candidates[0]}"
         else:
             service.error(path, f"cannot tell which port serves `{host}`; write `{host}:PORT`")
-    return found
+    return by_key
 
 
 def published_ports(service: Service) -> list[str]:
@@ -98,7 +98,7 @@ def published_ports(service: Service) -> list[str]:
 
 
 def _published_ports(service: Service) -> dict[KeyPath, str]:
-    found: dict[KeyPath, str] = {}
+    by_key: dict[KeyPath, str] = {}
     for index, port in enumerate([] if is_on_host_network(service) else service.spec.ports[:PORTS_MAX]):
         path, target = ("ports", index), port.target
         published, address = port.published.partition("-")[0], port.host_ip or "0.0.0.0"
@@ -117,8 +117,8 @@ def _published_ports(service: Service) -> dict[KeyPath, str]:
         if published in ("80", "443") and service.has_domains:
             service.warn(path, f"port {published} serves this service under its `domains` only; remove this line")
             continue
-        found[path] = f"{prefix}{published}:{target}/{port.protocol}".removesuffix("/tcp")
-    return found
+        by_key[path] = f"{prefix}{published}:{target}/{port.protocol}".removesuffix("/tcp")
+    return by_key
 
 
 def check_routes(services: Iterable[Service], target: Target) -> None:

@@ -16,7 +16,7 @@ _FALSE: Final = ("0", "f", "false")  # as Docker reads a boolean
 
 
 def privilege_options(service: Service) -> Data:
-    """Return these options of the lithos container config."""
+    """Return the capability and set-id options of the lithos container config."""
     return {
         "drop-capabilities": _names(service.spec.cap_drop),
         "add-capabilities": _added_capabilities(service),
@@ -25,8 +25,11 @@ def privilege_options(service: Service) -> Data:
 
 
 def _uses_set_id(service: Service) -> bool:
-    """False if the sandbox forbids it, so that allowing it changes the config and the next deployment applies it."""
-    stated = [found[1] or "true" for found in map(NO_NEW_PRIVILEGES.fullmatch, service.spec.security_opt) if found]
+    """Return whether set-id bits take effect in the container.
+
+    False if the sandbox forbids it, so that allowing it changes the config and the next deployment applies it.
+    """
+    stated = [match[1] or "true" for match in map(NO_NEW_PRIVILEGES.fullmatch, service.spec.security_opt) if match]
     if stated and stated[-1].lower() not in _FALSE:
         return False
     allowed = service.target.allowances
@@ -39,7 +42,10 @@ def _uses_set_id(service: Service) -> bool:
 
 
 def _added_capabilities(service: Service) -> list[str]:
-    """One without an effect needs no allowance, and is left out unless the sandbox has it anyway."""
+    """Return the capabilities to add.
+
+    One without an effect needs no allowance, and is left out unless the sandbox has it anyway.
+    """
     names = _names(service.spec.cap_add)
     for text in filter(None, map(explain_no_effect, dict.fromkeys(names))):
         service.warn(("cap_add",), text)

@@ -70,7 +70,7 @@ def hostname(service: Service) -> str | None:
 
 
 def default_hostname(service: Service) -> str:
-    """The service's name as one DNS label: Erlang and Java reject dots and underscores."""
+    """Return the service's name as one DNS label: Erlang and Java reject dots and underscores."""
     return re.sub("[^A-Za-z0-9]+", "-", service.name).strip("-") or "service"
 
 
@@ -87,7 +87,7 @@ def sysctls(service: Service) -> dict[str, str]:
 
 
 def process_options(service: Service) -> Data:
-    """Return these options of the lithos container config."""
+    """Return the options of the lithos container config for the host name, PID 1, sysctls and restarts."""
     stated, default = hostname(service), default_hostname(service)
     _check_process(service)
     options: Data = {
@@ -105,14 +105,16 @@ def process_options(service: Service) -> Data:
             "restart": policy.condition,
             "restart-limit": policy.limit,
             "depends-on": sorted(
-                name for name, how in service.spec.depends_on.items() if how.condition == "service_healthy"
+                name
+                for name, dependency in service.spec.depends_on.items()
+                if dependency.condition == "service_healthy"
             ),
         }
     return given(options)
 
 
 def _check_process(service: Service) -> None:
-    """Report now what would otherwise come up only with the built image."""
+    """Check the host name, stop signal and ids, whose problems would otherwise show only after the build."""
     spec = service.spec
     if spec.hostname and not service.is_command and not re.fullmatch(HOST_NAME, spec.hostname):  # it is an alias too
         service.error(("hostname",), "invalid host name; write up to 64 letters, digits and `_.-`")
@@ -138,7 +140,10 @@ def start_rules(service: Service, ports: Sequence[str]) -> Data:
 
 
 def _policy_on_cluster(service: Service) -> RestartPolicy:
-    """Docker's default, `no`, would leave a crashed server down. What is plainly a server can never be complete."""
+    """Return the stated restart policy, or else `always` for a server and `auto` for the rest.
+
+    Docker's default, `no`, would leave a crashed server down. What is plainly a server can never be complete.
+    """
     is_server = _takes_outside_traffic(service) or "service_healthy" in service.awaited_as
     return restart_policy(service) or RestartPolicy("always" if is_server else "auto")
 

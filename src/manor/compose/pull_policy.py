@@ -13,7 +13,7 @@ _SPAN: Final = "([0-9]{1,9})([smhdw])"
 
 
 def refresh_period(service: Service) -> float | None:
-    """For how many seconds the service's `image` is kept. None: until `--pull`."""
+    """Return for how many seconds the service's `image` is kept, or None if it is kept until `--pull`."""
     policy = service.spec.pull_policy
     if policy in ("", "missing", "never", "build"):
         return None
@@ -27,7 +27,7 @@ def refresh_period(service: Service) -> float | None:
 
 
 def tag_period(service: Service) -> float | None:
-    """The same for the tags that the service is made from: its `image`, or the base images of its `build`."""
+    """Return for how many seconds a service's tags are kept: its `image`, or the base images of its `build`."""
     if service.spec.build is None:
         return refresh_period(service)
     return 0 if service.spec.build.pull else None

@@ -27,20 +27,20 @@ def long_routes(service: Service) -> dict[KeyPath, DeclaredRoute]:
     if not isinstance(written, list) or not all(isinstance(entry, dict) for entry in written):
         service.error(("x-manor", "routes"), "not a list of routes; write `routes: [{ domain: example.com }]`")
         return {}
-    found: dict[KeyPath, DeclaredRoute] = {}
+    by_key: dict[KeyPath, DeclaredRoute] = {}
     for index, entry in enumerate(written):
         path = ("x-manor", "routes", index)
         entry = {key: _protection(service, (*path, key), value) for key, value in entry.items()}
         try:
-            found[path] = load(dump(entry).encode(), "route", DeclaredRoute, VERWALTER, warn=lambda _: None).value
+            by_key[path] = load(dump(entry).encode(), "route", DeclaredRoute, VERWALTER, warn=lambda _: None).value
         except ConfigError as error:
             for problem in error.problems:
                 unknown = [key for key in entry if key.replace("-", "_") not in DeclaredRoute.__struct_fields__]
                 service.error((*path, *(problem.path or unknown)[:1]), problem.text)
         else:
-            if _redirects_to_itself(found[path]):
+            if _redirects_to_itself(by_key[path]):
                 service.error((*path, "redirect"), "the route redirects to itself; name another domain, or remove it")
-    return found
+    return by_key
 
 
 def _redirects_to_itself(route: DeclaredRoute) -> bool:

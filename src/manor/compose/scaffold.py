@@ -29,12 +29,12 @@ HEADER: Final = "# `manor up` runs this on your machine, `manor deploy` on the c
 
 def generate(directory: Path) -> tuple[str, dict[str, str]]:
     """Return a description of the project and the text of each new file. Raises ManorError for an unknown kind."""
-    found, files = detect(directory), {}
-    if found is not None and found.steps[0].startswith("!Dockerfile"):
-        service = _dockerfile_service(directory / found.description)
-    elif found is not None and (production := _production(found, directory)) is not None:
+    proposal, files = detect(directory), {}
+    if proposal is not None and proposal.steps[0].startswith("!Dockerfile"):
+        service = _dockerfile_service(directory / proposal.description)
+    elif proposal is not None and (production := _production(proposal, directory)) is not None:
         steps, command, inner = production
-        files["vagga.yaml"] = render(found, {CONTAINER: steps})
+        files["vagga.yaml"] = render(proposal, {CONTAINER: steps})
         service = {
             "image": f"vagga:{CONTAINER}",
             "working_dir": os.path.normpath(f"/app/{inner}").replace("$", "$$"),
@@ -44,7 +44,7 @@ def generate(directory: Path) -> tuple[str, dict[str, str]]:
         }
     else:
         raise ManorError("found no Django, Flask, FastAPI or Go program and no `start` script here; add a Dockerfile")
-    return found.description, files | {"compose.yaml": HEADER + dump({"services": {"web": service}})}
+    return proposal.description, files | {"compose.yaml": HEADER + dump({"services": {"web": service}})}
 
 
 def _dockerfile_service(file: Path) -> Data:
@@ -54,13 +54,13 @@ def _dockerfile_service(file: Path) -> Data:
     return {"build": build, "ports": [f"{port if port >= 1024 else PORT}:{port}"]}
 
 
-def _production(found: Proposal, root: Path) -> tuple[list[str], list[str], str] | None:
+def _production(proposal: Proposal, root: Path) -> tuple[list[str], list[str], str] | None:
     """Return the steps of a self-contained image, the server's command, and its directory in the project."""
-    if (run := found.commands.get("start" if found.container == "node" else "run")) is None:
+    if (run := proposal.commands.get("start" if proposal.container == "node" else "run")) is None:
         return None
     inner = run.directory or "."
-    steps = [_self_contained(step) for step in found.steps if step != "!Py3Install [pytest]"]
-    if found.container == "go":
+    steps = [_self_contained(step) for step in proposal.steps if step != "!Py3Install [pytest]"]
+    if proposal.container == "go":
         build = f"cd /app && go build -o /usr/local/bin/web {shlex.quote(run.run[-1])}"
         steps += [
             COPY_SOURCE,
@@ -69,12 +69,12 @@ def _production(found: Proposal, root: Path) -> tuple[list[str], list[str], str]
             "!Remove /go",
         ]
         return [steps[0], "!Install [ca-certificates]", *steps[1:]], ["web"], inner
-    if found.container == "node":
-        script = found.commands.get("build")
+    if proposal.container == "node":
+        script = proposal.commands.get("build")
         steps += [COPY_SOURCE, *([f"!Sh {json.dumps(f'cd /app; {script.run}', ensure_ascii=False)}"] if script else [])]
         is_plain = re.fullmatch(r"[\w./-]+( [\w./=:-]+)*", str(run.run))  # without a shell it gets the stop signal
         return steps, str(run.run).split() if is_plain else ["sh", "-c", str(run.run)], inner
-    if found.container == "fastapi":
+    if proposal.container == "fastapi":
         return [*steps, COPY_SOURCE], ["uvicorn", run.run[3], "--host=0.0.0.0", f"--port={PORT}"], inner
     if (application := _wsgi_application(root / inner, str(run.run))) is None:
         raise ManorError("cannot find the WSGI application; add a wsgi.py that defines `application`")
@@ -99,8 +99,8 @@ def _wsgi_application(directory: Path, development_command: str) -> str | None:
     flask = re.findall(r"--app (\S+)", development_command)
     for module in [*(name for name in modules if name.rpartition(".")[2] == "wsgi"), *modules.keys() & flask]:
         text = decode_text((directory / modules[module]).read_bytes())
-        if found := re.search(r"(?m)^(app|application|\w+(?= *= *(?:flask\.)?Flask\()) *[:=]", text):
-            return f"{module}:{found[1]}"
-        if found := re.search(r"(?m)^def (create_app|make_app)\(", text):
-            return f"{module}:{found[1]}()"
+        if match := re.search(r"(?m)^(app|application|\w+(?= *= *(?:flask\.)?Flask\()) *[:=]", text):
+            return f"{module}:{match[1]}"
+        if match := re.search(r"(?m)^def (create_app|make_app)\(", text):
+            return f"{module}:{match[1]}()"
     return None

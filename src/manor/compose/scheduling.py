@@ -67,14 +67,17 @@ def awaited_daemons(service: Service, services: Mapping[str, Service]) -> list[s
 
 
 def only_started_daemons(service: Service, services: Mapping[str, Service]) -> list[str]:
-    """Those of `awaited_daemons` that need not become healthy. Only readiness tells that `post_start` is done."""
+    """Return the awaited daemons that need not become healthy. Only readiness tells that `post_start` is done."""
     dependencies = service.spec.depends_on
     without_hooks = (name for name in awaited_daemons(service, services) if not services[name].spec.post_start)
     return [name for name in without_hooks if dependencies[name].condition == "service_started"]
 
 
 def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
-    """A project updates as a whole, so the most cautious `update_config` applies. `commands` run first, in order."""
+    """Return the role's `update` section.
+
+    A project updates as a whole, so the most cautious `update_config` applies. `commands` run first, in order.
+    """
     services = list(services)
     updates = [service.spec.deploy.update_config for service in services]
     for service, update in zip(services, updates, strict=True):
@@ -97,7 +100,7 @@ def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
 
 
 def is_paced_by_readiness(service: Service) -> bool:
-    """Whether the service has several instances, and a check that tells when the next may be replaced."""
+    """Return whether the service has several instances, and a check that tells when the next may be replaced."""
     check = service.spec.healthcheck
     if _instances(service) in (None, 0, 1) or check.is_disabled:
         return False
@@ -155,7 +158,7 @@ def volumes_without_backup(project: Project) -> list[str]:
 
 
 def _turns_backup_off(extension: Any) -> bool:
-    """A variable makes the switch a string."""
+    """Return whether a volume's `x-manor` has `backup: false`. A variable makes the switch a string."""
     match extension:
         case {"backup": bool() | str() as switch}:
             with contextlib.suppress(ValueError):  # `declare_backups` reports it
@@ -186,12 +189,14 @@ def declare_placement(service: Service) -> Data:
     placement, require = service.spec.deploy.placement, []
     for index, constraint in enumerate(placement.constraints):
         path = ("deploy", "placement", "constraints", index)
-        if found := re.fullmatch(r"node\.(?:hostname|labels\.([^\s=!~]+))\s*([=!])=\s*(.+)", constraint.strip()):
-            require.append(f"{found[2].strip('=')}{found[1] or 'host'}={found[3]}")
+        if match := re.fullmatch(r"node\.(?:hostname|labels\.([^\s=!~]+))\s*([=!])=\s*(.+)", constraint.strip()):
+            require.append(f"{match[2].strip('=')}{match[1] or 'host'}={match[3]}")
         elif constraint.startswith(("node.role", "node.platform.os")):
             service.warn(path, "this constraint is ignored, because all nodes are alike; use `node.labels.NAME`")
         else:
             service.error(path, "unsupported constraint; write `node.labels.NAME == VALUE` or `node.hostname == NAME`")
-    spread = [one.spread.removeprefix("node.labels.") for one in placement.preferences if one.spread]
+    spread = [
+        preference.spread.removeprefix("node.labels.") for preference in placement.preferences if preference.spread
+    ]
     per_node = 1 if is_on_host_network(service) else placement.max_replicas_per_node or None
     return given({"require": require, "spread": spread and [*spread, "host"], "max-per-node": per_node})

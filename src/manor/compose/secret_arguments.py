@@ -64,7 +64,7 @@ class SecretArguments:
         return self._hide(name, command, 1)
 
     def hide_word(self, name: str, word: str) -> str:
-        """Hide it even if no variable went into it."""
+        """Return a placeholder for a word, even if no variable went into it."""
         self._values[name] = word
         return placeholder(name)
 
@@ -110,12 +110,15 @@ def _hide_words(name: str, words: Sequence[str], start: int, source: Any) -> tup
 
 
 def _split_from(words: Sequence[str], source: Any) -> Any:
-    """A string that needs a shell is not split: it is the last word, after the shell's own."""
+    """Return the string that the words were split from, or None.
+
+    A string that needs a shell is not split: it is the last word, after the shell's own.
+    """
     return None if words[-1] is source else source
 
 
 def _is_substituted(word: str, source: Any) -> bool:
-    """Whether a variable went into the word. It is safe only if it stands in the Compose file as it is."""
+    """Return whether a variable went into the word. It is safe only if it stands in the Compose file as it is."""
     text = word if isinstance(word, Located) else source
     if not word or not isinstance(text, Located) or text.literal:
         return False

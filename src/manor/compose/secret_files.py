@@ -26,6 +26,6 @@ def check_secret_files(service: Service) -> None:
 
 
 def _name_below(directory: Path, file: Path) -> str | None:
-    """Where the file's content is in the directory. A build copies a symlink, not what it points to."""
+    """Return where the file's content is in the directory. A build copies a symlink, not what it points to."""
     real, top = Path(os.path.realpath(file)), Path(os.path.realpath(directory))
     return str(real.relative_to(top)) if os.path.isfile(real) and real.is_relative_to(top) else None

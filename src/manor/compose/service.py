@@ -62,8 +62,8 @@ class Service:
 
     @property
     def extension(self) -> Data:
-        found = self.data.get("x-manor")
-        return found if isinstance(found, dict) else {}
+        extension = self.data.get("x-manor")
+        return extension if isinstance(extension, dict) else {}
 
     @property
     def has_domains(self) -> bool:

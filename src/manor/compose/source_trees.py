@@ -22,12 +22,12 @@ BUILD_OUTPUTS: Final = frozenset({
 
 
 def is_source_tree(build: Build | None, mount: Mount) -> bool:
-    """Whether the mount's source is the build context, or contains it."""
+    """Return whether the mount's source is the build context, or contains it."""
     return build is not None and mount.type == "bind" and Path(build.context).is_relative_to(mount.source)
 
 
 def image_has_files(build: Build | None, mount: Mount) -> bool:
-    """Whether the Dockerfile certainly copies the mounted directory to the mount point."""
+    """Return whether the Dockerfile certainly copies the mounted directory to the mount point."""
     if build is None or mount.type != "bind" or Path(build.context) != Path(mount.source):
         return False
     dockerfile = Path(build.context, build.dockerfile)

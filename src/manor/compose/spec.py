@@ -34,7 +34,7 @@ class Build(_Section, frozen=True, kw_only=True):
 
 
 class Healthcheck(_Section, frozen=True, kw_only=True):
-    """What is None is inherited from the image."""
+    """A service's `healthcheck`. A field that is None is inherited from the image."""
 
     test: list[str] | None = None
     interval: float | None = None
@@ -84,7 +84,7 @@ class VolumeOptions(_Section, frozen=True, kw_only=True):
 
 
 class BindOptions(_Section, frozen=True, kw_only=True):
-    """The short syntax always has this section."""
+    """The `bind` section of a mount. The short syntax always has this section."""
 
     create_host_path: bool = True
     propagation: str = ""
@@ -232,7 +232,7 @@ class ServiceSpec(_Section, frozen=True, kw_only=True):
 
     @property
     def limits(self) -> Amounts:
-        """None means no limit, which a file can also write as 0 or -1."""
+        """The CPU, memory and process limits. None means no limit, which a file can also write as 0 or -1."""
         limits = self.deploy.resources.limits
         quota = self.cpu_quota and self.cpu_quota / (self.cpu_period or 100_000)
         return Amounts(

@@ -63,7 +63,9 @@ def check_keys(service: Service, section: KeyPath = ()) -> None:
 
 def _is_default(key: str, value: Any) -> bool:
     if key == "security_opt":
-        return all(NO_NEW_PRIVILEGES.fullmatch(one) or _HARMLESS_SECURITY_OPTION.fullmatch(one) for one in value)
+        return all(
+            NO_NEW_PRIVILEGES.fullmatch(option) or _HARMLESS_SECURITY_OPTION.fullmatch(option) for option in value
+        )
     return value in _ALREADY_SO.get(key, ())
 
 

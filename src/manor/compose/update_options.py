@@ -19,7 +19,10 @@ _STEP: Final = "{ share: 25%, hold: 2m }"
 
 
 def add_update_options(release: Data, project: Project, diagnostics: Diagnostics) -> None:
-    """The watch is no part of `role`, in which an older leader would reject it."""
+    """Add the top-level `x-manor.update` to a release.
+
+    The watch is no part of `role`, in which an older leader would reject it.
+    """
     reader = _Reader(project, diagnostics)
     extension = reader.mapping(
         project.data.get("x-manor"), _PATH[:1], keys_of(ProjectExtension), "{ update: { watch: alert } }"

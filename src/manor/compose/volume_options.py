@@ -14,19 +14,23 @@ _MIB: Final = 1 << 20
 
 
 def declare_replication(project: Project, diagnostics: Diagnostics) -> Data:
-    """The role's `volumes`. One that no service mounts is left out."""
+    """Return the role's `volumes`. One that no service mounts is left out."""
     declared = {}
     for key, volume in project.spec.volumes.items():
         options = volume.extension if isinstance(volume.extension, dict) else {}
         if not options.keys() & {"replicated", "size"}:
             continue
         option = "replicated" if "replicated" in options else "size"
-        users = [one for one in project.spec.services.values() if any(mount.source == key for mount in one.volumes)]
+        mounting = [
+            service
+            for service in project.spec.services.values()
+            if any(mount.source == key for mount in service.volumes)
+        ]
         try:
             if "replicated" not in options:
                 raise ValueError("only a replicated volume has a `size`; add `replicated: true`")
             is_replicated = parse_boolean(str(options["replicated"]))
-            if is_replicated and any(service.deploy.mode == "global" for service in users):
+            if is_replicated and any(service.deploy.mode == "global" for service in mounting):
                 raise ValueError(
                     "one node at a time mounts a replicated volume; remove `mode: global` from its service"
                 )
@@ -35,7 +39,7 @@ def declare_replication(project: Project, diagnostics: Diagnostics) -> Data:
         except ValueError as error:
             diagnostics.error(project.at("volumes", key, "x-manor", option), str(error))
             continue
-        if users:
+        if mounting:
             declared[volume_name(project, key)] = {"replicated": is_replicated} | given({"size": size})
     return declared
 

@@ -10,7 +10,7 @@ import yaml
 
 @dataclass(frozen=True)
 class Tagged:
-    """`!Tag value`"""
+    """A YAML value with a tag: `!Tag value`."""
 
     tag: str
     value: Any

@@ -30,7 +30,10 @@ State = Literal["waiting", "starting", "running", "unhealthy", "restarting", "co
 
 
 class LocalService(msgspec.Struct, kw_only=True):
-    """`waiting`: for its dependencies. `starting`: for its first health check."""
+    """The state of a service in a background run.
+
+    `waiting`: for its dependencies. `starting`: for its first health check.
+    """
 
     service: str
     state: State = "waiting"
@@ -67,7 +70,7 @@ class BackgroundRun:
         self._announced: set[tuple[str, State]] = set()
 
     def state(self) -> RunState | None:
-        """What the run last wrote, also after it has ended. None after `stop`."""
+        """Return what the run last wrote, also after it has ended. None after `stop`."""
         try:
             return msgspec.json.decode((self._directory / "state.json").read_bytes(), type=RunState)
         except (OSError, msgspec.MsgspecError):
@@ -82,7 +85,7 @@ class BackgroundRun:
             return False
 
     def live_services(self) -> list[str]:
-        """The services that run, or are about to."""
+        """Return the services that run, or are about to."""
         if (state := self.state()) is None or not self.is_running():
             return []
         return [name for name, service in state.services.items() if not service.has_exited]
@@ -125,13 +128,13 @@ class BackgroundRun:
                 time.sleep(POLL_S)
 
     def await_update(self, names: Collection[str], messages: Iterator[bytes]) -> int:
-        """As `start`, for the named services of a run that was alive already."""
+        """Wait as `start` does for the named services of a run that was alive already, and return an exit status."""
         while True:
             is_running, state = self.is_running(), self.state()
             sys.stderr.write(next(messages).decode(errors="replace"))
             if state is None:
                 return 1
-            state.services = {name: one for name, one in state.services.items() if name in names}
+            state.services = {name: service for name, service in state.services.items() if name in names}
             if not is_running:
                 return int(any(service.state != "completed" for service in state.services.values()))
             if (result := self._start_status(state)) is not None:
@@ -139,7 +142,7 @@ class BackgroundRun:
             time.sleep(POLL_S)
 
     def _start_status(self, state: RunState | None) -> int | None:
-        """The exit status of `manor up -d`, or None while it has to wait. With `--wait`, says once for what."""
+        """Return the exit status of `manor up -d`, or None while it has to wait. With `--wait`, says once for what."""
         if state is None or state.is_stopping:  # a run that gives up says why, and exits
             return None
         states = {service.state for service in state.services.values()}
@@ -147,9 +150,9 @@ class BackgroundRun:
             return None if "waiting" in states else int(not state.not_started.isdisjoint(state.services))
         if not states.isdisjoint(("unhealthy", "restarting", "failed")):
             return 1
-        pending = {(name, one.state) for name, one in state.services.items() if one.state in _AWAITED}
-        for name, its_state in sorted(pending - self._announced):
-            print(f"manor up: waiting for {name} to {_AWAITED[its_state]}", file=sys.stderr)
+        pending = {(name, service.state) for name, service in state.services.items() if service.state in _AWAITED}
+        for name, service_state in sorted(pending - self._announced):
+            print(f"manor up: waiting for {name} to {_AWAITED[service_state]}", file=sys.stderr)
         self._announced |= pending
         return None if pending else 0
 
@@ -215,7 +218,7 @@ def follow_file(path: Path) -> Generator[bytes, None, None]:
 
 
 def _exit_with(run: Callable[[], int]) -> None:
-    """Never return into the parent's stack."""
+    """Call `run` in a forked child and exit with its status, so that it never returns into the parent's stack."""
     status = 1
     try:
         status = run()

@@ -39,7 +39,10 @@ def send(channel: socket.socket, message: object) -> None:
 
 
 def receive(channel: socket.socket) -> Any:
-    """Raises ConnectionError if the other end has closed, and the message itself if that is an exception."""
+    """Return the next message.
+
+    Raises ConnectionError if the other end has closed, and the message itself if that is an exception.
+    """
     sockets: list[socket.socket] = []
 
     class Unpickler(pickle.Unpickler):

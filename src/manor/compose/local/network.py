@@ -63,8 +63,12 @@ class PublishedPort(NamedTuple):
 
 
 def assign_addresses(services: Sequence[Service], taken: Mapping[str, str] = {}) -> dict[str, str]:
-    """The address of each service that has a network namespace of its own, after those that are `taken`."""
-    owners = [one.name for one in services if network_owner(one).name == one.name and not is_on_host_network(one)]
+    """Return the address of each service that has a network namespace of its own, after those that are `taken`."""
+    owners = [
+        service.name
+        for service in services
+        if network_owner(service).name == service.name and not is_on_host_network(service)
+    ]
     owners = list(dict.fromkeys([*taken, *owners]))
     if NETWORK[FIRST_ADDRESS] + len(owners) > BRIDGE:
         raise ManorError("the local network has no free address; run `manor down --local` first")
@@ -101,7 +105,9 @@ def resolver_files(service: Service, services: Sequence[Service], reach: Reach |
 
 def update_hosts(file: Path, before: Reach, after: Reach) -> None:
     """Edit a running container's /etc/hosts in place, and keep the lines that it has added."""
-    old, new = ([f"{address} {name}".encode() for name, address in one.zone.hosts.items()] for one in (before, after))
+    old, new = (
+        [f"{address} {name}".encode() for name, address in reach.zone.hosts.items()] for reach in (before, after)
+    )
     if set(old) != set(new):
         with contextlib.suppress(FileNotFoundError, PermissionError), open(file, "r+b") as hosts:  # DNS has them too
             kept = [line for line in hosts.read().splitlines() if line not in old]
@@ -211,7 +217,7 @@ class _Helper:
             Thread(target=_forward, args=(port, addresses[port.service]), daemon=True).start()
 
     def _route(self, name: str, plan: Reach | None) -> None:
-        """Every route but the default one makes an address unreachable."""
+        """Update the routes of a service's namespace. Every route but the default one makes an address unreachable."""
         wanted = set(plan.blocked if plan else ())
         if plan and plan.is_internal:
             wanted |= {str(GATEWAY), str(NAME_SERVER)}

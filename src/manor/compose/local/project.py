@@ -114,16 +114,20 @@ def run_project(
         if earlier is None:
             held.enter_context(_exclusive(project.name))
         if connection:
-            present, scratch = connection.inventory, connection.scratch
+            running, scratch = connection.inventory, connection.scratch
         else:
-            present, scratch = Inventory(), Path(held.enter_context(tempfile.TemporaryDirectory(prefix="manor-up-")))
-        members = {name: one.member for name, one in present.services.items() if _may_stay(name, project, names)}
+            running, scratch = Inventory(), Path(held.enter_context(tempfile.TemporaryDirectory(prefix="manor-up-")))
+        members = {
+            name: planned.member for name, planned in running.services.items() if _may_stay(name, project, names)
+        }
         members |= {service.name: network_member(service) for service in services}
-        added = Inventory(addresses=assign_addresses(services, present.addresses))
+        added = Inventory(addresses=assign_addresses(services, running.addresses))
         images, containers = _load_images(project, services, None if pull or keep_tags else tags)
         mounts = {
-            one.name: LocalMounts(one, images.project, scratch, _generated_files(one, members, added.addresses))
-            for one in services
+            service.name: LocalMounts(
+                service, images.project, scratch, _generated_files(service, members, added.addresses)
+            )
+            for service in services
         }
         ports = [] if earlier else [port for service in services for port in publish_ports(service)]
         diagnostics.raise_errors()
@@ -131,9 +135,11 @@ def run_project(
 
         build_credentials(project).export()
         built = _build(images, containers, BuildOptions(refresh_before=time.time() * pull, builder=builder))
-        fingerprints = {one.name: _fingerprint(one, built[one.name], mounts[one.name]) for one in services}
+        fingerprints = {
+            service.name: _fingerprint(service, built[service.name], mounts[service.name]) for service in services
+        }
         if earlier and connection:
-            services = _outdated(services, fingerprints, present, earlier.live_services(), recreate)
+            services = _outdated(services, fingerprints, running, earlier.live_services(), recreate)
         for service in services:
             name = service.name
             processes = list(_plan(service, images, built[name], mounts[name], selected, hooks[name]))
@@ -145,7 +151,7 @@ def run_project(
 
         if earlier:
             if connection:
-                _require_free_ports(services, present, diagnostics)
+                _require_free_ports(services, running, diagnostics)
                 _stop_replaced(connection, added, members)
             else:
                 _stop_whole(earlier, project)
@@ -161,22 +167,22 @@ def run_project(
         return _supervise(added, images, scratch, background)
 
 
-def _build(images: Images, containers: dict[str, str], how: BuildOptions) -> dict[str, Image]:
+def _build(images: Images, containers: dict[str, str], options: BuildOptions) -> dict[str, Image]:
     """Return each service's image. An error names the services, as users do not know their generated containers."""
     try:
-        built = build(images, sorted(set(containers.values())), how)
+        built = build(images, sorted(set(containers.values())), options)
     except WorkerFailed as error:
         text = str(error)
         for container in set(containers.values()):
-            users = sorted(f"`{name}`" for name, used in containers.items() if used == container)
-            label = f"{'service' if len(users) == 1 else 'services'} {', '.join(users)}"
+            services = sorted(f"`{name}`" for name, used in containers.items() if used == container)
+            label = f"{'service' if len(services) == 1 else 'services'} {', '.join(services)}"
             text = text.replace(f"container `{container}`", label).replace(f"of `{container}`", f"of {label}")
         raise WorkerFailed(text, error.exit_status) from None
     return {name: built[container] for name, container in containers.items()}
 
 
 def _may_stay(name: str, project: Project, named: Sequence[str]) -> bool:
-    """A service that is not selected keeps running, unless it has left the file or is scaled to 0."""
+    """Return whether a running service may stay: it has neither left the file nor been scaled to 0."""
     if name in project.spec.services:
         return bool(named) or project.spec.services[name].replicas != 0
     return name in project.inactive
@@ -185,24 +191,26 @@ def _may_stay(name: str, project: Project, named: Sequence[str]) -> bool:
 def _outdated(
     services: Sequence[Service],
     fingerprints: dict[str, str],
-    present: Inventory,
+    running: Inventory,
     live: Collection[str],
     recreate: Collection[str],
 ) -> list[Service]:
-    """The services that are new, changed or exited, or that depend on a changed one with `restart: true`."""
+    """Return the services that are new, changed or exited, or that depend on a changed one with `restart: true`."""
     changed: set[str] = set()
-    for service in (one for one in services if one.name in present.services):  # in dependency order
+    for service in (service for service in services if service.name in running.services):  # in dependency order
         name = service.name
-        follows = any(how.restart and other in changed for other, how in service.spec.depends_on.items())
-        if follows or name in recreate or present.services[name].fingerprint != fingerprints[name]:
+        follows = any(
+            dependency.restart and awaited in changed for awaited, dependency in service.spec.depends_on.items()
+        )
+        if follows or name in recreate or running.services[name].fingerprint != fingerprints[name]:
             changed.add(name)
     return [service for service in services if service.name in changed or service.name not in live]
 
 
-def _require_free_ports(services: Sequence[Service], present: Inventory, diagnostics: Diagnostics) -> None:
+def _require_free_ports(services: Sequence[Service], running: Inventory, diagnostics: Diagnostics) -> None:
     """Try the ports that the run does not hold, before anything is stopped."""
     _flush_warnings(diagnostics)
-    held = {port.listener.getsockname()[1] for port in present.ports}
+    held = {port.listener.getsockname()[1] for port in running.ports}
     for service in services:
         for port in publish_ports(service, held):
             port.listener.close()
@@ -287,7 +295,7 @@ def remove_project_volumes(name: str, keep: Collection[str] = ()) -> None:
 
 @contextlib.contextmanager
 def _exclusive(name: str) -> Iterator[None]:
-    """Two databases must never share a volume."""
+    """Lock a project's local volumes, so that two databases never share one. Raises ManorError if they are in use."""
     (directory := volume_directory(name)).mkdir(0o700, parents=True, exist_ok=True)
     with contextlib.ExitStack() as held:
         try:
@@ -304,12 +312,12 @@ def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) ->
     for name in (name for name in names if name not in known):
         raise ManorError(f"there is no active service `{name}`; {suggest(name, known)}")
     pending = list(names) or [
-        name for name, one in known.items() if "schedule" not in one.extension and one.spec.replicas != 0
+        name for name, service in known.items() if "schedule" not in service.extension and service.spec.replicas != 0
     ]
     graph: dict[str, list[str]] = {}
     while pending:
         if (name := pending.pop()) not in graph:
-            graph[name] = [other for other in known[name].spec.depends_on if other in known]
+            graph[name] = [dependency for dependency in known[name].spec.depends_on if dependency in known]
             pending += [*graph[name], network_owner(known[name]).name]
     if not 1 <= len(graph) <= SERVICES_MAX:
         raise ManorError(f"{len(graph)} services are selected, and 1 to {SERVICES_MAX} can run; check `--profile`")
@@ -324,7 +332,7 @@ def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) ->
 
 
 def _last_built(project: Project) -> list[str]:
-    """The services whose last image in this checkout came from a Dockerfile."""
+    """Return the services whose last image in this checkout came from a Dockerfile."""
     built = []
     store = project_root(project) / ".vagga"
     for name in (name for name, spec in project.spec.services.items() if spec.build and spec.image):
@@ -341,9 +349,9 @@ def _load_images(
     """Load the services' containers on top of the project's vagga.yaml. Returns each service's container too."""
     root, diagnostics = project_root(project), services[0].diagnostics
     target = Target(run_id=str(time.time_ns()))
-    everything = [Service(str(name), project, diagnostics, target) for name in project.spec.services]
+    all_services = [Service(str(name), project, diagnostics, target) for name in project.spec.services]
     known_errors = len(diagnostics.errors)
-    containers, names = base_containers(everything, root)
+    containers, names = base_containers(all_services, root)
     for service in (service for service in services if names[service.name] in containers):
         step = containers[names[service.name]]["setup"][0]
         if tags is not None and (pins := sorted(tags.pins(service, step))):
@@ -395,12 +403,12 @@ def _plan(
             lock_in_use(path)
         return planned
 
-    awaited = {name: how for name, how in service.spec.depends_on.items() if name in selected}
-    depends_on: dict[str, str] = {name: how.condition for name, how in awaited.items()}
-    optional = frozenset(name for name, how in awaited.items() if not how.required)
+    awaited = {name: dependency for name, dependency in service.spec.depends_on.items() if name in selected}
+    depends_on: dict[str, str] = {name: dependency.condition for name, dependency in awaited.items()}
+    optional = frozenset(name for name, dependency in awaited.items() if not dependency.required)
     if "before-deploy" in service.extension:
         try:
-            first = plan(replace(config, cmd=extension_command(service.extension["before-deploy"])))
+            before_deploy = plan(replace(config, cmd=extension_command(service.extension["before-deploy"])))
         except ValueError as error:
             service.error(("x-manor", "before-deploy"), str(error))
             return
@@ -408,7 +416,7 @@ def _plan(
         yield Process(
             name=name,
             service=network_owner(service).name,
-            plan=first,
+            plan=before_deploy,
             depends_on=depends_on,
             optional=optional,
             kill_if_unhandled=True,
@@ -463,7 +471,7 @@ def _generated_files(service: Service, members: dict[str, Member], addresses: di
 
 
 def _restart(service: Service) -> str:
-    """A service that others wait for to complete must be able to."""
+    """Return a service's restart policy. A job never gets `always`, because it must be able to complete."""
     policy = restart_policy(service)
     return "no" if policy is None or (service.is_command and policy.condition == "always") else str(policy)
 

@@ -123,7 +123,7 @@ class Supervisor(ForegroundSupervisor):
         self._was_updated = False
 
     async def run(self) -> int:
-        """Return 0, 1 if a service failed, or 128 + N after signal N."""
+        """Run the processes. Return 0, 1 if a service failed, or 128 + N after signal N."""
         loop = asyncio.get_running_loop()
         self._conditions = {(name, condition): loop.create_future() for name in self._processes for condition in UNMET}
         return await super().run()
@@ -147,7 +147,10 @@ class Supervisor(ForegroundSupervisor):
         await self._stop_all(list(self._processes.values()))
 
     async def remove(self, processes: Sequence[Process]) -> None:
-        """Stop these and leave the others running. What waits for one of them goes on to wait for its replacement."""
+        """Stop some processes and leave the others running.
+
+        What waits for one of them goes on to wait for its replacement.
+        """
         self._was_updated = True
         self._removed = {process.name for process in processes}
         for name in self._removed - self.running.keys():
@@ -183,7 +186,10 @@ class Supervisor(ForegroundSupervisor):
             self._conditions[name, condition] = asyncio.get_running_loop().create_future()
 
     def _fail_start(self, name: str, reason: str) -> None:
-        """The first `up` gives up as a whole. A later one must leave the other services running."""
+        """Handle a process that cannot start.
+
+        The first `up` gives up as a whole. A later one must leave the other services running.
+        """
         if not self._was_updated:
             self.stop(1, reason)
         elif not self.stopping.is_set() and self._background is not None:
@@ -203,11 +209,11 @@ class Supervisor(ForegroundSupervisor):
 
     async def supervise(self, name: str) -> None:
         process = self._processes[name]
-        for other, condition in process.depends_on.items():
-            if not await asyncio.shield(self._conditions[other, condition]) and other not in process.optional:
-                self._fail_start(process.name, f"cannot start {process.name}: {other} {UNMET[condition]}")
+        for dependency, condition in process.depends_on.items():
+            if not await asyncio.shield(self._conditions[dependency, condition]) and dependency not in process.optional:
+                self._fail_start(process.name, f"cannot start {process.name}: {dependency} {UNMET[condition]}")
                 break
-        status, count = NOT_STARTED, 0
+        status, restarts = NOT_STARTED, 0
         while not self.stopping.is_set() and self._states.get(name) != "failed":
             try:
                 status = await self._run_container(process)
@@ -223,13 +229,13 @@ class Supervisor(ForegroundSupervisor):
             if self.stopping.is_set():
                 self._record(name, "stopped")
                 break
-            if not process.restarts(status, count):
+            if not process.restarts(status, restarts):
                 self._record(name, "failed" if status else "completed")
                 break
             self._record(name, "restarting")
-            count += 1
+            restarts += 1
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.stopping.wait(), min(count / 2, RESTART_DELAY_MAX_S))
+                await asyncio.wait_for(self.stopping.wait(), min(restarts / 2, RESTART_DELAY_MAX_S))
         self.status = self.status or int(status != 0)
         for condition in UNMET:
             self._settle(process.name, condition, met=condition == COMPLETED and status == 0)
@@ -255,7 +261,10 @@ class Supervisor(ForegroundSupervisor):
             return await exited
 
     async def _post_start(self, process: Process, exited: asyncio.Task[int]) -> bool:
-        """Whether the service has started. As in Compose, a hook that fails ends `up`."""
+        """Run the `post_start` hooks, and return whether the service has started.
+
+        As in Compose, a hook that fails ends `up`.
+        """
         self._record(process.name, "starting")
         failure = await self._run_hooks(process, process.hooks.post_start)
         if failure is None:
@@ -276,7 +285,7 @@ class Supervisor(ForegroundSupervisor):
             _report(f"{process.name}: pre_stop hook {failure}")
 
     async def _run_hooks(self, process: Process, hooks: Sequence[Hook]) -> _HookFailure | None:
-        """Run them in order, and return the first failure."""
+        """Run hooks in order, and return the first failure."""
         reading, writing = os.pipe()
         relay = asyncio.create_task(self._relay(reading, f"{process.name:{self._width}} | "))
         relay.add_done_callback(lambda _: os.close(reading))
@@ -345,8 +354,10 @@ class Supervisor(ForegroundSupervisor):
                 stops[name] = asyncio.create_task(self._stop_after(self._processes[name], self.tasks[name], dependents))
         await asyncio.gather(*stops.values())
 
-    async def _stop_after(self, process: Process, task: asyncio.Task[None], others: list[asyncio.Task[None]]) -> None:
-        await asyncio.gather(*others)
+    async def _stop_after(
+        self, process: Process, task: asyncio.Task[None], dependents: list[asyncio.Task[None]]
+    ) -> None:
+        await asyncio.gather(*dependents)
         if process.hooks.pre_stop and process.name in self.running:
             await self._pre_stop(process)
         container = self.running.get(process.name)
@@ -366,7 +377,7 @@ def _keep_image(process: Process, task: asyncio.Task[None]) -> None:
 
 
 def _is_deaf(bubblewrap: int, number: int) -> bool:
-    """Whether the main process, a child of bubblewrap's manor-init, would discard the signal."""
+    """Return whether the main process, a child of bubblewrap's manor-init, would discard the signal."""
     try:
         return any(discards_signal(pid, number) for init in children(bubblewrap) for pid in children(init))
     except OSError:  # it has just exited

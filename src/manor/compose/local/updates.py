@@ -80,7 +80,10 @@ class Connection:
 
 
 def connect(run: BackgroundRun, held: contextlib.ExitStack) -> Connection | None:
-    """Wait for our turn. None if the run is ending, or if another version of manor started it."""
+    """Connect to a run's supervisor, waiting until it is free.
+
+    None if the run is ending, or if another version of manor started it.
+    """
     if (state := run.state()) is None or state.protocol != channel.protocol_version():
         return None
     peer = held.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
@@ -128,7 +131,10 @@ class UpdatableSupervisor(Supervisor):
         await super().wait()
 
     def _delete_unused_files(self) -> None:
-        """A command writes the secrets of all its services, also if it then fails or leaves them as they are."""
+        """Delete the generated files that no service mounts.
+
+        A command writes the secrets of all its services, also if it then fails or leaves them as they are.
+        """
         used = {file for service in self._inventory.services.values() for file in service.files}
         delete_unused_files(self._scratch, used)
 
@@ -179,7 +185,10 @@ class UpdatableSupervisor(Supervisor):
 
 
 def _adopt_descriptors(process: Process) -> None:
-    """A volume's `subpath` is mounted from a descriptor of the command that planned it, which is about to exit."""
+    """Reopen a process's mount descriptors in the supervisor.
+
+    A volume's `subpath` is mounted from a descriptor of the command that planned it, which is about to exit.
+    """
     mounts = list(process.plan["container"]["mounts"])
     for index, (kind, source, target, size, mode) in enumerate(mounts):
         if isinstance(source, tuple) and source[0].startswith("/proc/"):

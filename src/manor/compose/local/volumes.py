@@ -132,7 +132,7 @@ class LocalMounts:
         return volumes
 
     def _is_directory(self, volume: Volume) -> bool:
-        """Whether a mount is known to be a directory. Paths outside of the project are not looked up."""
+        """Return whether a mount is known to be a directory. Paths outside of the project are not looked up."""
         if isinstance(volume, _OwnPath):
             return volume.path.is_dir()
         if isinstance(volume, BindRO | BindRW) and Path(volume.path).is_relative_to("/work"):
@@ -159,7 +159,7 @@ class LocalMounts:
             self._warn_of_driver(key, mount)
 
     def _bound_directory(self, mount: spec.Mount) -> str | None:
-        """The host path that a volume's `driver_opts` bind. A local volume that exists already stays in use."""
+        """Return the host path that a volume's `driver_opts` bind. A local volume that exists already stays in use."""
         project = self._service.project
         volume = project.spec.volumes.get(mount.source)
         stored = volume_directory(project.name) / mount.source

@@ -15,7 +15,10 @@ _ZERO_IS_SHOWN: Final = frozenset(
 
 
 def format_config(project: Project) -> str:
-    """Every `$` is doubled, so that the output is itself a Compose file with the same meaning."""
+    """Return the project as JSON.
+
+    Every `$` is doubled, so that the output is itself a Compose file with the same meaning.
+    """
     document = _plain(project.data) | {"name": project.name}
     document |= {key: value for key, value in project.data.items() if key.startswith("x-")}
     for network in document.get("networks", {}).values():
@@ -57,7 +60,7 @@ def _is_shown(key: str, value: Any) -> bool:
 
 
 def _go_duration(seconds: float) -> str:
-    """As Go's `time.Duration` prints itself: `500ms`, `1m30s`, `1h0m0s`."""
+    """Format a duration as Go's `time.Duration` does: `500ms`, `1m30s`, `1h0m0s`."""
     if 0 < seconds < 1:
         unit, scale = ("ms", 1e3) if seconds >= 1e-3 else ("µs", 1e6) if seconds >= 1e-6 else ("ns", 1e9)
         return f"{seconds * scale:.9g}{unit}"

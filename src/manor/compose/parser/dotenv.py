@@ -103,8 +103,8 @@ def _expand(name: str, value: str, at: Position, scope: Mapping[str, str], diagn
 
 
 def _skip(pattern: re.Pattern[str], text: str, offset: int) -> int:
-    found = pattern.match(text, offset)
-    return found.end() if found else offset
+    match = pattern.match(text, offset)
+    return match.end() if match else offset
 
 
 def _unescape(escape: re.Match[str]) -> str:

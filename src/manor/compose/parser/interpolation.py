@@ -26,10 +26,10 @@ def interpolate(text: str, variables: Mapping[str, str], on_unset: Callable[[str
         raise ValueError(f"variables are nested more than {NESTING_MAX} deep; simplify the value")
     pieces: list[str] = []
     offset = length = 0
-    while found := _REFERENCE.search(text, offset):
-        pieces.append(text[offset : found.start()])
-        offset = found.end()
-        dollar, bare, braced, operator = found.groups()
+    while match := _REFERENCE.search(text, offset):
+        pieces.append(text[offset : match.start()])
+        offset = match.end()
+        dollar, bare, braced, operator = match.groups()
         name = bare or braced
         if dollar:
             value = "$"

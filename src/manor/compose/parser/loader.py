@@ -52,8 +52,8 @@ class Selection:
 def find_files(start: Path) -> list[Path]:
     """Return the Compose files in the nearest directory that has any, the preferred one first."""
     for directory in (start, *start.parents):
-        if found := [directory / name for name in FILE_NAMES if (directory / name).is_file()]:
-            return found
+        if files := [directory / name for name in FILE_NAMES if (directory / name).is_file()]:
+            return files
     return []
 
 
@@ -64,14 +64,14 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
         ManorError: there is no Compose file, or one cannot be parsed at all.
     """
     files = [Path(os.path.normpath(cwd / file)) for file in selection.files]
-    found = files or find_files(cwd)
+    candidates = files or find_files(cwd)
     env_files = [cwd / file for file in selection.env_files]
-    scope = _with_dotenv(Scope(found[0].parent if found else cwd, dict(environment), diagnostics), env_files)
+    scope = _with_dotenv(Scope(candidates[0].parent if candidates else cwd, dict(environment), diagnostics), env_files)
     if not files and (named := scope.variables.get("COMPOSE_FILE")):
         separator = scope.variables.get("COMPOSE_PATH_SEPARATOR") or ":"
         files = [Path(os.path.normpath(cwd / file)) for file in named.split(separator)]
         scope = _with_dotenv(replace(scope, directory=files[0].parent), env_files)
-    files = files or _default_files(found, selection, diagnostics)
+    files = files or _default_files(candidates, selection, diagnostics)
 
     loader = _Loader(diagnostics)
     documents = [node for file in files for node in loader.parse(file)]
@@ -98,10 +98,10 @@ def _is_enabled(service: Data, profiles: set[str], selection: Selection) -> bool
     return not service.get("profiles") or not profiles.isdisjoint(["*", *service["profiles"]])
 
 
-def _default_files(found: list[Path], selection: Selection, diagnostics: Diagnostics) -> list[Path]:
-    if not found:
+def _default_files(candidates: list[Path], selection: Selection, diagnostics: Diagnostics) -> list[Path]:
+    if not candidates:
         raise NoComposeFile("compose.yaml not found in this directory or its parents; name the file with `-f`")
-    main, *others = found
+    main, *others = candidates
     for other in others:
         diagnostics.warn(Position(shown_path(other), 1, 1), f"not used, because {main.name} exists; choose with `-f`")
     override = next((path for path in map(main.with_name, OVERRIDE_NAMES) if path.is_file()), None)
@@ -153,7 +153,7 @@ def _project_name(chosen: str | None, documents: list[nodes.Node], scope: Scope,
     if not name:
         entries = (entry for node in documents if isinstance(node, nodes.Mapping) for entry in node.entries)
         written = [read(text, value, scope) for key, value in entries if key.text == "name"]
-        source = next((one for one in reversed(written) if one and isinstance(one, str)), scope.directory.name)
+        source = next((value for value in reversed(written) if value and isinstance(value, str)), scope.directory.name)
         name = re.sub("[^a-z0-9_-]", "", source.lower()).lstrip("_-")
     if not re.fullmatch("[a-z0-9][a-z0-9_-]*", name):
         remedy = "set `name` to lowercase letters, digits, `-` and `_`"
@@ -245,7 +245,9 @@ class _Loader:
             inner = replace(scope, directory=Path(file).parent)
             documents = (read(schema.FILE, node, inner) for node in self.parse(Path(file), base.at))
             sections = (data.get("services") for data in documents if isinstance(data, dict))
-            files[file] = {key: value for found in sections if isinstance(found, dict) for key, value in found.items()}
+            files[file] = {
+                key: value for section in sections if isinstance(section, dict) for key, value in section.items()
+            }
         if files[file].get(base, RESET) is RESET:
             self._diagnostics.error(base.at, f"there is no service `{base}` to extend; check its name and `file`")
         elif (file, base) in chain or len(chain) > NESTING_MAX:

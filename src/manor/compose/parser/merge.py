@@ -41,7 +41,7 @@ def merge(base: Any, later: Any, key: str = "") -> Any:
 
 
 def _identity(key: str, item: Any) -> Hashable:
-    """What makes a later list item replace an earlier one."""
+    """Return the key by which a later list item replaces an earlier one."""
     if isinstance(item, dict):
         if key == "ports":
             return item.get("host_ip", "0.0.0.0"), item.get("published"), item["target"], item.get("protocol", "tcp")

@@ -67,7 +67,7 @@ def is_null(node: Node) -> bool:
 
 
 def text(node: Node, scope: Scope) -> Located:
-    """Any scalar, as it was written."""
+    """Read any scalar, as it was written."""
     if not isinstance(node, Scalar) or node.null:
         hint = ", in quotes if it contains `: `" if isinstance(node, Mapping) else ""
         raise ValueError(f"found {found(node)}; write a string{hint}")
@@ -79,7 +79,7 @@ def text(node: Node, scope: Scope) -> Located:
 
 
 def string(node: Node, scope: Scope) -> Located:
-    """A scalar that YAML reads as a string."""
+    """Read a scalar that YAML reads as a string."""
     if isinstance(node, Scalar) and isinstance(_typed(node), int | float):
         raise ValueError(f'Compose requires a string here; write `"{shortened(node.text)}"`')
     return text(node, scope)
@@ -90,7 +90,7 @@ def path(node: Node, scope: Scope) -> Located:
 
 
 def anything(node: Node, scope: Scope) -> Any:
-    """A value without a schema, such as an extension's."""
+    """Read a value without a schema, such as an extension's."""
     if isinstance(node, Mapping):
         return mapping_of(anything)(node, scope)
     if isinstance(node, Sequence):
@@ -122,7 +122,7 @@ def one_of(*choices: str) -> Reader:
 
 
 def short_or(short: Reader, long: Reader) -> Reader:
-    """A scalar is read by `short`, a collection by `long`."""
+    """Return a reader that reads a scalar with `short`, and a collection with `long`."""
     return lambda node, scope: (short if isinstance(node, Scalar) else long)(node, scope)
 
 
@@ -139,7 +139,9 @@ def list_of(item: Reader, *, flatten: bool = False) -> Reader:
             value = read(item, child, scope)
             value = value.value if isinstance(value, Override) else value
             if value is not INVALID and value is not RESET:
-                values += [_placed(one, child) for one in (value if flatten and isinstance(value, list) else [value])]
+                values += [
+                    _placed(entry, child) for entry in (value if flatten and isinstance(value, list) else [value])
+                ]
             if len(values) > ITEMS_MAX:
                 raise ValueError(f"the list has more than {ITEMS_MAX:,} items; shorten it")
         return values
@@ -167,7 +169,7 @@ def mapping_of(value_reader: Reader) -> Reader:
 
 
 def assignments(without_value: str | None) -> Reader:
-    """A mapping, or a list of `NAME=value`."""
+    """Return a reader for a mapping, or a list of `NAME=value`."""
 
     def split(item: Located) -> tuple[str, str | None]:
         name, equals, value = item.partition("=")
@@ -180,7 +182,10 @@ def assignments(without_value: str | None) -> Reader:
 
 
 def fields(readers: dict[str, Reader], *, required: str = "") -> Reader:
-    """A mapping with known keys, and extensions. A key of `readers` may list several names, separated by spaces."""
+    """Return a reader for a mapping with known keys, and extensions.
+
+    A key of `readers` may list several names, separated by spaces.
+    """
     known = {name: reader for names, reader in readers.items() for name in names.split()}
 
     def read_fields(node: Node, scope: Scope) -> Any:

@@ -26,7 +26,7 @@ _SYNONYMS: Final = {
 
 
 def shown_path(path: Path | str) -> str:
-    """A path for messages: relative if it is below the working directory."""
+    """Return a path for messages: relative if it is below the working directory."""
     relative = os.path.relpath(path)
     return str(path) if relative.startswith("..") else relative
 
@@ -82,13 +82,15 @@ def resolve(project: Project, disabled: set[str], diagnostics: Diagnostics) -> N
             diagnostics.error(name.at, f"invalid service name `{name}`; use letters, digits, `.`, `_` and `-`")
         if complete and not any(map(service.get, ("image", "build", "provider"))):
             diagnostics.error(name.at, f"the service `{name}` has neither `image` nor `build`; add one")
-        for other, dependency in service.get("depends_on", {}).items():
-            if other not in services and (dependency["required"] or other not in disabled):
-                why = "is in an inactive profile; pass `--profile`" if other in disabled else "is not defined; add it"
-                at = project.at("services", name, "depends_on", other)
-                diagnostics.error(at, f"`{name}` depends on the service `{other}`, which {why}")
+        for awaited, dependency in service.get("depends_on", {}).items():
+            if awaited not in services and (dependency["required"] or awaited not in disabled):
+                why = "is in an inactive profile; pass `--profile`" if awaited in disabled else "is not defined; add it"
+                at = project.at("services", name, "depends_on", awaited)
+                diagnostics.error(at, f"`{name}` depends on the service `{awaited}`, which {why}")
     try:
-        graphlib.TopologicalSorter({name: one.get("depends_on", ()) for name, one in services.items()}).prepare()
+        graphlib.TopologicalSorter(
+            {name: service.get("depends_on", ()) for name, service in services.items()}
+        ).prepare()
     except graphlib.CycleError as error:
         cycle = error.args[1][::-1]
         at = project.at("services", cycle[0], "depends_on")
@@ -115,12 +117,14 @@ def _add_defaults(service: Data) -> None:
         service["pull_policy"] = "missing"
 
     namespaces = [service.get(key) or "" for key in ("network_mode", "ipc", "pid", "uts", "cgroup")]
-    implied = {one.partition(":")[0]: False for one in service.get("volumes_from", ()) if "container:" not in one}
+    implied = {
+        source.partition(":")[0]: False for source in service.get("volumes_from", ()) if "container:" not in source
+    }
     implied |= {link.partition(":")[0]: True for link in service.get("links", ())}
     implied |= {mode.removeprefix("service:"): True for mode in namespaces if mode.startswith("service:")}
-    for other, restart in implied.items():
+    for awaited, restart in implied.items():
         dependencies = service.setdefault("depends_on", UserMap())
-        dependencies.setdefault(other, {"condition": "service_started", "restart": restart})
+        dependencies.setdefault(awaited, {"condition": "service_started", "restart": restart})
     for dependency in service.get("depends_on", {}).values():
         dependency.setdefault("required", True)
 

@@ -59,12 +59,12 @@ COMMAND: Final = nullable(short_or(_command, STRINGS))
 
 
 def _short_for(key: str, readers: dict[str, Reader], *, required: bool = True) -> Reader:
-    """A mapping, or just the value of its main key."""
+    """Return a reader for a mapping, or just the value of its main key."""
     return short_or(converted(readers[key], lambda value: {key: value}), fields(readers, required=key * required))
 
 
 def _names_or(default: Data | None, long: Reader) -> Reader:
-    """A mapping, or a list of its keys."""
+    """Return a reader for a mapping, or a list of its keys."""
     return list_or(converted(STRINGS, lambda names: UserMap.fromkeys(names, default)), mapping_of(long))
 
 
@@ -92,7 +92,7 @@ def _host_entry(entry: Located) -> str:
 
 def _host_entries(hosts: Data) -> list[str]:
     listed = ((host, addresses) for host, addresses in hosts.items() if isinstance(addresses, list))
-    return [located(f"{host}={one.strip('[]')}", one.at) for host, addresses in listed for one in addresses]
+    return [located(f"{host}={address.strip('[]')}", address.at) for host, addresses in listed for address in addresses]
 
 
 def _test(words: list[str]) -> list[str]:
@@ -102,7 +102,7 @@ def _test(words: list[str]) -> list[str]:
 
 
 def _resources(readers: dict[str, Reader]) -> Reader:
-    """A top-level section, whose entries may be empty."""
+    """Return a reader for a top-level section, whose entries may be empty."""
     external = short_or(BOOLEAN, fields({"name": string}))
     shared = {"name driver": string, "driver_opts": mapping_of(text), "labels": LABELS, "external": external}
     entry = fields(shared | readers)

@@ -23,11 +23,11 @@ _PROPAGATIONS: Final = ("private", "rprivate", "shared", "rshared", "slave", "rs
 
 
 def parse_bytes(text: str) -> Bytes:
-    """`64m`, `64mb` and `64MiB` are all 64 × 1024² bytes; `-1` is unlimited."""
-    found = re.fullmatch(rf"({_NUMBER}|-1$) ?(?:([kmgtp])(?:i?b)?|b)?", text.lower())
-    if found is None:
+    """Parse a size. `64m`, `64mb` and `64MiB` are all 64 × 1024² bytes; `-1` is unlimited."""
+    match = re.fullmatch(rf"({_NUMBER}|-1$) ?(?:([kmgtp])(?:i?b)?|b)?", text.lower())
+    if match is None:
         raise ValueError(f"`{shortened(text)}` is not a size; write for example `512m` or `1.5g`")
-    return Bytes(float(found[1]) * 1024 ** " kmgtp".index(found[2] or " "))
+    return Bytes(float(match[1]) * 1024 ** " kmgtp".index(match[2] or " "))
 
 
 def parse_duration(text: str) -> Seconds:
@@ -86,10 +86,10 @@ def _unquoted(part: str) -> str:
 
 
 def parse_port_range(text: str) -> range:
-    found = re.fullmatch("([0-9]{1,5})(?:-([0-9]{1,5}))?", text)
-    if found is None or not int(found[1]) <= int(found[2] or found[1]) <= 65535:
+    match = re.fullmatch("([0-9]{1,5})(?:-([0-9]{1,5}))?", text)
+    if match is None or not int(match[1]) <= int(match[2] or match[1]) <= 65535:
         raise ValueError(f"`{shortened(text)}` is not a port; write a number up to 65535, or a range such as `80-90`")
-    return range(int(found[1]), int(found[2] or found[1]) + 1)
+    return range(int(match[1]), int(match[2] or match[1]) + 1)
 
 
 def parse_address(text: str) -> str:
@@ -102,7 +102,7 @@ def parse_address(text: str) -> str:
 
 
 def parse_ports(text: str) -> list[Data]:
-    """`[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, with one result for each port of a target range."""
+    """Parse `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, with one result for each port of a target range."""
     mapping, _, protocol = text.partition("/")
     address, published, target = ["", "", *mapping.rsplit(":", 2)][-3:]
     shared = {"protocol": protocol.lower() or "tcp"} | ({"host_ip": parse_address(address)} if address else {})
@@ -120,7 +120,7 @@ def parse_ports(text: str) -> list[Data]:
 
 
 def parse_mount(text: str) -> Data:
-    """`[SOURCE:]TARGET[:OPTIONS]`. A source that starts with `.`, `/` or `~` is a path, any other a volume."""
+    """Parse `[SOURCE:]TARGET[:OPTIONS]`. A source that starts with `.`, `/` or `~` is a path, any other a volume."""
     parts = text.split(":")
     if len(parts) > 3 or not all(parts):
         raise ValueError(f"`{shortened(text)}` is not a mount; write `SOURCE:/target` or `SOURCE:/target:ro`")

@@ -6,7 +6,7 @@ from manor.compose.parser.model import Data, Project
 
 
 def labels_of(service: Data) -> dict[str, tuple[tuple[str, ...], str]]:
-    """Traefik's labels by name, with their key paths and values."""
+    """Return Traefik's labels by name, with their key paths and values."""
     places = {("labels",): service.get("labels"), ("deploy", "labels"): (service.get("deploy") or {}).get("labels")}
     return {
         key: ((*place, key), value or "")

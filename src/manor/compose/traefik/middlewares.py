@@ -106,19 +106,22 @@ def _strip(prefixes: list[str], match: Match, route: Data) -> None:
 
 
 def _redirect(options: Options, match: Match, route: Data) -> None:
-    """Only a redirect to another host that keeps the path and the query is exact."""
+    """Add a `redirectregex` middleware to a route.
+
+    Only a redirect to another host that keeps the path and the query is exact.
+    """
     regex, replacement = options.get("regex", ""), options.get("replacement", "")
     inexact = Untranslatable("`redirectregex` must change only the host; write `redirect` in `x-manor.routes`")
     if not _HOST_REDIRECT.fullmatch(regex):
         raise inexact
-    found = re.match(regex, f"https://{match.host}/\0")
-    if found is None:
+    url_match = re.match(regex, f"https://{match.host}/\0")
+    if url_match is None:
         return
-    groups = {str(number): text for number, text in enumerate(found.groups(""), 1)}
+    groups = {str(number): text for number, text in enumerate(url_match.groups(""), 1)}
     target = re.sub(r"\$\{?(\w+)\}?", lambda reference: groups.get(reference[1], ""), replacement)
     if not target.endswith("/\0") or route.get("strip-path"):
         raise inexact
-    if target != found.string:
+    if target != url_match.string:
         status = 308 if is_true(options.get("permanent")) else 307  # Traefik's, except for GET: 301 and 302
         route |= {"redirect": target[:-2], "redirect-status": status}
 

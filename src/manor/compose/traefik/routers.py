@@ -57,20 +57,23 @@ class Routers:
                     self._add(name, key, value, project.at("services", name, *path))
 
     def _add(self, owner: str, key: str, value: str, at: Position) -> None:
-        if found := re.fullmatch(r"(?i)traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(.+)", key):
-            kind, option = found[1].lower(), found[3]
-            section = self._sections[kind].setdefault(found[2].lower(), Section(owner, at))
+        if match := re.fullmatch(r"(?i)traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(.+)", key):
+            kind, option = match[1].lower(), match[3]
+            section = self._sections[kind].setdefault(match[2].lower(), Section(owner, at))
             option = option if kind == "middlewares" else option.lower()
             if section.options.setdefault(option, value) != value or (kind != "middlewares" and section.owner != owner):
-                self._diagnostics.error(at, f"`{found[2]}` is also defined on `{section.owner}`; rename one of them")
+                self._diagnostics.error(at, f"`{match[2]}` is also defined on `{section.owner}`; rename one of them")
         elif _VERSION_1_LABEL.fullmatch(key):
             self._diagnostics.warn(at, "this label is for Traefik 1, and is ignored; remove it")
         elif not re.fullmatch(r"(?i)traefik\.(enable|constraint-label|(docker|swarm)\..+)", key):
             self._diagnostics.error(at, "cannot translate this label; remove it, and use `ports` for TCP and UDP")
 
     def translate(self) -> list[Translated]:
-        """The routers of HTTPS come first: the ingress redirects HTTP, so their twins for HTTP have no effect."""
-        found: list[Translated] = []
+        """Return the routes of all routers.
+
+        The routers of HTTPS come first: the ingress redirects HTTP, so their twins for HTTP have no effect.
+        """
+        translated: list[Translated] = []
         secure: list[Match] = []
         for router in sorted(self._sections["routers"].values(), key=self._is_plain):
             try:
@@ -78,13 +81,13 @@ class Routers:
             except Untranslatable as error:
                 self._diagnostics.error(router.at, str(error))
                 continue
-            found += routes
+            translated += routes
             secure += [] if self._is_plain(router) else [route.match for route in routes]
         self._warn_of_default_rules()
-        return [route for route in found if not self._is_shadowed(route, found)]
+        return [route for route in translated if not self._is_shadowed(route, translated)]
 
     def _warn_of_default_rules(self) -> None:
-        """Traefik makes up a router for a container that has none."""
+        """Warn of each service without a router, for which Traefik would have generated one."""
         routers = self._sections["routers"].values()
         owners = {self._config.service, *(router.owner for router in routers)}
         named = {router.options.get("service", "").partition("@")[0].lower() for router in routers}
@@ -161,7 +164,10 @@ class Routers:
         return section.owner, {"port": port} if port else {}
 
     def _is_shadowed(self, route: Translated, routes: list[Translated]) -> bool:
-        """In Traefik the highest priority wins, and in manor the longest path."""
+        """Return whether a router of higher priority takes all of a route's requests, and report it if so.
+
+        In Traefik the highest priority wins, and in manor the longest path.
+        """
         for other in routes:
             if other.priority > route.priority and other.match.covers(route.match):
                 report = self._diagnostics.error if route.is_protected else self._diagnostics.warn

@@ -20,7 +20,7 @@ _USUAL_ENTRY_POINTS: Final = {"web": 80, "http": 80, "websecure": 443, "web-secu
 
 @dataclass(frozen=True)
 class StaticConfig:
-    """The defaults stand for a Traefik outside the project."""
+    """Traefik's static configuration. The defaults stand for a Traefik outside the project."""
 
     service: str | None = None
     options: dict[str, str] = field(default_factory=dict)  # by dotted name in lower case
@@ -31,7 +31,7 @@ class StaticConfig:
 
 
 def find_traefik(project: Project) -> str | None:
-    """The service that runs Traefik to read Docker's labels."""
+    """Return the service that runs Traefik to read Docker's labels."""
     for name, spec in project.spec.services.items():
         words = " ".join([*(spec.command or ()), *spec.variables, *(mount.source for mount in spec.volumes)])
         reads_docker = re.search(r"(?i)providers[._](docker|swarm)|(docker|podman)\.sock", words)
@@ -41,7 +41,7 @@ def find_traefik(project: Project) -> str | None:
 
 
 def read_static_config(name: str, spec: ServiceSpec) -> StaticConfig:
-    """Raises Untranslatable."""
+    """Read Traefik's options and public entry points from its service. Raises Untranslatable."""
     variables = {key.lower(): value for key, value in spec.variables.items() if key.startswith("TRAEFIK_")}
     options = {key.removeprefix("traefik_").replace("_", "."): value for key, value in variables.items()}
     for key, value in re.findall(r"(?m)^--([^=\n]+)(?:[=\n](?!--)(.*))?", "\n".join(spec.command or ())):

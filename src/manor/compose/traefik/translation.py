@@ -58,7 +58,9 @@ def _rewrite(service: Data, routes: list[Data], traefik: str | None) -> Data:
         if section.get("labels"):
             section["labels"] = {key: value for key, value in section["labels"].items() if key not in translated}
     if "depends_on" in service:
-        rewritten["depends_on"] = {name: how for name, how in service["depends_on"].items() if name != traefik}
+        rewritten["depends_on"] = {
+            name: dependency for name, dependency in service["depends_on"].items() if name != traefik
+        }
     extension = service.get("x-manor") or {}
     if routes and isinstance(extension, dict) and isinstance(own := extension.get("routes") or [], list):
         rewritten["x-manor"] = extension | {"routes": [*own, *routes]}
@@ -66,7 +68,7 @@ def _rewrite(service: Data, routes: list[Data], traefik: str | None) -> Data:
 
 
 def _traefik_networks(project: Project, config: StaticConfig, routed: list[str]) -> list[str]:
-    """The external networks that Traefik is in or is told to use; else the only one of all routed services."""
+    """Return the external networks that Traefik is in or is told to use; else the only one of all routed services."""
     services = project.spec.services
     external = {key: network.name for key, network in project.spec.networks.items() if network.external}
     named = {config.provider_option("network"), *(services[config.service].networks if config.service else ())}
