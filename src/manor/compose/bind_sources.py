@@ -116,7 +116,9 @@ class BindSources:
     """The sources of a project's bind mounts. `root` is the directory whose files can be shipped."""
 
     def __init__(self, project: Project, target: Target, root: Path, diagnostics: Diagnostics | None = None) -> None:
-        self._project, self._target, self._root = project, target, root
+        self._project = project
+        self._target = target
+        self._root = root
         self._history = MountHistory(target)
         self._declared = declared_kinds(project, root, diagnostics or Diagnostics())
         self._signs_of_data: dict[Path, str | None] = {}
@@ -291,9 +293,9 @@ class BindSources:
         if not mount.written.startswith(("/", "~")):
             return relative
         absolute = os.path.normpath(mount.written)
-        return self._history.key_of(absolute) or (
-            relative if Path(mount.source).is_relative_to(self._root) else absolute
-        )
+        is_in_project = Path(mount.source).is_relative_to(self._root)
+        default = relative if is_in_project else absolute
+        return self._history.key_of(absolute) or default
 
     def _decide(self, path: Path, key: str, around: list[Source], *, is_written: bool) -> Source:
         """Return what a path becomes. `around` has the mounted directories that contain it, innermost first."""
@@ -340,7 +342,7 @@ class BindSources:
         return DATA if is_written and self.sign_of_data(path) else FILES
 
     def _must_be_on_host(self, path: Path, key: str) -> bool:
-        """Return whether the project's sandbox mounts it, or it is a file or belongs to the system."""
+        """Return whether a path must stay a host path: the sandbox mounts it, or it is a file or a system path."""
         allowed = self._target.allowances
         if self._target.own_sandbox and (allowed is None or allowed.covers(Allowances(readonly_paths=(str(path),)))):
             return True

@@ -50,7 +50,9 @@ class Binds:
     def __init__(
         self, service: Service, root: Path, encrypt_file: EncryptFile, sources: BindSources | None = None
     ) -> None:
-        self._service, self._root, self._encrypt_file = service, root, encrypt_file
+        self._service = service
+        self._root = root
+        self._encrypt_file = encrypt_file
         self._sources = sources or BindSources(service.project, service.target, root)
         self._copied: dict[Path, str] = {}
         self.steps: list[Tagged] = []
@@ -58,7 +60,8 @@ class Binds:
 
     def translate(self, key: KeyPath, mount: Mount) -> Iterator[tuple[str, Tagged | None]]:
         """Yield the mount points and volumes that stand for a mount: its own first, then those inside it."""
-        service, path = self._service, Path(mount.source)
+        service = self._service
+        path = Path(mount.source)
         if path.name in ("docker.sock", "podman.sock"):
             remedy = next(text for name, text in _INSTEAD_OF_DOCKER.items() if re.search(name, service.spec.image))
             service.error(key, f"nodes have no Docker socket; {remedy}")
@@ -106,7 +109,8 @@ class Binds:
         return is_content and not _LIKELY_FILE.fullmatch(source.path.name)
 
     def _explain(self, key: KeyPath, mount: Mount, source: Source, owner: Source) -> None:
-        service, outer = self._service, self._sources.volume_around(source)
+        service = self._service
+        outer = self._sources.volume_around(source)
         shown = shown_path(source.path)
         if owner.kind is Kind.DATA and owner.volume not in (service.target.volumes or ()):
             self._explain_new_data(key, source, owner)

@@ -21,7 +21,8 @@ _ID: Final = re.compile(r"\w[\w.-]*")
 
 def access_options(service: Service, build: Build, root: Path) -> Data:
     """Return the options of `!Dockerfile`. They hold the names of credentials, never their values."""
-    directories, images = {}, {}
+    directories = {}
+    images = {}
     for name, source in build.additional_contexts.items():
         at = ("build", "additional_contexts", name)
         if source.startswith(IMAGE_CONTEXT):
@@ -48,12 +49,15 @@ def build_credentials(project: Project) -> BuildCredentials:
 
     What is missing is reported only by a build that has to run.
     """
-    secrets, ssh = {}, {}
+    secrets = {}
+    ssh = {}
     for service_name, service in project.spec.services.items():
-        if (build := service.build or service.unused_build) is None:
+        build = service.build or service.unused_build
+        if build is None:
             continue
         for use in build.secrets:
-            if (value := _secret_value(project, use.source)) is not None:
+            value = _secret_value(project, use.source)
+            if value is not None:
                 secrets[str(use.source)] = value
         for target, path in _ssh_sources(build).items():
             key = path and str(project.directory / os.path.expanduser(path))
@@ -77,5 +81,7 @@ def _ssh_sources(build: Build) -> dict[str, str]:
     """Return the path for each id; it is empty for the user's agent."""
     if isinstance(build.ssh, dict):
         return {str(target): str(path or "") for target, path in build.ssh.items()}
-    entries = build.ssh if isinstance(build.ssh, list) else [build.ssh] if build.ssh else []
+    if not build.ssh:
+        return {}
+    entries = build.ssh if isinstance(build.ssh, list) else [build.ssh]
     return {target: path for target, _, path in (str(entry).partition("=") for entry in entries)}

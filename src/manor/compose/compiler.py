@@ -164,9 +164,11 @@ def _dependency_order(project: Project) -> list[str]:
 
 
 def _check_name(service: Service, services: dict[str, Service]) -> None:
-    limit, reason = SERVICE_NAME_LENGTH_MAX, ""
+    limit = SERVICE_NAME_LENGTH_MAX
+    reason = ""
     if "before-deploy" in service.extension:
-        limit, reason = limit - len("-before-deploy"), ", the limit with `before-deploy`"
+        limit = limit - len("-before-deploy")
+        reason = ", the limit with `before-deploy`"
     if len(service.name) > limit:
         remedy = "shorten it, and keep the old name in `networks.default.aliases`"
         service.error((), f"the name exceeds {limit} characters{reason}; {remedy}")
@@ -179,7 +181,8 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     if len(service.spec.group_add) > SUPPLEMENTARY_GROUPS_MAX:
         service.error(("group_add",), f"a service can have {SUPPLEMENTARY_GROUPS_MAX} more groups; list fewer")
     mounts = native.mounts[service.name] = Mounts(service, native.root, native.sources)
-    overrides, config = image_overrides(service), container_config(service, mounts.volumes)
+    overrides = image_overrides(service)
+    config = container_config(service, mounts.volumes)
     config |= mounts.container_options
     if mounts.needs_stable_hostname:
         config.pop("unique-hostname", None)
@@ -191,7 +194,8 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     mounted = (volume.value for volume in mounts.volumes.values() if volume.tag == "Volume")
     native.volumes.update({options["name"]: options for options in mounted if "name" in options})
     _add_config(native, service, config | hooks | {"executable": "/"})
-    container, steps = f"{native.name}-{service.name}", [Tagged("Container", base), *mounts.steps]
+    container = f"{native.name}-{service.name}"
+    steps = [Tagged("Container", base), *mounts.steps]
     native.containers[container] = {"setup": steps, "auto-clean": True}
     if base in native.containers:  # and not in the project's own vagga.yaml
         native.containers[container]["layered"] = True

@@ -66,7 +66,8 @@ def _health_check(service: Service) -> Data:
 
 def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
     """Return the lithos container config, without `extends` and `kind`."""
-    spec, limits = service.spec, service.spec.limits
+    spec = service.spec
+    limits = service.spec.limits
     environment = sorted(spec.variables.items())
     options = {
         **process_options(service),
@@ -103,7 +104,8 @@ def _warn_of_capped_ulimits(service: Service) -> None:
 
 
 def _check_sandbox(service: Service) -> None:
-    spec, limits = service.spec, service.spec.limits
+    spec = service.spec
+    limits = service.spec.limits
     for key, is_short, what, needed in (
         ("mem_limit", spec.mem_limit, "this much memory", Allowances(memory=limits.memory)),
         ("pids_limit", spec.pids_limit, "this many processes", Allowances(pids=limits.pids)),

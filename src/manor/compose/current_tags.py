@@ -55,7 +55,10 @@ class CurrentTags:
         A remembered image that differs from the `running` one may be the older of them, so the registry decides.
         """
         is_built_by_another = step.tag == "Dockerfile" and service.spec.build is None
-        if is_built_by_another or (period := tag_period(service)) is None:
+        if is_built_by_another:
+            return
+        period = tag_period(service)
+        if period is None:
             return
         key = ("build", "pull") if service.spec.build else ("pull_policy",)
         for reference, architecture in image_sources(step, self._root):
@@ -64,7 +67,8 @@ class CurrentTags:
             in_use = find_pin(running, reference, architecture)
             last = self._lookups.get(f"{reference} {architecture}")
             is_settled = last is not None and (in_use is None or in_use.id == last.image.id)
-            if last is not None and self._began - period * is_settled <= last.at <= time.time():
+            oldest_usable = self._began - period if is_settled else self._began
+            if last is not None and oldest_usable <= last.at <= time.time():
                 yield last.image
             elif image := self._look_up_for(service, key, reference, architecture):
                 yield image

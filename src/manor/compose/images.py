@@ -34,7 +34,8 @@ def project_root(project: Project) -> Path:
     """Return the directory that vagga works in: the project's, or the parent that holds all its build contexts."""
     directories = [str(project.directory)]
     for service in project.spec.services.values():
-        if (build := service.build or service.unused_build) and os.path.isabs(build.context):
+        build = service.build or service.unused_build
+        if build and os.path.isabs(build.context):
             directories += [build.context, os.path.dirname(dockerfile_of(build))]
             directories += filter(os.path.isabs, build.additional_contexts.values())
     return Path(os.path.commonpath(directories))
@@ -45,7 +46,8 @@ def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, 
     services = sorted(services, key=lambda service: service.name)
     builders = _builders(services)
     containers: dict[str, Data] = {}
-    names, by_step = {}, dict[str, str]()
+    names = {}
+    by_step = dict[str, str]()
     for service in services:
         image = service.spec.image
         source = service if service.spec.build else builders.get(short_name(image), service)
@@ -175,7 +177,8 @@ def copies_dotenv(build: Build | Data) -> bool:
 
 def copies_file(build: Build, name: str) -> bool:
     """Return whether a COPY or ADD would put this file of the build context into the final image."""
-    context, dockerfile = Path(build.context), dockerfile_of(build)
+    context = Path(build.context)
+    dockerfile = dockerfile_of(build)
     ignore = next(filter(os.path.isfile, (Path(f"{dockerfile}.dockerignore"), context / ".dockerignore")), None)
     try:
         text = build.dockerfile_inline or _read(Path(dockerfile))

@@ -142,7 +142,8 @@ class Mounts:
 
     @property
     def _is_single_daemon(self) -> bool:
-        service, spec = self._service, self._service.spec
+        service = self._service
+        spec = self._service.spec
         is_scaled = "autoscale" in service.extension or spec.deploy.mode == "global"
         return not (service.is_command or is_scaled) and spec.replicas in (None, 0, 1)
 
@@ -179,7 +180,8 @@ class Mounts:
         return Tagged("Volume", given(options | {"owned": True}))
 
     def _uncovers_build_output(self, mount: Mount) -> bool:
-        spec, target = self._service.spec, Path(mount.target)
+        spec = self._service.spec
+        target = Path(mount.target)
         trees = (Path(other.target) for other in spec.volumes if is_source_tree(spec.build, other))
         return target.name in BUILD_OUTPUTS and any(tree in target.parents for tree in trees)
 
@@ -187,7 +189,9 @@ class Mounts:
         return self._encrypted(path, name, self._read(path, file), FileUse(source=name))
 
     def _file(self, path: KeyPath, use: FileUse, declared: FileSpec) -> Tagged | None:
-        service, name, variable = self._service, use.source, declared.environment
+        service = self._service
+        name = use.source
+        variable = declared.environment
         content = None
         if declared.external or declared.driver or declared.template_driver:
             service.error(path, f"`{name}` is external or has a driver; give it a `file` or `environment` instead")
@@ -237,7 +241,8 @@ def _written_options(service: Service, index: int) -> dict[str, str]:
 
 
 def _tmpfs_owner(service: Service, index: int) -> dict[str, int]:
-    written, owner = _written_options(service, index), {}
+    written = _written_options(service, index)
+    owner = {}
     for option, native in (("uid", "user"), ("gid", "group")):
         text = written.get(option)
         if text is not None and re.fullmatch("[0-9]{1,5}", text) and int(text) < OWN_IDS_COUNT:

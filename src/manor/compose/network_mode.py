@@ -48,7 +48,8 @@ def shares_network(service: Service) -> bool:
 
 def check_network_mode(service: Service) -> None:
     """Report what can work neither on a cluster nor under `manor up`."""
-    mode, owner = service.spec.network_mode, network_owner(service)
+    mode = service.spec.network_mode
+    owner = network_owner(service)
     if mode in OWN_NETWORK:
         return
     for name in filter(is_network_sysctl, service.spec.sysctls) if is_on_host_network(service) else ():

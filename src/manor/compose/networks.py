@@ -62,7 +62,8 @@ def network_options(service: Service) -> Data:
 
 def _closed_ports(service: Service, host: str) -> str | None:
     """Return advice on opening the node's ports that the service seems to use under the name `host`, or None."""
-    spec, allowed = service.spec, service.target.allowances or Allowances()
+    spec = service.spec
+    allowed = service.target.allowances or Allowances()
     texts = [*spec.variables.values(), *(spec.command or ()), *(spec.entrypoint or ())]
     mentioned = re.findall(rf"(?<![\w.-]){re.escape(host)}:([0-9]{{1,5}})\b", "\n".join(texts))
     for variable, value in spec.variables.items():  # DB_HOST with DB_PORT

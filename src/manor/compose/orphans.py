@@ -12,7 +12,8 @@ SETUP_KEY: Final = "setup_services"  # in a release that `manor run` made: the s
 
 def find_orphans(release: Data, current: Data) -> dict[str, str]:
     """Return the daemons and scheduled commands that only the current release has, each with its kind."""
-    declared, names = current.get("role") or {}, {*release["daemons"], *release["commands"]}
+    declared = current.get("role") or {}
+    names = {*release["daemons"], *release["commands"]}
     scheduled = (name for name, command in (declared.get("commands") or {}).items() if (command or {}).get("schedule"))
     kinds = dict.fromkeys(current.get("daemons") or (), "daemons") | dict.fromkeys(scheduled, "commands")
     if SETUP_KEY in current:  # the others have never run
@@ -27,7 +28,8 @@ def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:
         release[kind][name] = current[kind][name]
         release["role"][kind][name] = (declared.get(kind) or {}).get(name) or {}
         for volume in current[kind][name].get("named_volumes", ()):
-            if backup := (declared.get("backups") or {}).get(volume):
+            backup = (declared.get("backups") or {}).get(volume)
+            if backup:
                 release["role"].setdefault("backups", {}).setdefault(volume, backup)
 
 

@@ -100,8 +100,10 @@ def published_ports(service: Service) -> list[str]:
 def _published_ports(service: Service) -> dict[KeyPath, str]:
     by_key: dict[KeyPath, str] = {}
     for index, port in enumerate([] if is_on_host_network(service) else service.spec.ports[:PORTS_MAX]):
-        path, target = ("ports", index), port.target
-        published, address = port.published.partition("-")[0], port.host_ip or "0.0.0.0"
+        path = ("ports", index)
+        target = port.target
+        published = port.published.partition("-")[0]
+        address = port.host_ip or "0.0.0.0"
         if is_internal(service):
             service.warn(path, "a service with only `internal` networks publishes no port; add another network")
             continue
@@ -171,14 +173,16 @@ def aliases(service: Service) -> list[str]:
 
 def shared_networks(service: Service) -> list[str]:
     """Return the external networks that the service joins."""
-    project, shared = service.project, []
+    project = service.project
+    shared = []
     declared = project.data["networks"]
     for key, attachment in service.data.get("networks", {}).items():
         for option in (attachment or {}).keys() - {"aliases"}:
             service.warn(("networks", key, option), f"`{option}` is ignored; reach the service by its name")
         network = declared.get(key, {})
         if network.get("external"):
-            shared.append(name := network["name"])
+            name = network["name"]
+            shared.append(name)
             service.require_allowance(("networks", key), f"the shared network `{name}`", Allowances(networks=(name,)))
         for option in network.keys() - {"name", "external", "attachable", "internal"}:
             if network[option] and network[option] not in ("bridge", "overlay") and not option.startswith("x-"):

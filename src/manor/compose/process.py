@@ -35,7 +35,8 @@ class RestartPolicy:
 
 def restart_policy(service: Service) -> RestartPolicy | None:
     """Return the policy that the file states. As in Docker Compose, `deploy.restart_policy` wins over `restart`."""
-    policy, text = service.spec.deploy.restart_policy, service.spec.restart
+    policy = service.spec.deploy.restart_policy
+    text = service.spec.restart
     path: tuple[str, ...] = ("restart",)
     if policy.condition is not None or policy.max_attempts is not None:
         path = ("deploy", "restart_policy", "condition")
@@ -88,7 +89,8 @@ def sysctls(service: Service) -> dict[str, str]:
 
 def process_options(service: Service) -> Data:
     """Return the options of the lithos container config for the host name, PID 1, sysctls and restarts."""
-    stated, default = hostname(service), default_hostname(service)
+    stated = hostname(service)
+    default = default_hostname(service)
     _check_process(service)
     options: Data = {
         "hostname": stated or default,
@@ -153,7 +155,7 @@ def _takes_outside_traffic(service: Service) -> bool:
 
 
 def _may_be_worker(service: Service) -> bool:
-    """Whether nothing waits for it and it exposes the same ports as another service, as YAML anchors make it do."""
+    """Return whether nothing waits for a service, and it exposes the same ports as another. YAML anchors cause that."""
     others = (spec for name, spec in service.project.spec.services.items() if name != service.name)
     exposed = service.spec.expose
     return bool(exposed) and not service.awaited_as and any(other.expose == exposed for other in others)

@@ -29,7 +29,8 @@ HEADER: Final = "# `manor up` runs this on your machine, `manor deploy` on the c
 
 def generate(directory: Path) -> tuple[str, dict[str, str]]:
     """Return a description of the project and the text of each new file. Raises ManorError for an unknown kind."""
-    proposal, files = detect(directory), {}
+    proposal = detect(directory)
+    files = {}
     if proposal is not None and proposal.steps[0].startswith("!Dockerfile"):
         service = _dockerfile_service(directory / proposal.description)
     elif proposal is not None and (production := _production(proposal, directory)) is not None:
@@ -56,7 +57,8 @@ def _dockerfile_service(file: Path) -> Data:
 
 def _production(proposal: Proposal, root: Path) -> tuple[list[str], list[str], str] | None:
     """Return the steps of a self-contained image, the server's command, and its directory in the project."""
-    if (run := proposal.commands.get("start" if proposal.container == "node" else "run")) is None:
+    run = proposal.commands.get("start" if proposal.container == "node" else "run")
+    if run is None:
         return None
     inner = run.directory or "."
     steps = [_self_contained(step) for step in proposal.steps if step != "!Py3Install [pytest]"]
@@ -76,7 +78,8 @@ def _production(proposal: Proposal, root: Path) -> tuple[list[str], list[str], s
         return steps, str(run.run).split() if is_plain else ["sh", "-c", str(run.run)], inner
     if proposal.container == "fastapi":
         return [*steps, COPY_SOURCE], ["uvicorn", run.run[3], "--host=0.0.0.0", f"--port={PORT}"], inner
-    if (application := _wsgi_application(root / inner, str(run.run))) is None:
+    application = _wsgi_application(root / inner, str(run.run))
+    if application is None:
         raise ManorError("cannot find the WSGI application; add a wsgi.py that defines `application`")
     steps.insert(-1, "!Py3Install [gunicorn]")  # before the project's requirements, which may pin it
     return [*steps, COPY_SOURCE], ["gunicorn", application, f"--bind=0.0.0.0:{PORT}"], inner

@@ -60,7 +60,8 @@ def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
 
 
 def awaited_daemons(service: Service, services: Mapping[str, Service]) -> list[str]:
-    names, owner = dict(service.spec.depends_on), network_owner(service).name
+    names = dict(service.spec.depends_on)
+    owner = network_owner(service).name
     if not service.is_command and owner in names and names[owner].condition == "service_started":
         del names[owner]  # it may become ready only through a port that this service opens in its network
     return sorted(name for name in names if name in services and not services[name].is_command)
@@ -124,7 +125,8 @@ def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) 
     """Check the top-level volumes, and return their backups."""
     backups = {}
     for key, volume in project.spec.volumes.items():
-        name, at = volume_name(project, key), project.at("volumes", key)
+        name = volume_name(project, key)
+        at = project.at("volumes", key)
         if volume.has_driver:
             diagnostics.error(at, f"volume drivers are not supported; {_instead_of_driver(project, key)}")
         if volume.external and target.volumes is not None and name not in target.volumes:
@@ -167,7 +169,8 @@ def _turns_backup_off(extension: Any) -> bool:
 
 
 def _instances(service: Service) -> Any:
-    mode, rules = service.spec.deploy.mode, service.extension.get("autoscale")
+    mode = service.spec.deploy.mode
+    rules = service.extension.get("autoscale")
     if mode not in ("replicated", "global"):
         service.error(("deploy", "mode"), f"the mode `{mode}` is not supported; write `replicated` or `global`")
     if rules is None:
@@ -186,7 +189,8 @@ def _instances(service: Service) -> Any:
 
 
 def declare_placement(service: Service) -> Data:
-    placement, require = service.spec.deploy.placement, []
+    placement = service.spec.deploy.placement
+    require = []
     for index, constraint in enumerate(placement.constraints):
         path = ("deploy", "placement", "constraints", index)
         if match := re.fullmatch(r"node\.(?:hostname|labels\.([^\s=!~]+))\s*([=!])=\s*(.+)", constraint.strip()):

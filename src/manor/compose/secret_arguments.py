@@ -78,7 +78,10 @@ def hide_in_backups(project: Project, backups: Data) -> Data:
     """Return the role's `backups` with the placeholders that the services' configs define."""
     hidden = dict(backups)
     for key in project.spec.volumes:
-        for option in BACKUP_COMMANDS if (name := volume_name(project, key)) in backups else ():
+        name = volume_name(project, key)
+        if name not in backups:
+            continue
+        for option in BACKUP_COMMANDS:
             if words := _hide_backup_command(project, key, option)[0]:
                 hidden[name] = hidden[name] | {option: words}
     return hidden
@@ -101,7 +104,8 @@ def _hide_backup_command(project: Project, key: str, option: str) -> tuple[list[
 
 def _hide_words(name: str, words: Sequence[str], start: int, source: Any) -> tuple[list[str], dict[str, str]]:
     """Return the words to show, and the hidden ones by name. Those before `start` name the program, and stay."""
-    shown, values = list(words), {}
+    shown = list(words)
+    values = {}
     for index, word in enumerate(words):
         if index >= start and _is_substituted(word, _split_from(words, source)):
             values[f"{name}.{index}"] = str(word)

@@ -16,16 +16,19 @@ def secret_files(project: Project) -> set[Path]:
 
 
 def check_secret_files(service: Service) -> None:
-    if (build := service.spec.build) is None:
+    build = service.spec.build
+    if build is None:
         return
     context = Path(build.context)
     for file in sorted({*secret_files(service.project), context / ".env"}):
-        if (name := _name_below(context, file)) and copies_file(build, name):
+        name = _name_below(context, file)
+        if name and copies_file(build, name):
             remedy = f"list it in {shown_path(context / '.dockerignore')}"
             service.warn(("build",), f"the Dockerfile copies {name} into the image, unencrypted; {remedy}")
 
 
 def _name_below(directory: Path, file: Path) -> str | None:
     """Return where the file's content is in the directory. A build copies a symlink, not what it points to."""
-    real, top = Path(os.path.realpath(file)), Path(os.path.realpath(directory))
+    real = Path(os.path.realpath(file))
+    top = Path(os.path.realpath(directory))
     return str(real.relative_to(top)) if os.path.isfile(real) and real.is_relative_to(top) else None

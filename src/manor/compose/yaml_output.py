@@ -35,7 +35,11 @@ class _Dumper(yaml.SafeDumper):
             node.tag = f"!{data.tag}"
             return node
         if isinstance(data, str):
-            style = '"' if not data.replace("\n", "").isprintable() else "|" if "\n" in data else None
+            style = None
+            if not data.replace("\n", "").isprintable():
+                style = '"'
+            elif "\n" in data:
+                style = "|"
             return self.represent_scalar("tag:yaml.org,2002:str", str(data), style)
         plain = next((kind for kind in (bool, int, float, dict) if isinstance(data, kind)), None)
         return super().represent_data(plain(data) if plain else data)

@@ -77,7 +77,8 @@ class BackgroundRun:
             return None
 
     def is_running(self) -> bool:
-        if (state := self.state()) is None or state.boot_id != process.boot_id():
+        state = self.state()
+        if state is None or state.boot_id != process.boot_id():
             return False
         try:
             return process.start_time(state.pid) == state.start_time and process.state(state.pid) != "Z"
@@ -86,13 +87,15 @@ class BackgroundRun:
 
     def live_services(self) -> list[str]:
         """Return the services that run, or are about to."""
-        if (state := self.state()) is None or not self.is_running():
+        state = self.state()
+        if state is None or not self.is_running():
             return []
         return [name for name, service in state.services.items() if not service.has_exited]
 
     def stop(self) -> None:
         """Stop the services in order, wait for that, and forget the run."""
-        if (state := self.state()) is not None:
+        state = self.state()
+        if state is not None:
             with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(state.pid), "rb", 0) as pidfd:
                 if self.is_running():
                     signal.pidfd_send_signal(pidfd.fileno(), signal.SIGTERM)
@@ -111,7 +114,8 @@ class BackgroundRun:
         self._until_healthy = until_healthy
         earlier = self.state()
         sys.stdout.flush()
-        if (child := os.fork()) == 0:
+        child = os.fork()
+        if child == 0:
             _exit_with(run)
         with contextlib.closing(follow_file(self.messages)) as messages:
             while True:
@@ -122,22 +126,26 @@ class BackgroundRun:
                 else:
                     sys.stderr.write(next(messages).decode(errors="replace"))
                 if ended:
-                    return code if (code := os.waitstatus_to_exitcode(status)) >= 0 else 128 - code
-                if (result := self._start_status(state)) is not None:
+                    code = os.waitstatus_to_exitcode(status)
+                    return code if code >= 0 else 128 - code
+                result = self._start_status(state)
+                if result is not None:
                     return result
                 time.sleep(POLL_S)
 
     def await_update(self, names: Collection[str], messages: Iterator[bytes]) -> int:
         """Wait as `start` does for the named services of a run that was alive already, and return an exit status."""
         while True:
-            is_running, state = self.is_running(), self.state()
+            is_running = self.is_running()
+            state = self.state()
             sys.stderr.write(next(messages).decode(errors="replace"))
             if state is None:
                 return 1
             state.services = {name: service for name, service in state.services.items() if name in names}
             if not is_running:
                 return int(any(service.state != "completed" for service in state.services.values()))
-            if (result := self._start_status(state)) is not None:
+            result = self._start_status(state)
+            if result is not None:
                 return result
             time.sleep(POLL_S)
 
@@ -147,7 +155,9 @@ class BackgroundRun:
             return None
         states = {service.state for service in state.services.values()}
         if not self._until_healthy:
-            return None if "waiting" in states else int(not state.not_started.isdisjoint(state.services))
+            if "waiting" in states:
+                return None
+            return 0 if state.not_started.isdisjoint(state.services) else 1
         if not states.isdisjoint(("unhealthy", "restarting", "failed")):
             return 1
         pending = {(name, service.state) for name, service in state.services.items() if service.state in _AWAITED}

@@ -14,7 +14,8 @@ from typing import Any
 
 from manor.container import plan
 
-_SOCKET, _BODY = b"s", b"b"
+_SOCKET = b"s"
+_BODY = b"b"
 
 
 def protocol_version() -> str:

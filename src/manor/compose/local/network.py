@@ -84,15 +84,18 @@ def resolver_files(service: Service, services: Sequence[Service], reach: Reach |
     owner = network_owner(service)
     if is_on_host_network(service):
         names = {hostname(service) or default_hostname(service): LOOPBACK}
-        gateway, servers = LOOPBACK, owner.spec.dns or _machine_name_servers()
+        gateway = LOOPBACK
+        servers = owner.spec.dns or _machine_name_servers()
     else:
         reach = reach or plan_network(owner, services)
-        names, gateway = reach.zone.hosts, str(GATEWAY)
+        names = reach.zone.hosts
+        gateway = str(GATEWAY)
         servers = [dns.ADDRESS] if reach.has_resolver else reach.upstreams
     hosts = [("localhost", LOOPBACK), *extra_hosts(service), *names.items()]
     hosts.append(("host.docker.internal", HOST_GATEWAY))
     resolver: list[tuple[str, ...]] = [("nameserver", server) for server in servers]
-    resolver += [("search", *domains)] if (domains := owner.spec.dns_search) else []
+    if owner.spec.dns_search:
+        resolver.append(("search", *owner.spec.dns_search))
     resolver.append(("options", "ndots:0"))
     entries: list[tuple[str, ...]] = [
         (gateway if address == HOST_GATEWAY else address, name) for name, address in hosts
@@ -105,9 +108,8 @@ def resolver_files(service: Service, services: Sequence[Service], reach: Reach |
 
 def update_hosts(file: Path, before: Reach, after: Reach) -> None:
     """Edit a running container's /etc/hosts in place, and keep the lines that it has added."""
-    old, new = (
-        [f"{address} {name}".encode() for name, address in reach.zone.hosts.items()] for reach in (before, after)
-    )
+    old = [f"{address} {name}".encode() for name, address in before.zone.hosts.items()]
+    new = [f"{address} {name}".encode() for name, address in after.zone.hosts.items()]
     if set(old) != set(new):
         with contextlib.suppress(FileNotFoundError, PermissionError), open(file, "r+b") as hosts:  # DNS has them too
             kept = [line for line in hosts.read().splitlines() if line not in old]
@@ -128,7 +130,8 @@ def publish_ports(service: Service, skipped: Collection[int] = ()) -> Iterator[P
         if port.protocol != "tcp":
             service.warn(("ports", index), "`manor up` publishes only TCP ports; other services can reach this one")
             continue
-        host, published = port.host_ip or LOOPBACK, port.published or "0"
+        host = port.host_ip or LOOPBACK
+        published = port.published or "0"
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:
             number = parse_port_range(published)[0]
@@ -254,6 +257,7 @@ def _start_gateway(pid: int, held: contextlib.ExitStack) -> bool:
         cause = "install the package `slirp4netns`"
     os.close(signals_ready)
     with open(ready, "rb", buffering=0) as pipe:
-        if not (started := bool(pipe.read(1))):
+        started = bool(pipe.read(1))
+        if not started:
             print(f"manor up: warning: services can reach only each other: {cause}", file=sys.stderr)
     return started

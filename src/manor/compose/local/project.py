@@ -114,9 +114,11 @@ def run_project(
         if earlier is None:
             held.enter_context(_exclusive(project.name))
         if connection:
-            running, scratch = connection.inventory, connection.scratch
+            running = connection.inventory
+            scratch = connection.scratch
         else:
-            running, scratch = Inventory(), Path(held.enter_context(tempfile.TemporaryDirectory(prefix="manor-up-")))
+            running = Inventory()
+            scratch = Path(held.enter_context(tempfile.TemporaryDirectory(prefix="manor-up-")))
         members = {
             name: planned.member for name, planned in running.services.items() if _may_stay(name, project, names)
         }
@@ -286,7 +288,8 @@ def remove_project_volumes(name: str, keep: Collection[str] = ()) -> None:
 
     def remove(_call_parent: object) -> None:
         directory = volume_directory(name)
-        for path in [path for path in directory.iterdir() if path.name not in keep] if keep else [directory]:
+        paths = [path for path in directory.iterdir() if path.name not in keep] if keep else [directory]
+        for path in paths:
             remove_tree(path)
 
     with _exclusive(name):
@@ -296,7 +299,8 @@ def remove_project_volumes(name: str, keep: Collection[str] = ()) -> None:
 @contextlib.contextmanager
 def _exclusive(name: str) -> Iterator[None]:
     """Lock a project's local volumes, so that two databases never share one. Raises ManorError if they are in use."""
-    (directory := volume_directory(name)).mkdir(0o700, parents=True, exist_ok=True)
+    directory = volume_directory(name)
+    directory.mkdir(0o700, parents=True, exist_ok=True)
     with contextlib.ExitStack() as held:
         try:
             held.enter_context(locked(directory.with_name(f".{name}.lock"), wait=False))
@@ -316,7 +320,8 @@ def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) ->
     ]
     graph: dict[str, list[str]] = {}
     while pending:
-        if (name := pending.pop()) not in graph:
+        name = pending.pop()
+        if name not in graph:
             graph[name] = [dependency for dependency in known[name].spec.depends_on if dependency in known]
             pending += [*graph[name], network_owner(known[name]).name]
     if not 1 <= len(graph) <= SERVICES_MAX:
@@ -347,7 +352,8 @@ def _load_images(
     project: Project, services: Sequence[Service], tags: CurrentTags | None
 ) -> tuple[Images, dict[str, str]]:
     """Load the services' containers on top of the project's vagga.yaml. Returns each service's container too."""
-    root, diagnostics = project_root(project), services[0].diagnostics
+    root = project_root(project)
+    diagnostics = services[0].diagnostics
     target = Target(run_id=str(time.time_ns()))
     all_services = [Service(str(name), project, diagnostics, target) for name in project.spec.services]
     known_errors = len(diagnostics.errors)

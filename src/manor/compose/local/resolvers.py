@@ -70,10 +70,12 @@ def member_reach(member: Member, members: Sequence[Member], addresses: Mapping[s
     hosts: dict[str, str] = {}
     blocked = []
     for other in members:
-        if (address := addresses.get(other.owner)) is None:  # it is on the machine's network
+        address = addresses.get(other.owner)
+        if address is None:  # it is on the machine's network
             continue
         if set(member.networks).isdisjoint(other.networks):
-            blocked += [address] if other.name == other.owner else []
+            if other.name == other.owner:
+                blocked.append(address)
             continue
         links = [link.partition(":")[2] for link in member.links if link.startswith(f"{other.name}:")]
         for name in filter(None, [*other.aliases, *links]):

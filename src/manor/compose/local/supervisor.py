@@ -35,7 +35,9 @@ from manor.vagga.warm_start import runner
 if TYPE_CHECKING:
     from manor.vagga.warm_start.runner import CommandPlan
 
-STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
+STARTED = "service_started"
+HEALTHY = "service_healthy"
+COMPLETED = "service_completed_successfully"
 UNMET: Final = {STARTED: "did not start", HEALTHY: "is not healthy", COMPLETED: "did not complete successfully"}
 RESTART_DELAY_MAX_S: Final = 10.0
 LINE_BYTES_MAX: Final = 1 << 16
@@ -113,7 +115,8 @@ class Supervisor(ForegroundSupervisor):
     ) -> None:
         super().__init__([process.name for process in processes])
         self._processes = {process.name: process for process in processes}
-        self._namespaces, self._scratch = namespaces, scratch
+        self._namespaces = namespaces
+        self._scratch = scratch
         self._background = background
         self._width = max(map(len, self._processes))
         self._conditions: dict[tuple[str, str], asyncio.Future[bool]] = {}
@@ -213,7 +216,8 @@ class Supervisor(ForegroundSupervisor):
             if not await asyncio.shield(self._conditions[dependency, condition]) and dependency not in process.optional:
                 self._fail_start(process.name, f"cannot start {process.name}: {dependency} {UNMET[condition]}")
                 break
-        status, restarts = NOT_STARTED, 0
+        status = NOT_STARTED
+        restarts = 0
         while not self.stopping.is_set() and self._states.get(name) != "failed":
             try:
                 status = await self._run_container(process)
@@ -241,7 +245,8 @@ class Supervisor(ForegroundSupervisor):
             self._settle(process.name, condition, met=condition == COMPLETED and status == 0)
 
     async def _run_container(self, process: Process) -> int:
-        plan, name = process.plan, process.name
+        plan = process.plan
+        name = process.name
         container = runner.prepared(plan, (), "", ())
         container["environment"] = [f"{key}={value}" for key, value in runner.environment(plan, {}).items()]
         container["umask"] = 0o022
@@ -249,7 +254,8 @@ class Supervisor(ForegroundSupervisor):
         prefix = f"{name:{self._width}} | "
         with contextlib.ExitStack() as held:
             with contextlib.ExitStack() as passed:
-                network, control = self._namespaces.networks.get(process.service), self._listen(name, passed)
+                network = self._namespaces.networks.get(process.service)
+                control = self._listen(name, passed)
                 options = LaunchOptions(joins=self._namespaces.user, network=network, control=control)
                 child = Child(name=name, plan=plan, container=container, options=options, prefix=prefix)
                 exited = held.enter_context(self.start(child))
@@ -303,18 +309,23 @@ class Supervisor(ForegroundSupervisor):
 
     def _listen(self, name: str, stack: contextlib.ExitStack) -> int:
         """Create the socket on which the container's init accepts exec requests."""
-        (directory := self._scratch / f"{name}.run").mkdir(exist_ok=True)
+        directory = self._scratch / f"{name}.run"
+        directory.mkdir(exist_ok=True)
         (directory / "control").unlink(missing_ok=True)
-        stack.callback(os.close, fd := os.open(directory, os.O_PATH))
+        fd = os.open(directory, os.O_PATH)
+        stack.callback(os.close, fd)
         listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
         listener.bind(f"/proc/self/fd/{fd}/control")  # socket paths are limited to 107 bytes
         listener.listen()
         return listener.fileno()
 
     async def _check_health(self, process: Process) -> None:
-        if (check := process.health_check) is None:
+        check = process.health_check
+        if check is None:
             return
-        began, failures, was_healthy = time.monotonic(), 0, False
+        began = time.monotonic()
+        failures = 0
+        was_healthy = False
 
         def is_starting() -> bool:
             return not was_healthy and time.monotonic() - began < check.start_period_s
@@ -323,7 +334,8 @@ class Supervisor(ForegroundSupervisor):
             await asyncio.sleep(check.start_interval_s if is_starting() else check.interval_s)
             is_excused = is_starting()
             if await self._passes(process.name, check):
-                was_healthy, failures = True, 0
+                was_healthy = True
+                failures = 0
                 self._record(process.name, "running")
                 self._settle(process.name, HEALTHY, met=True)
             elif not is_excused:

@@ -84,7 +84,8 @@ def connect(run: BackgroundRun, held: contextlib.ExitStack) -> Connection | None
 
     None if the run is ending, or if another version of manor started it.
     """
-    if (state := run.state()) is None or state.protocol != channel.protocol_version():
+    state = run.state()
+    if state is None or state.protocol != channel.protocol_version():
         return None
     peer = held.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
     with contextlib.suppress(ConnectionError, FileNotFoundError), _address(Path(state.scratch)) as address:
@@ -117,7 +118,9 @@ class UpdatableSupervisor(Supervisor):
         self, inventory: Inventory, namespaces: Namespaces, scratch: Path, run: BackgroundRun, listener: socket.socket
     ) -> None:
         super().__init__(inventory.processes, namespaces, scratch, run)
-        self._inventory, self._run, self._listener = inventory, run, listener
+        self._inventory = inventory
+        self._run = run
+        self._listener = listener
         self._reaches = inventory.reaches()
 
     async def wait(self) -> None:
@@ -140,7 +143,8 @@ class UpdatableSupervisor(Supervisor):
 
     async def _has_input(self, source: socket.socket, *tasks: asyncio.Task[None]) -> bool:
         """Wait for input. False if the shutdown begins first, or one of the tasks ends."""
-        ready, stopping = asyncio.create_task(readable(source.fileno())), asyncio.create_task(self.stopping.wait())
+        ready = asyncio.create_task(readable(source.fileno()))
+        stopping = asyncio.create_task(self.stopping.wait())
         done, _ = await asyncio.wait([ready, stopping, *tasks], return_when=asyncio.FIRST_COMPLETED)
         ready.cancel()
         stopping.cancel()
@@ -176,7 +180,8 @@ class UpdatableSupervisor(Supervisor):
             _adopt_descriptors(process)
         update_network(self._namespaces, inventory.addresses, added.ports, reaches)
         for service in self._inventory.services.values():
-            if (owner := service.member.owner) in reaches:
+            owner = service.member.owner
+            if owner in reaches:
                 update_hosts(service.hosts_file, self._reaches[owner], reaches[owner])
         self._inventory = inventory
         self._reaches |= reaches

@@ -75,7 +75,9 @@ class LocalMounts:
     """
 
     def __init__(self, service: Service, project: Project, scratch: Path, files: dict[str, str]) -> None:
-        self._service, self._project, self._scratch = service, project, scratch
+        self._service = service
+        self._project = project
+        self._scratch = scratch
         self._volumes: dict[str, Volume] = {"/dev/shm": Tmpfs(size=service.spec.shm_size or SHM_BYTES)}
         self._stored: dict[str, spec.Mount] = {}
         self._missing: list[Path] = []
@@ -141,7 +143,8 @@ class LocalMounts:
 
     def _add_mount(self, key: KeyPath, target: str, mount: spec.Mount) -> None:
         if mount.type == "tmpfs" and mount.read_only:
-            (empty := self._scratch / "empty").mkdir(exist_ok=True)
+            empty = self._scratch / "empty"
+            empty.mkdir(exist_ok=True)
             self._volumes[target] = _OwnPath(path=empty, read_only=True)
         elif mount.type == "tmpfs":
             self._volumes[target] = Tmpfs(size=mount.tmpfs.size or TMPFS_BYTES, mode=mount.tmpfs.mode or TMPFS_MODE)
@@ -267,7 +270,8 @@ def _resolve(image: Path, target: str) -> str:
     """Follow the image's symlinks, such as /var/run, in the part of a path that exists."""
     for existing in (Path(target), *Path(target).parents):
         with contextlib.suppress(OSError), contextlib.ExitStack() as held:
-            held.callback(os.close, fd := rooted_paths.open_inside(image, existing, os.O_PATH))
+            fd = rooted_paths.open_inside(image, existing, os.O_PATH)
+            held.callback(os.close, fd)
             real = os.path.relpath(os.readlink(f"/proc/self/fd/{fd}"), image.resolve())
             return normal(f"{real}/{Path(target).relative_to(existing)}")
     return target

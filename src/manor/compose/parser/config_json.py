@@ -65,4 +65,7 @@ def _go_duration(seconds: float) -> str:
         unit, scale = ("ms", 1e3) if seconds >= 1e-3 else ("µs", 1e6) if seconds >= 1e-6 else ("ns", 1e9)
         return f"{seconds * scale:.9g}{unit}"
     hours, minutes = divmod(int(seconds // 60), 60)
-    return (f"{hours}h{minutes}m" if hours else f"{minutes}m" if minutes else "") + f"{seconds % 60:.9g}s"
+    rest = f"{seconds % 60:.9g}s"
+    if hours:
+        return f"{hours}h{minutes}m{rest}"
+    return f"{minutes}m{rest}" if minutes else rest

@@ -63,13 +63,15 @@ def parse_env(
     line = 1
     while (offset := _skip(_IGNORED, text, offset)) < len(text):
         line += text.count("\n", counted, offset)
-        counted, at = offset, Position(file, line, 1)
+        counted = offset
+        at = Position(file, line, 1)
         key = _KEY.match(text, offset)
         if key is None:
             diagnostics.error(at, "not an assignment; write `NAME=value`, or start a comment with `#`")
             offset = _skip(_REST_OF_LINE, text, offset)
             continue
-        name, offset = located(key[1], at), key.end()
+        name = located(key[1], at)
+        offset = key.end()
         if not key[2]:
             if name in variables:
                 values[name] = variables[name]
@@ -79,7 +81,8 @@ def parse_env(
             value = text[key.end(2) : offset] if raw else text[key.end() : offset].partition(" #")[0].rstrip()
             expands = not raw
         elif quoted := _QUOTED.match(text, offset):
-            offset, expands = quoted.end(), quoted[1] == '"'
+            offset = quoted.end()
+            expands = quoted[1] == '"'
             value = _ESCAPE.sub(_unescape, quoted[2]) if expands else quoted[2].replace("\\'", "'")
         else:
             diagnostics.error(at, f"the quoted value of {name} does not end; add the closing quote")

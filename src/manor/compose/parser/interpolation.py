@@ -66,6 +66,7 @@ def _closing_brace(text: str, start: int) -> int:
         depth += 1 if brace[0] == "{" else -1
         if depth == 0:
             return brace.start()
-    if (last := text.rfind("}", start)) >= 0:  # a default may contain an unbalanced `{`
+    last = text.rfind("}", start)
+    if last >= 0:  # a default may contain an unbalanced `{`
         return last
     raise ValueError(_MALFORMED)

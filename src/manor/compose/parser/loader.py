@@ -52,7 +52,8 @@ class Selection:
 def find_files(start: Path) -> list[Path]:
     """Return the Compose files in the nearest directory that has any, the preferred one first."""
     for directory in (start, *start.parents):
-        if files := [directory / name for name in FILE_NAMES if (directory / name).is_file()]:
+        files = [directory / name for name in FILE_NAMES if (directory / name).is_file()]
+        if files:
             return files
     return []
 
@@ -108,7 +109,8 @@ def _default_files(candidates: list[Path], selection: Selection, diagnostics: Di
     if override and selection.local:
         return [main, override]
     if override:
-        left_out = f", so this is left out: {settings}" if (settings := _summary(override)) else ""
+        settings = _summary(override)
+        left_out = f", so this is left out: {settings}" if settings else ""
         remedy = f"to deploy it too, add `COMPOSE_FILE={main.name}:{override.name}` to .env"
         warning = f"not used, because it is meant for development{left_out}; {remedy}"
         diagnostics.warn(Position(shown_path(override), 1, 1), warning)
@@ -174,7 +176,8 @@ class _Loader:
         """Return the YAML documents of a file. Errors are fatal: whatever refers to its content would fail too."""
         start = Position(shown_path(path), 1, 1)
         report = Report(_DIALECT, lambda problem: self._diagnostics.warn(problem.at, problem.text))
-        documents, lines = [], 0
+        documents = []
+        lines = 0
         try:
             try:
                 content = read_input(path, _DIALECT.bytes_max + 1)
@@ -240,7 +243,8 @@ class _Loader:
             return service
         own = dict(service)
         reference = merge(None, own.pop("extends"))
-        file, base = reference.get("file", file), reference["service"]
+        file = reference.get("file", file)
+        base = reference["service"]
         if file not in files:
             inner = replace(scope, directory=Path(file).parent)
             documents = (read(schema.FILE, node, inner) for node in self.parse(Path(file), base.at))

@@ -25,7 +25,9 @@ class Located(str):
 
 def located(text: str, at: Position, *, literal: bool = True, written: str = "") -> Located:
     value = Located(text)
-    value.at, value.literal, value.written = at, literal, written
+    value.at = at
+    value.literal = literal
+    value.written = written
     return value
 
 

@@ -139,9 +139,8 @@ def list_of(item: Reader, *, flatten: bool = False) -> Reader:
             value = read(item, child, scope)
             value = value.value if isinstance(value, Override) else value
             if value is not INVALID and value is not RESET:
-                values += [
-                    _placed(entry, child) for entry in (value if flatten and isinstance(value, list) else [value])
-                ]
+                entries = value if flatten and isinstance(value, list) else [value]
+                values += [_placed(entry, child) for entry in entries]
             if len(values) > ITEMS_MAX:
                 raise ValueError(f"the list has more than {ITEMS_MAX:,} items; shorten it")
         return values

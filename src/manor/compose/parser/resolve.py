@@ -45,7 +45,8 @@ def resolve_environment(service: Data, scope: Scope) -> None:
     known = {name: value for name, value in own.items() if value is not None} | scope.variables
     from_files: dict[str, str] = {}
     for entry in service.pop("env_file", ()):
-        path, shown = entry["path"], shown_path(entry["path"])
+        path = entry["path"]
+        shown = shown_path(entry["path"])
         scope.env_files.append(Path(path))
         try:
             from_files = read_env_file(
@@ -57,7 +58,8 @@ def resolve_environment(service: Data, scope: Scope) -> None:
                 scope.diagnostics.error(path.at, f"cannot read the env file {shown}: {error.strerror}; {remedy}")
     if own or from_files:
         service["environment"] = UserMap(from_files | own)
-    if (build := service.get("build")) is not None:
+    build = service.get("build")
+    if build is not None:
         build.setdefault("context", str(scope.directory))
         for name, source in build.get("additional_contexts", {}).items():
             if not re.match(r"[a-z-]+://|service:|target:|git@|github\.com/", source):
@@ -74,7 +76,8 @@ def resolve(project: Project, disabled: set[str], diagnostics: Diagnostics) -> N
     complete = not diagnostics.errors  # otherwise a value may be missing because it was invalid
     for name, service in services.items():
         _add_defaults(service)
-        if arguments := _filled(lookup(service, "build.args") or {}, project.variables):
+        arguments = _filled(lookup(service, "build.args") or {}, project.variables)
+        if arguments:
             service["build"]["args"] = UserMap(pair for pair in arguments.items() if pair[1] is not None)
         for key, text in _conflicts(service):
             diagnostics.error(project.at("services", name, key), text)
@@ -151,7 +154,8 @@ def _references(service: Data, kind: str) -> Iterator[tuple[tuple[str | int, ...
 
 
 def _used_resources(project: Project, kind: str, diagnostics: Diagnostics) -> UserMap:
-    declared, used = project.data.get(kind, {}), set()
+    declared = project.data.get(kind, {})
+    used = set()
     for service_name, service in project.data["services"].items():
         for path, name in _references(service, kind):
             used.add(name)

@@ -110,7 +110,8 @@ def _redirect(options: Options, match: Match, route: Data) -> None:
 
     Only a redirect to another host that keeps the path and the query is exact.
     """
-    regex, replacement = options.get("regex", ""), options.get("replacement", "")
+    regex = options.get("regex", "")
+    replacement = options.get("replacement", "")
     inexact = Untranslatable("`redirectregex` must change only the host; write `redirect` in `x-manor.routes`")
     if not _HOST_REDIRECT.fullmatch(regex):
         raise inexact
@@ -133,7 +134,8 @@ def _headers(written: Options, options: Options, warn: Callable[[str], None]) ->
         flags += "; preload" * is_true(options.get("stspreload"))
         headers["Strict-Transport-Security"] = f"max-age={options['stsseconds']}{flags}"
     for key, value in written.items():
-        option, name = key.partition(".")[0].lower(), key.partition(".")[2]
+        option = key.partition(".")[0].lower()
+        name = key.partition(".")[2]
         if option in _HEADERS:
             headers[_HEADERS[option]] = value
         elif option == "customresponseheaders" and name.lower() != "server":

@@ -47,7 +47,8 @@ class Routers:
     """The labels of the services that Traefik would expose."""
 
     def __init__(self, project: Project, config: StaticConfig, diagnostics: Diagnostics) -> None:
-        self._config, self._diagnostics = config, diagnostics
+        self._config = config
+        self._diagnostics = diagnostics
         self._sections: dict[str, dict[str, Section]] = {"routers": {}, "services": {}, "middlewares": {}}
         for name, service in project.data["services"].items():
             labels = labels_of(service)
@@ -58,7 +59,8 @@ class Routers:
 
     def _add(self, owner: str, key: str, value: str, at: Position) -> None:
         if match := re.fullmatch(r"(?i)traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(.+)", key):
-            kind, option = match[1].lower(), match[3]
+            kind = match[1].lower()
+            option = match[3]
             section = self._sections[kind].setdefault(match[2].lower(), Section(owner, at))
             option = option if kind == "middlewares" else option.lower()
             if section.options.setdefault(option, value) != value or (kind != "middlewares" and section.owner != owner):
@@ -82,7 +84,8 @@ class Routers:
                 self._diagnostics.error(router.at, str(error))
                 continue
             translated += routes
-            secure += [] if self._is_plain(router) else [route.match for route in routes]
+            if not self._is_plain(router):
+                secure += [route.match for route in routes]
         self._warn_of_default_rules()
         return [route for route in translated if not self._is_shadowed(route, translated)]
 
@@ -108,7 +111,8 @@ class Routers:
         return named.endswith("@internal") or owner == self._config.service
 
     def _translate(self, router: Section, secure: list[Match]) -> Iterator[Translated]:
-        options, static = router.options, self._config.options
+        options = router.options
+        static = self._config.options
         if self._ends_in_traefik(router):
             if "path" in options.get("rule", "").lower() and options.get("service") != "api@internal":
                 raise Untranslatable("this router may hide a path of a service; write it in `x-manor.routes`")
@@ -124,7 +128,8 @@ class Routers:
         for key in options:
             if not re.match(r"(rule|rulesyntax|entrypoints|middlewares|service|priority)$|tls\b|observability", key):
                 raise Untranslatable(f"cannot translate the router's `{key}`; remove it")
-        rule, priority = options.get("rule", ""), options.get("priority", "0")
+        rule = options.get("rule", "")
+        priority = options.get("priority", "0")
         if not re.fullmatch("-?[0-9]{1,19}", priority):
             raise Untranslatable("the router's `priority` is not a number; correct it")
         matches = [match for match in parse_rule(rule) if match not in secure]

@@ -64,8 +64,11 @@ def _all_of(tokens: list[str]) -> list[Match]:
 
 def _intersection(left: Match, right: Match) -> Match | None:
     host = left.host or right.host
-    left, right = left._replace(host=host), right._replace(host=right.host or host)
-    return right if left.covers(right) else left if right.covers(left) else None
+    left = left._replace(host=host)
+    right = right._replace(host=right.host or host)
+    if left.covers(right):
+        return right
+    return left if right.covers(left) else None
 
 
 def _operand(tokens: list[str]) -> list[Match]:
@@ -74,7 +77,8 @@ def _operand(tokens: list[str]) -> list[Match]:
         matches = _any_of(tokens)
         if tokens and tokens.pop() == ")":
             return matches
-    name, texts = token.partition("(")[0].strip(), [text[1:-1] for text in re.findall(_TEXT, token)]
+    name = token.partition("(")[0].strip()
+    texts = [text[1:-1] for text in re.findall(_TEXT, token)]
     if name.lower() in ("host", "hostheader"):
         return [Match(host=text.lower()) for text in texts]
     if name.lower() in ("path", "pathprefix"):

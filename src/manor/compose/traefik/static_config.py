@@ -62,9 +62,9 @@ def read_static_config(name: str, spec: ServiceSpec) -> StaticConfig:
     public = {port.target: port.published for port in spec.ports if port.host_ip in (None, "", "0.0.0.0", "::")}
     ports = {} if any(key.startswith("entrypoints.") for key in options) else {"http": 80}
     for key, value in options.items():
-        if (entry := re.fullmatch(r"entrypoints\.(.+)\.address", key)) and (
-            address := re.fullmatch(r"(?:0\.0\.0\.0|\[::\])?:([0-9]{1,5})(?:/tcp)?", value)
-        ):
+        entry = re.fullmatch(r"entrypoints\.(.+)\.address", key)
+        address = re.fullmatch(r"(?:0\.0\.0\.0|\[::\])?:([0-9]{1,5})(?:/tcp)?", value)
+        if entry and address:
             published = public.get(int(address[1])) if spec.ports else address[1]
             if published in ("80", "443"):
                 ports[entry[1]] = int(published)

@@ -14,7 +14,8 @@ from manor.compose.traefik.static_config import StaticConfig, find_traefik, read
 
 def translate_traefik(project: Project, target: Target, diagnostics: Diagnostics) -> Project:
     """Return the project to compile. One that has its own domains or proxy, and no Traefik to leave out, stays."""
-    services, traefik = project.data["services"], find_traefik(project)
+    services = project.data["services"]
+    traefik = find_traefik(project)
     if not has_routers(project) or (traefik is None and _routes_by_itself(project)):
         return project
     config = StaticConfig()
@@ -43,7 +44,8 @@ def translate_traefik(project: Project, target: Target, diagnostics: Diagnostics
 
 def _routes_by_itself(project: Project) -> bool:
     extensions = (service.get("x-manor") for service in project.data["services"].values())
-    return any(isinstance(extension, dict) and extension.get("domains") for extension in extensions) or any(
+    has_domains = any(isinstance(extension, dict) and extension.get("domains") for extension in extensions)
+    return has_domains or any(
         port.published in ("80", "443") and not labels_of(project.data["services"][name])
         for name, spec in project.spec.services.items()
         for port in spec.ports
@@ -51,7 +53,8 @@ def _routes_by_itself(project: Project) -> bool:
 
 
 def _rewrite(service: Data, routes: list[Data], traefik: str | None) -> Data:
-    rewritten, translated = dict(service), labels_of(service)
+    rewritten = dict(service)
+    translated = labels_of(service)
     if "deploy" in service:
         rewritten["deploy"] = dict(service["deploy"] or {})
     for section in (rewritten, rewritten.get("deploy", {})):
@@ -75,4 +78,7 @@ def _traefik_networks(project: Project, config: StaticConfig, routed: list[str])
     for service in project.data["services"].values():
         named.update(value for key, (_, value) in labels_of(service).items() if key.lower().endswith(".network"))
     common = [key for key in external if routed and all(key in services[name].networks for name in routed)]
-    return [key for key, name in external.items() if named & {key, name}] or (common if len(common) == 1 else [])
+    used = [key for key, name in external.items() if named & {key, name}]
+    if used:
+        return used
+    return common if len(common) == 1 else []
