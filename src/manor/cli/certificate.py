@@ -49,13 +49,13 @@ def _request(context: Context) -> list[CertificateInfo]:
         body = {"secret_pem": "\n".join(_read(Path(name)) for name in options.arguments)}
     agent = context.agent
     try:
-        found: list[CertificateInfo] = agent.send(method, path, body, list[CertificateInfo])
+        certificates: list[CertificateInfo] = agent.send(method, path, body, list[CertificateInfo])
     except Refused as error:
         if error.status == 404:
             require_feature(agent, Feature.CERTIFICATES, "for certificates")
         files = f"{', '.join(options.arguments)}: " if options.action == "add" else ""
         raise ManorError(f"{files}{error.document.get('error', error)}") from None
-    return found
+    return certificates
 
 
 def _read(path: Path) -> str:
@@ -69,20 +69,24 @@ def _read(path: Path) -> str:
     return "\n".join(filter(None, map(str.strip, text.splitlines())))
 
 
-def _row(one: CertificateInfo) -> tuple[str, ...]:
+def _row(certificate: CertificateInfo) -> tuple[str, ...]:
     now = time.time() * 1000
-    if one.error is not None:
-        state = one.error + (
-            f"; next attempt in {span_ms(one.retry_at - now)}" if one.retry_at and one.retry_at > now else ""
+    if certificate.error is not None:
+        state = certificate.error + (
+            f"; next attempt in {span_ms(certificate.retry_at - now)}"
+            if certificate.retry_at and certificate.retry_at > now
+            else ""
         )
-    elif one.due_since is not None:
+    elif certificate.due_since is not None:
         state = "ordering"
-    elif one.not_after is None:
+    elif certificate.not_after is None:
         state = "HTTP only: not a public name, or ACME is off"
     else:
-        state = "valid" if one.not_after > now else "expired"
-    expires = "-" if one.not_after is None else str(datetime.fromtimestamp(one.not_after / 1000, UTC).date())
-    return one.domain, one.role or "-", one.source or "-", expires, state
+        state = "valid" if certificate.not_after > now else "expired"
+    expires = (
+        "-" if certificate.not_after is None else str(datetime.fromtimestamp(certificate.not_after / 1000, UTC).date())
+    )
+    return certificate.domain, certificate.role or "-", certificate.source or "-", expires, state
 
 
 main = Command(

@@ -1,4 +1,4 @@
-"""What the commands that change a project share: their options, and the way into `deployment/change.py`."""
+"""The options of the commands that change a project, and their call of `deployment/change.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The question before a command that deletes or replaces something."""
+"""Ask for confirmation before a command deletes or replaces something."""
 
 from __future__ import annotations
 

@@ -46,7 +46,10 @@ def add_instance_options(parser: Parser) -> None:
 
 
 def process_flags(options: argparse.Namespace) -> list[str]:
-    """The options of lithos_cmd for `-e`, `-u` and `-w`. `-e NAME` passes on this machine's value, if there is one."""
+    """Return the options of lithos_cmd for `-e`, `-u` and `-w`.
+
+    `-e NAME` passes on this machine's value, if there is one.
+    """
     variables = [
         text if "=" in text else f"{text}={os.environ[text]}"
         for text in options.env
@@ -57,7 +60,7 @@ def process_flags(options: argparse.Namespace) -> list[str]:
 
 
 def reachable_hosts(context: Context) -> dict[str, Host]:
-    """The hosts by node name. The one host of an unsaved cluster has no address, and only its ssh name."""
+    """Return the hosts by node name. The one host of an unsaved cluster has no address, and only its ssh name."""
     learn_logins(context.cluster, lambda: context.agent.get("/v1/nodes?brief=1"))
     return {
         host.name if host.address else context.agent.get("/v1/status")["hostname"]: host
@@ -76,7 +79,7 @@ def run_on_nodes(context: Context, script: str, arguments: Mapping[str, Sequence
 
 
 def script_command(context: Context, host: Host, script: str, words: Sequence[str], *, terminal: bool) -> list[str]:
-    """The local command that runs a shell script on a node, with `words` as $0, $1 and so on."""
+    """Return the local command that runs a shell script on a node, with `words` as $0, $1 and so on."""
     has_terminal = terminal and sys.stdin.isatty() and sys.stdout.isatty()
     return context.cluster.remote(host).command(
         shlex.join(["sh", "-c", script, *words]), "-t" if has_terminal else "-T"

@@ -49,7 +49,10 @@ def _user_flags(context: Context) -> list[str]:
 
 
 def _split(text: str) -> tuple[str | None, str]:
-    """As in Docker, a local path with a colon starts with `/` or `.`, and a container's path is relative to `/`."""
+    """Split `SERVICE:PATH` into its parts; the service is None for a local path.
+
+    As in Docker, a local path with a colon starts with `/` or `.`, and a container's path is relative to `/`.
+    """
     service, colon, path = text.partition(":")
     return (service, posixpath.join("/", path)) if colon and service and text[0] not in "/." else (None, text)
 
@@ -72,7 +75,7 @@ def _run(context: Context) -> None:
 
 
 def _find_stopped(context: Context, text: str) -> _StoppedService | None:
-    """The service, if it is deployed but has no container to copy through."""
+    """Return the service, if it is deployed but has no container to copy through."""
     view = ClusterView.fetch(context.agent)
     is_qualified = "/" in text or len(context.project.roles) == 1
     project, name = context.project.service(text, None if is_qualified else view.schedule)
@@ -134,7 +137,10 @@ def upload(inside: Inside, source: str, target: str) -> None:
 
 
 def download(inside: Inside, source: str, target: str) -> None:
-    """The reverse of `upload`. Nothing is written to `target` until everything has arrived."""
+    """Copy a file or directory out of a container, with the naming rules of `upload`.
+
+    Nothing is written to `target` until everything has arrived.
+    """
     require_programs("tar")
     directory, name = posixpath.split(source.rstrip("/") or "/.")
     if name == "..":

@@ -11,12 +11,12 @@ from manor.cli.clusters import DEFAULT, kept
 
 def default_cluster(port: int) -> str | None:
     """Return the cluster that `manor` would use in this directory, or None for the local daemon on `port`."""
-    found = project.find_project(Path.cwd())
-    name = DEFAULT if found is None else found[1].cluster
+    manifest = project.find_project(Path.cwd())
+    name = DEFAULT if manifest is None else manifest[1].cluster
     is_reachable = name in kept() or "@" in name or "." in name
-    if found is not None and is_reachable:
+    if manifest is not None and is_reachable:
         return name
-    if (found is None and not is_reachable) or project.OF_A_NODE.is_dir() or _is_listening(port):
+    if (manifest is None and not is_reachable) or project.OF_A_NODE.is_dir() or _is_listening(port):
         return None
     return name
 

@@ -74,20 +74,25 @@ def _arguments(parser: Parser) -> None:
 
 
 def _run(context: Context) -> int:
-    given = context.options
+    arguments = context.options
     options = replace(
-        DeployOptions.of(given), file=given.compose_files, env_file=given.env_files, profile=given.profiles
+        DeployOptions.of(arguments),
+        file=arguments.compose_files,
+        env_file=arguments.env_files,
+        profile=arguments.profiles,
     )
-    return deploy(options, context.display if given.verbose or given.json else QuietDisplay(context.display))
+    return deploy(options, context.display if arguments.verbose or arguments.json else QuietDisplay(context.display))
 
 
 def deploy(options: DeployOptions, display: Display) -> int:
     options = DeployOptions.of(options)  # released callers pass parsed arguments
-    found = find_project(Path.cwd())
-    if found is None or not found[1].roles or options.file:
+    manifest = find_project(Path.cwd())
+    if manifest is None or not manifest[1].roles or options.file:
         with ExitStack() as lock:
-            return deploy_compose(options, options.cluster or (found[1].cluster if found else None), display, lock)
-    directory, project = found
+            return deploy_compose(
+                options, options.cluster or (manifest[1].cluster if manifest else None), display, lock
+            )
+    directory, project = manifest
     if options.show or options.project_name or options.profile or options.env_file or options.remove_orphans:
         raise NoProject(f"{directory / FILE} names roles, so no Compose file is read; name one with -f")
     cluster = choose_cluster(options.cluster or project.cluster)
@@ -125,7 +130,10 @@ def _check_options(options: DeployOptions, cluster: Cluster, agent: Client, role
 
 
 def _refuse_unplaceable(options: DeployOptions, lines: list[str], display: Display) -> None:
-    """Whoever does not wait for the result may be about to add the node."""
+    """Raise DeployFailed for services that cannot be placed.
+
+    It only warns in a dry run, or with `--no-follow`, whose user may be about to add a node.
+    """
     if lines and not (options.no_follow or options.dry_run):
         raise DeployFailed("\n".join(lines) + " (--no-follow deploys it anyway)")
     for line in lines:
@@ -159,7 +167,10 @@ def deploy_compose(
     lock: ExitStack,
     adjust: Callable[[Release], None] = lambda _: None,
 ) -> int:
-    """`adjust` may change the release once it is built."""
+    """Build and deploy a Compose project, and return the exit status.
+
+    `adjust` may change the release once it is built.
+    """
     options = DeployOptions.of(options)  # released callers pass parsed arguments
     if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
         pull = options.roles[0] == "always"
@@ -188,8 +199,8 @@ def deploy_compose(
         return 0
     lock.enter_context(lock_generated_files(compose.root, display))
     reads = session.reads
-    present = reads.get("/v1/roles").get(compose.name) or {}
-    role = compose.prepare(reads, present, destination(present), display)
+    deployed_role = reads.get("/v1/roles").get(compose.name) or {}
+    role = compose.prepare(reads, deployed_role, destination(deployed_role), display)
     assert compose.native is not None
     _check_options(options, cluster, agent, [compose.name], display)
     _refuse_unplaceable(options, check_project(reads, compose.project, compose.native), display)
@@ -228,14 +239,14 @@ def _roll_out(
 ) -> int:
     """Check the built releases against the cluster, and deploy them. `unlock` frees their directory."""
     reads = session.reads
-    present = reads.get("/v1/roles")
+    roles = reads.get("/v1/roles")
     for release in releases:
         if compose is not None and compose.native is not None:
             record_host_access(release, compose.native.configs)
-        declare_role(reads, release, present.get(release.name) or {}, session.display)
-    check_routes(reads, releases, present)
+        declare_role(reads, release, roles.get(release.name) or {}, session.display)
+    check_routes(reads, releases, roles)
     for release in releases:
-        if release.name in present:
+        if release.name in roles:
             schedule = schedule_of(reads.get("/v1/schedule"))
             for warning in describe_manual_counts(schedule, release.name, set(release.metadata.get("daemons") or ())):
                 session.display.say(warning)
@@ -251,7 +262,7 @@ def _roll_out(
 
     orphans = () if compose is None else compose.kept_orphans
     changes = [
-        deployment_of(reads, release, present.get(release.name) or {}, orphans, dry_run=options.dry_run)
+        deployment_of(reads, release, roles.get(release.name) or {}, orphans, dry_run=options.dry_run)
         for release in releases
     ]
     apply_changes(session, changes, options, on_accepted=back_up, on_delivered=unlock)

@@ -42,7 +42,10 @@ def _remove_arguments(parser: Parser) -> None:
 
 
 def _down(context: Context) -> None:
-    """Ask first: `manor up` is local, so someone may expect `manor down` to be local too."""
+    """Stop the project, and with `-v` delete its volumes.
+
+    It asks first: `manor up` is local, so someone may expect `manor down` to be local too.
+    """
     options = context.options
     if options.names:
         project = context.project.narrowing_name
@@ -84,7 +87,10 @@ def _down_locally(context: Context, run: BackgroundRun) -> None:
 
 
 def _is_confirmed(context: Context, effect: str, *, to_type: str | None) -> bool:
-    """False in a dry run. Raises ManorError if the user declines, or cannot be asked."""
+    """Return whether to go ahead, which is False in a dry run.
+
+    Raises ManorError if the user declines, or cannot be asked.
+    """
     if context.options.dry_run:
         print(f"would {effect}")
         return False
@@ -103,7 +109,10 @@ def _plan_removal(access: VolumeAccess, name: str) -> RemovalPlan:
 
 
 def _project_volumes(context: Context, view: ClusterView) -> list[str]:
-    """The volumes to delete. A role may share its sandbox with others, whose unused volumes look like its own."""
+    """Return the volumes to delete.
+
+    A role may share its sandbox with others, whose unused volumes look like its own.
+    """
     project, roles = context.project.name, view.schedule.get("roles") or {}
     sandbox = (roles.get(project) or {}).get("sandbox") or project
     if others := [name for name, role in roles.items() if name != project and role.get("sandbox") == sandbox]:

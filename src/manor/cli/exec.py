@@ -71,7 +71,7 @@ def choose_instances(
     if not placed:
         raise ManorError(f"`{role}/{daemon}` has no instance{'' if index is None else f' {index}'}; see `manor status`")
     endpoints = schedule.get("instances", {}).get(role, {}).get(daemon, ())
-    ready = {one.get("node") for one in endpoints if one.get("ready")}
+    ready = {endpoint.get("node") for endpoint in endpoints if endpoint.get("ready")}
     chosen = min((node for node in placed if node in nodes), key=lambda node: node not in ready, default=None)
     if chosen is None:
         raise ManorError(f"`{role}/{daemon}` runs on {', '.join(placed)}; name one with --node or --cluster USER@HOST")

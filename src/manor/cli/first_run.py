@@ -19,11 +19,14 @@ from manor.verwalter.schedule import found_at
 
 
 class _DeployedMeanwhile(Exception):
-    """While this command built the project, or waited for its turn."""
+    """Someone deployed the project while this command built it, or waited for its turn."""
 
 
 def deploy_for_run(context: Context, view: ClusterView, local: Project, service: str) -> None:
-    """Each run does this again, because installation steps change the project's files in between."""
+    """Deploy a release that starts only the service's dependencies.
+
+    Each run does this again, because installation steps change the project's files in between.
+    """
     specs = local.spec.services
     if service not in specs:
         raise ManorError(f"`{local.name}` has no service `{service}`; it has {', '.join(specs) or 'none'}")

@@ -124,11 +124,14 @@ _NO_EFFECT: Final[Mapping[str, str]] = {
 
 
 def missing_options(command: str) -> dict[str, str]:
-    """Option -> advice, for one command of manor. The command's own options take precedence."""
+    """Return the advice for each option of `docker compose` that a command lacks.
+
+    The command's own options take precedence.
+    """
     table = {**_EVERY_COMMAND, **_OPTIONS[command]} if command in _OPTIONS else {}
     return {flag: advice for flags, advice in table.items() for flag in flags.split()}
 
 
 def accepted_options(command: str) -> list[str]:
-    """The options of `docker compose` that one command of manor accepts, and that change nothing."""
+    """Return the options of `docker compose` that one command of manor accepts, and that change nothing."""
     return ["--compatibility", *_NO_EFFECT.get(command, "").split()] if command in _OPTIONS else []

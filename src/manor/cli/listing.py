@@ -16,7 +16,7 @@ INDENT: Final = "    "
 
 
 def print_rows(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """In a pipe, each row is one line. On a terminal, it is fitted to the width."""
+    """Print a table. In a pipe, each row is one line. On a terminal, it is fitted to the width."""
     rows = [[visible(" ".join(cell.split())) for cell in row] for row in rows]  # cells may quote a program
     if sys.stdout.isatty():
         print("\n".join(fit_rows(header, rows, shutil.get_terminal_size().columns)))

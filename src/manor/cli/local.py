@@ -20,7 +20,7 @@ def add_local_option(parser: Parser) -> None:
 
 
 def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRun | None:
-    """The local run, if the command is meant for it. A cluster is never passed over without `--local`."""
+    """Return the local run, if the command is meant for it. A cluster is never passed over without `--local`."""
     options = context.options
     if options.local and options.cluster:
         context.usage_error("--local cannot be combined with --cluster")
@@ -40,7 +40,7 @@ def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRu
 
 
 def local_services(context: Context, run: BackgroundRun, names: Collection[str] = ()) -> list[LocalService]:
-    """The named services of the run, or all."""
+    """Return the named services of the run, or all."""
     if (state := run.state()) is None:
         raise ManorError(f"{run.project_name} does not run on this machine; start it with `manor up -d`")
     for name in (name for name in names if name not in state.services):

@@ -105,7 +105,7 @@ def _print_local(context: Context, run: BackgroundRun) -> None:
 
 
 def _sources(context: Context) -> list[tuple[str, OutputQuery]]:
-    """The projects to read, each with a query for one of its services or for all."""
+    """Return the projects to read, each with a query for one of its services or for all."""
     query, selection = _query(context), context.project
     named = [_locate(selection, name) for name in context.options.names]
     named = named or [(project, "") for project in selection.roles or [selection.name]]
@@ -116,7 +116,10 @@ def _sources(context: Context) -> list[tuple[str, OutputQuery]]:
 
 
 def _locate(selection: ProjectSelection, name: str) -> tuple[str, str]:
-    """A bare name is a service of the selected project if it has one of that name, and else a project."""
+    """Return the project and service that a name stands for.
+
+    A bare name is a service of the selected project if it has one of that name, and else a project.
+    """
     _, services = selection.local_services() or (None, [])
     if "/" in name or name in services or selection.chosen_name not in (None, name):
         return selection.service(name)
@@ -236,7 +239,7 @@ class _NodeLog:
             cursor = f"0-{max(0, query.since - 1)}"  # a node resumes an unknown cursor after the time that it ends in
         process, _, index = query.process.rpartition(".")
         process = process if index.isdecimal() else query.process
-        found: list[OutputLine] = []
+        lines: list[OutputLine] = []
         short_pages = 0
         while short_pages < 2:  # such a node also ends a page at an unfinished line in a rotated file
             position = {"last": (last or 0) + 1} if cursor is None else {"after": cursor}
@@ -245,16 +248,16 @@ class _NodeLog:
             for line in page.lines:
                 self.instances.add(line.instance)
                 if query.selects(line.instance) and line.at <= (query.until or line.at):
-                    found += self._filters[line.instance].feed(line)
+                    lines += self._filters[line.instance].feed(line)
         self._cursor = cursor
-        found.sort(key=lambda line: line.at)
-        omitted = 0 if last is None else max(0, len(found) - last)
+        lines.sort(key=lambda line: line.at)
+        omitted = 0 if last is None else max(0, len(lines) - last)
         self.truncated |= omitted > 0
-        return found[omitted:]
+        return lines[omitted:]
 
 
 def _follow(agent: Client, nodes: Sequence[_NodeLog], printer: _Printer, reconnect: Callable[[], Client]) -> None:
-    """Poll for ever. `reconnect` returns a client for another node when the current one is gone."""
+    """Print new lines until interrupted. `reconnect` returns a client for another node when the current one is gone."""
     while True:
         if any(isinstance(node.error, NoConnection) for node in nodes) and not responds(agent):
             agent = reconnect()
@@ -336,14 +339,19 @@ def _format_time(moment_ms: int) -> str:
 
 
 def _report_failures(context: Context, agent: Client, nodes: Sequence[_NodeLog]) -> None:
-    """A name that no node knows gets one line in all. Raises NoConnection if there is nothing to read."""
+    """Warn of missing logs, with one line for each name that no node knows.
+
+    Raises NoConnection if there is nothing to read.
+    """
     problems = []
     for name in dict.fromkeys(node.source[0] for node in nodes):
-        own = [node for node in nodes if node.source[0] == name]
-        if all(node.is_unknown for node in own):
+        project_logs = [node for node in nodes if node.source[0] == name]
+        if all(node.is_unknown for node in project_logs):
             problems.append(_describe_unknown(context.project, agent, name))
         else:
-            problems += [f"{node.name}: its output is missing: {node.error}" for node in own if node.is_unknown]
+            problems += [
+                f"{node.name}: its output is missing: {node.error}" for node in project_logs if node.is_unknown
+            ]
     is_fatal = not context.options.follow and all(node.error for node in nodes)
     if is_fatal and not all(node.is_unknown for node in nodes):
         problems.append(f"no node returned the logs of `{nodes[0].source[0]}`")

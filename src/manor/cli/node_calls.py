@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 def _respond(name: CallName, request: bytes) -> msgspec.Struct | str:
-    """Each call imports only its own code, because imports take most of its time."""
+    """Run a call and return its response.
+
+    Each call imports only its own code, because imports take most of its time.
+    """
     match name:
         case "backup":
             from manor.backup import on_node as backups

@@ -42,7 +42,10 @@ def wait_for_view(agent: Client, within_s: float, awaited: Callable[[ClusterView
 
 
 def awaited_mode(view: ClusterView, node: str, mode: str) -> str | None:
-    """A follower stores the schedule a moment after the leader has responded to an action."""
+    """Name the awaited mode until the schedule has it, then return None.
+
+    A follower stores the schedule a moment after the leader has responded to an action.
+    """
     scheduled = found_at(view.schedule, "state", "_cluster", "modes", node, "mode") or "active"
     return None if scheduled == mode and node in view.nodes else f"the mode of {node} to be `{mode}`"
 
@@ -60,11 +63,13 @@ def wait_for_moves(agent: Client, node: str, within_s: float = DRAINED_WITHIN_S)
         now = time.monotonic()
         staying = list(residents(view, node))
         if view.nodes[node].mode.drained:  # global services go last
-            leaving = [one.name for one in staying]
+            leaving = [resident.name for resident in staying]
         else:
-            blocked_since = {one.name: blocked_since.get(one.name, now) for one in staying if one.obstacle}
+            blocked_since = {
+                resident.name: blocked_since.get(resident.name, now) for resident in staying if resident.obstacle
+            }
             blocked = {name for name, since in blocked_since.items() if now - since >= _OBSTACLE_LASTS_S}
-            leaving = [one.name for one in staying if one.tie is None and one.name not in blocked]
+            leaving = [resident.name for resident in staying if resident.tie is None and resident.name not in blocked]
         if not leaving and (replicated := _awaited_volume(view, node)):
             return replicated
         return f"{', '.join(leaving)} to leave {node} (see `manor status`)" if leaving else None
@@ -73,7 +78,10 @@ def wait_for_moves(agent: Client, node: str, within_s: float = DRAINED_WITHIN_S)
 
 
 def _awaited_volume(view: ClusterView, node: str) -> str | None:
-    """The users of a replicated volume stop before they start elsewhere, so their leaving proves nothing."""
+    """Name a replicated volume, or a service of one, that has yet to arrive on another node; or return None.
+
+    Its services stop before they start elsewhere, so their leaving proves nothing.
+    """
     pins = read_pins(view.schedule)
     began = found_at(view.schedule, "state", "_cluster", "modes", node, "ts")
     for volume in describe_storage(view.schedule, view.nodes).volumes:
@@ -84,11 +92,11 @@ def _awaited_volume(view: ClusterView, node: str) -> str | None:
             continue
         if volume.pending:
             return f"{volume.name} to be attached on {volume.node} (see `manor storage status`)"
-        for user in users_of(view.schedule, volume.name):
-            project, _, name = user.partition("/")
+        for qualified_name in users_of(view.schedule, volume.name):
+            project, _, name = qualified_name.partition("/")
             service = view.services(project).get(name) if project in view.projects else None
             if service is not None and service.state not in SETTLED_STATES:
-                return f"{user} to be ready on {volume.node} (see `manor status`)"
+                return f"{qualified_name} to be ready on {volume.node} (see `manor status`)"
     return None
 
 

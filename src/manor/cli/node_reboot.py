@@ -39,7 +39,7 @@ _ANSWER_WITHIN_S: Final = 20.0
 
 @dataclass(frozen=True)
 class RollingReboot:
-    """The methods raise ManorError."""
+    """Reboots nodes one at a time. The methods raise ManorError."""
 
     cluster: Cluster
     display: Display
@@ -77,7 +77,7 @@ class RollingReboot:
         for name, pausing in pauses.items():
             self.display.say(f"pauses while {name} reboots: {describe_residents(pausing)}")
             self._announced.update(resident.name for resident in pausing)
-        moving = [one.name for one in describe_storage(view.schedule, view.nodes).volumes if one.node in names]
+        moving = [volume.name for volume in describe_storage(view.schedule, view.nodes).volumes if volume.node in names]
         if moving:
             self.display.say(f"the services of {', '.join(moving)} restart each time their node is drained")
         elif not pauses:
@@ -95,7 +95,7 @@ class RollingReboot:
             reboot_plan.require_harmless(view, name)
 
     def _pool_of(self, view: ClusterView, name: str) -> PoolHealth | None:
-        """None unless the node has a copy of the replicated volumes."""
+        """Return the health of Ceph's pool, or None unless the node has a copy of the replicated volumes."""
         servers = describe_storage(view.schedule, view.nodes).servers
         hosts = (host for host in self.cluster.file.hosts if host.name in (name, *servers))
         remotes = {host.name: self.cluster.remote(host) for host in hosts}
@@ -156,7 +156,9 @@ class RollingReboot:
         try:
             wait_for_moves(agent, name, self.within_s)
             staying = list(residents(self._wait(agent, host, partial(self._awaited_work, node=name)), name))
-            if unannounced := [one for one in staying if one.pauses and one.name not in self._announced]:
+            if unannounced := [
+                resident for resident in staying if resident.pauses and resident.name not in self._announced
+            ]:
                 text = f"no other node takes {describe_residents(unannounced)}"
                 if not self.force:
                     raise SetupFailed(f"{name} was not rebooted: {text}; make room, or accept a pause with --force")
@@ -174,7 +176,7 @@ class RollingReboot:
         return in_maintenance
 
     def _reboot(self, host: Host, view: ClusterView) -> str:
-        """Return the id of the new boot."""
+        """Reboot a node, wait until it is back, and return its new boot id."""
         self.display.node(host.login, "rebooting")
         old_id = self._boot_id(host)
         remote = self.cluster.remote(host)
@@ -187,20 +189,20 @@ class RollingReboot:
             try:
                 if (new_id := self._boot_id(host)) != old_id:
                     return new_id
-                last = f"it has not shut down: {refusal.splitlines()[-1]}" if refusal else "it has not shut down"
+                problem = f"it has not shut down: {refusal.splitlines()[-1]}" if refusal else "it has not shut down"
             except RemoteFailed as error:
-                last = f"it is not back after {self.within_s:.0f} s: {error}"
+                problem = f"it is not back after {self.within_s:.0f} s: {error}"
                 if refusal:  # systemctl lost its connection to systemd
                     refusal = ""
                     deadline = time.monotonic() + self.within_s
             if witness is not None and _end_maintenance(witness, host.name):
                 witness = None
             if time.monotonic() > deadline:
-                raise SetupFailed(f"{host.name}: {last}")
+                raise SetupFailed(f"{host.name}: {problem}")
             time.sleep(POLL_S)
 
     def _witness(self, host: Host, view: ClusterView) -> Client | None:
-        """Another node, if the cluster goes on deciding without this one."""
+        """Return a client for another node, or None unless the cluster keeps a leader without `host`."""
         alive = {name for name, node in view.nodes.items() if node.state == "alive" and name != host.name}
         others = [other for other in self.cluster.file.hosts if other.name in alive]
         return self.cluster.agent(others[0]) if len(others) > 1 else None
@@ -212,7 +214,7 @@ class RollingReboot:
         return None if self.force else reboot_plan.awaited_work(view, node)
 
     def _wait(self, agent: Client, host: Host, awaited: Callable[[ClusterView], str | None]) -> ClusterView:
-        """Like `wait_for_view`, and show what is awaited."""
+        """Wait as `wait_for_view` does, and show what is awaited."""
         shown = set()
 
         def show(view: ClusterView) -> str | None:
@@ -226,7 +228,10 @@ class RollingReboot:
 
 
 def _end_maintenance(agent: Client, name: str) -> bool:
-    """Once the node is down, because one that returns in maintenance would not get the users of its volumes back."""
+    """Switch a node from maintenance to drained once it is down, and return whether that happened.
+
+    A node that returned in maintenance would not get the services of its volumes back.
+    """
     with contextlib.suppress(ManorError):
         if agent.get("/v1/nodes?brief=1")[name]["state"] in ("suspect", "dead"):
             node_action(agent, "drain_node", name)

@@ -39,7 +39,7 @@ WIPE_BACKUPS: Final = "rm -rf /var/lib/verwalter/backups"
 
 
 def find_host(cluster: Cluster, name: str) -> Host | None:
-    """The host with this node name or login."""
+    """Return the host with this node name or login."""
     hosts = cluster.file.hosts
     return next((host for host in hosts if name in (host.login, host.name, host.login.partition("@")[2])), None)
 
@@ -67,7 +67,7 @@ def wait_until_drained(agent: Client, node: str) -> None:
 
 @dataclass(frozen=True)
 class NodeRemoval:
-    """The methods raise ManorError."""
+    """Removes or forgets nodes. The methods raise ManorError."""
 
     cluster: Cluster
     display: Display
@@ -114,19 +114,19 @@ class NodeRemoval:
             self._plan_moves(view, name, None)
             return
         view.require_majority_without([name])
-        transfer = VolumeAccess(self.cluster, agent, self.display.say)
+        access = VolumeAccess(self.cluster, agent, self.display.say)
         if name in view.running and view.has_majority:
             wait_for(FORGOTTEN_WITHIN_S, "no leader", lambda: agent.get("/v1/status")["leader"] is not None)
-            transfer.operations.finish_moves_from(name)
+            access.operations.finish_moves_from(name)
             view = read_view(agent)
         is_alive = view.nodes[name].state == "alive"
-        moves = self._plan_moves(view, name, transfer if is_reachable and is_alive else None)
+        moves = self._plan_moves(view, name, access if is_reachable and is_alive else None)
         if is_alive:
             view.require_active_successor(name)
         if staying := [*view.unpinned_on(name), *(view.volumes_on(name) if self.abandon_volumes else ())]:
             self.display.say(f"warning: volume {', '.join(staying)} is not moved, and stays on the disk of {name}")
         if is_alive:
-            self._evacuate(host, transfer, moves)
+            self._evacuate(host, access, moves)
             if self._leave_while_running(agent, name):
                 return
         elif name not in view.running:
@@ -135,13 +135,13 @@ class NodeRemoval:
             self.cluster.remote(host).run(STOP)
         forget_nodes(survivors, agent, [name], recover=True)
 
-    def _plan_moves(self, view: ClusterView, name: str, transfer: VolumeAccess | None) -> dict[str, str]:
-        """Volume -> its next node. Without `transfer`, nothing can be moved."""
+    def _plan_moves(self, view: ClusterView, name: str, access: VolumeAccess | None) -> dict[str, str]:
+        """Return the next node of each volume. Without `access`, nothing can be moved."""
         if self.abandon_volumes:
             return {}
         view.require_no_last_backup(name)
         volumes = [key for key in view.volumes_on(name) if not view.pins[key].can_fail_over]  # a drain moves those
-        if volumes and transfer is None:
+        if volumes and access is None:
             raise SetupFailed(
                 f"{name} is down or unreachable, and has the only current copy of volume {', '.join(volumes)}; "
                 f"bring it back, or give the data up with `manor node forget {name}`"
@@ -149,10 +149,10 @@ class NodeRemoval:
         moves: dict[str, str] = {}
         obstacles = []
         for _, group in groupby(volumes, lambda key: key.partition("/")[0]):
-            assert transfer is not None
+            assert access is not None
             keys = list(group)  # they stay together: a stopped project's may belong to one service
             try:
-                moves |= dict.fromkeys(keys, _choose_target(transfer, keys, view.move_targets(name, keys)))
+                moves |= dict.fromkeys(keys, _choose_target(access, keys, view.move_targets(name, keys)))
             except ManorError as error:
                 obstacles.append(f"cannot move volume {', '.join(keys)} off {name}: {error}")
         if obstacles:
@@ -160,22 +160,22 @@ class NodeRemoval:
             raise SetupFailed("\n".join([*obstacles, remedy]))
         return moves
 
-    def _evacuate(self, host: Host, transfer: VolumeAccess, moves: Mapping[str, str]) -> None:
+    def _evacuate(self, host: Host, access: VolumeAccess, moves: Mapping[str, str]) -> None:
         self.display.node(host.login, "draining")
-        node_action(transfer.agent, "drain_node", host.name)
+        node_action(access.agent, "drain_node", host.name)
         for key, target in moves.items():
             self.display.node(host.login, f"moving volume {key} to {target}")
-            pin = transfer.pins().get(key)
+            pin = access.pins().get(key)
             if pin is None or pin.host != host.name:  # it was deleted, or has moved with another one
                 continue
             may_be_unused = not (pin.exists or pin.is_movable)
-            if may_be_unused and transfer.on_node(host.name, "state", key) == "absent":
-                transfer.act("unlock_volume", key, node=target)
+            if may_be_unused and access.on_node(host.name, "state", key) == "absent":
+                access.act("unlock_volume", key, node=target)
             else:
-                move_volume(transfer, MoveRequest(volume=key, target=target))
-        if self.abandon_volumes and read_view(transfer.agent).volumes_on(host.name):
-            node_action(transfer.agent, "drain_node", host.name, deadline="0s")  # their users cannot move
-        wait_until_drained(transfer.agent, host.name)
+                move_volume(access, MoveRequest(volume=key, target=target))
+        if self.abandon_volumes and read_view(access.agent).volumes_on(host.name):
+            node_action(access.agent, "drain_node", host.name, deadline="0s")  # their users cannot move
+        wait_until_drained(access.agent, host.name)
 
     def _leave_while_running(self, agent: Client, name: str) -> bool:
         """Leave the quorum with the node's own vote, which two nodes need. False if the leader is too old for that."""
@@ -232,20 +232,20 @@ class NodeRemoval:
 
 
 def _view_after_failure(agent: Client, names: Collection[str]) -> ClusterView:
-    """The cluster, once it has had the time to notice that these nodes are down."""
+    """Return the cluster, once it has had the time to notice that these nodes are down."""
     deadline = time.monotonic() + FAILURE_DETECTED_WITHIN_S
     while (view := read_view(agent)).running.intersection(names) and time.monotonic() < deadline:
         time.sleep(POLL_S)
     return view
 
 
-def _choose_target(transfer: VolumeAccess, keys: Sequence[str], candidates: Sequence[str]) -> str:
-    """The first node on which the scheduler could run the users of all these volumes."""
+def _choose_target(access: VolumeAccess, keys: Sequence[str], candidates: Sequence[str]) -> str:
+    """Return the first node on which the scheduler could run the services of all these volumes."""
     refusals = []
     for target in candidates:
         try:
             for key in keys:
-                transfer.act("check_volume_move", key, node=target)
+                access.act("check_volume_move", key, node=target)
         except ManorError as error:
             refusals.append(error)
         else:

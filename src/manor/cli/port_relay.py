@@ -19,7 +19,10 @@ CONNECT_WITHIN_S = 5.0
 
 
 def own_addresses() -> list[str]:
-    """Loopback comes last: databases often let its clients in without a password."""
+    """Return the addresses of this network namespace.
+
+    Loopback comes last: databases often let its clients in without a password.
+    """
     addresses = []
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
@@ -48,7 +51,10 @@ def copy(source: int, target: int) -> None:
 
 
 def _send_input(server: socket.socket) -> None:
-    """The response may follow the end of the input, but is not awaited once nobody reads the output."""
+    """Copy standard input to the server.
+
+    The response may follow the end of the input, but is not awaited once nobody reads the output.
+    """
     copy(0, server.fileno())
     with contextlib.suppress(OSError):
         server.shutdown(socket.SHUT_WR)

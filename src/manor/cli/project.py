@@ -56,8 +56,8 @@ def choose_cluster(name: str | None) -> Cluster:
     The name is that of a saved cluster, or [USER@]HOST of any node. On a node, the default is its own cluster.
     """
     if name is None:
-        found = find_project(Path.cwd())
-        name = found[1].cluster if found is not None else DEFAULT
+        manifest = find_project(Path.cwd())
+        name = manifest[1].cluster if manifest is not None else DEFAULT
         if name == DEFAULT and name not in kept() and OF_A_NODE.is_dir():
             name = THIS_MACHINE
     elif name not in kept() and "@" not in name and "." not in name and (named := _default_if_named(name)):
@@ -104,7 +104,7 @@ class ProjectSelection:
         )
 
     def for_loader(self, *, local: bool = False, scheduled: bool = True) -> Selection:
-        """The same choice, as `load_project` takes it."""
+        """Return this selection in the form that `load_project` takes."""
         from manor.compose.parser.loader import Selection
 
         return Selection(
@@ -200,7 +200,7 @@ class ProjectSelection:
         return replace(self, with_override=True)
 
     def background_run(self) -> BackgroundRun | None:
-        """What `manor up -d` has started for this project, also if it has ended since."""
+        """Return what `manor up -d` has started for this project, also if it has ended since."""
         from manor.compose.local.background import BackgroundRun
 
         try:
@@ -211,8 +211,8 @@ class ProjectSelection:
 
     @cached_property
     def _native_roles(self) -> list[str]:
-        found = None if self.files else find_project(Path.cwd())
-        return list(found[1].roles) if found else []
+        manifest = None if self.files else find_project(Path.cwd())
+        return list(manifest[1].roles) if manifest else []
 
     def local_services(self) -> tuple[str, list[str]] | None:
         """The only selected project and the services of its Compose file, or None if there is no such project."""
@@ -242,22 +242,22 @@ class ProjectSelection:
                 raise NoProject(f"cannot tell which project `{text}` belongs to; add -p PROJECT")
             return roles[0], service
         known = sorted({(owner, str(entry.get("daemon") or name)) for owner, _, name, entry in entries(schedule)})
-        found = [(owner, name) for owner, name in known if name == service and (not roles or owner in roles)]
-        if len(found) != 1:
-            names = ", ".join(map("/".join, found or known)) or "none"
+        matches = [(owner, name) for owner, name in known if name == service and (not roles or owner in roles)]
+        if len(matches) != 1:
+            names = ", ".join(map("/".join, matches or known)) or "none"
             if len(roles) == 1:
                 raise ManorError(f"no instance of `{roles[0]}/{service}` runs; these services run: {names}")
-            raise ManorError(f"{'ambiguous' if found else 'unknown'} service `{text}`; scheduled services: {names}")
-        return found[0]
+            raise ManorError(f"{'ambiguous' if matches else 'unknown'} service `{text}`; scheduled services: {names}")
+        return matches[0]
 
 
 def local_services() -> tuple[str, list[str]] | None:
-    """Kept for existing callers: see `ProjectSelection.local_services`."""
+    """Return `ProjectSelection.local_services` for the working directory. Kept for existing callers."""
     return ProjectSelection().local_services()
 
 
 def resolve_service(text: str, schedule: Mapping[str, Any] | None = None) -> tuple[str, str]:
-    """Kept for existing callers: see `ProjectSelection.service`."""
+    """Resolve `[PROJECT/]SERVICE` as `ProjectSelection.service` does. Kept for existing callers."""
     return ProjectSelection().service(text, schedule)
 
 

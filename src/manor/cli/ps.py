@@ -35,14 +35,14 @@ def _run(context: Context) -> None:
     states = {state for name in options.status or () for state in _DOCKER_STATES.get(name, [name])}
     if (run := local_run(context)) is not None:
         states.update(options.status or (), ["failed"] * ("exited" in (options.status or ())))
-        found = local_services(context, run, options.names)
-        print_services(context, [service for service in found if not states or service.state in states])
+        local = local_services(context, run, options.names)
+        print_services(context, [service for service in local if not states or service.state in states])
         return
     projects = [context.project.name] if options.names else context.project.roles
     view = ClusterView.fetch(context.agent)
     if len(projects) != 1:
         projects = [name for name in view.projects if not projects or name in projects]
-    services = [one for name in projects for one in pick_services(_services(view, name), options.names, name)]
+    services = [service for name in projects for service in pick_services(_services(view, name), options.names, name)]
     _add_failing_requests(context, services)
     shows_runs = not states or "running" in states
     runs = [(service, run) for service in services for run in service.runs or () if shows_runs]
@@ -59,13 +59,21 @@ def _run(context: Context) -> None:
         print("".join(f"{label(service)}\n" for service in services), end="")
     elif options.instances:
         rows = [
-            (label(service), one.name, one.node, _state(one), ago(one.since), str(one.restarts), one.version)
+            (
+                label(service),
+                instance.name,
+                instance.node,
+                _state(instance),
+                ago(instance.since),
+                str(instance.restarts),
+                instance.version,
+            )
             for service in services
-            for one in service.instances
+            for instance in service.instances
         ]
         rows += [(label(service), run.name, run.node, "running", ago(run.since), "-", "-") for service, run in runs]
         header = ("SERVICE", "INSTANCE", "NODE", "STATE", "FOR", "RESTARTS", "VERSION")
-        context.print_listing([one for service in services for one in service.instances], header, rows)
+        context.print_listing([instance for service in services for instance in service.instances], header, rows)
     else:
         header = ("SERVICE", "STATE", "READY", "RESTARTS", "NODES", "PUBLISHED", "NOTE")
         table = [(label(service), *_cells(service)) for service in services]
@@ -74,7 +82,10 @@ def _run(context: Context) -> None:
 
 
 def _services(view: ClusterView, project: str) -> dict[str, ServiceStatus]:
-    """A service that is not deployed is listed as a job while it has a one-off container."""
+    """Return a project's services.
+
+    A service that is not deployed is listed as a job while it has a one-off container.
+    """
     services = view.services(project)
     runs = view.runs(project)
     for name in sorted({run.service for run in runs} - services.keys()):

@@ -27,8 +27,8 @@ EPILOG: Final = """exit status: 0 delivered; 1 some nodes failed; 2 usage; 3 no 
 
 
 def _run(context: Context) -> int:
-    agent, way = _way(context.options)
-    options = _options(context.options, way)
+    agent, transport = _way(context.options)
+    options = _options(context.options, transport)
     for layer, root in shared_layers(find_source(options.image).root).items():
         name = posixpath.join(posixpath.dirname(options.name or ""), layer)
         below = replace(options, image=root, name=name, metadata=None, times=image_times(root, {}))
@@ -67,14 +67,14 @@ def _arguments(parser: Parser) -> None:
 def _way(arguments: argparse.Namespace) -> tuple[Client, RsyncTransport]:
     if arguments.url is None:
         try:
-            agent, way = open_upload_channel(choose_cluster(arguments.cluster), arguments.limit)
+            agent, transport = open_upload_channel(choose_cluster(arguments.cluster), arguments.limit)
         except NoCluster:
             if arguments.cluster is not None:
                 raise
         else:
             if arguments.token_file is not None:
                 agent = replace(agent, token=read_token(arguments.token_file))
-            return agent, way
+            return agent, transport
     agent = Client(arguments.url or URL, read_token(arguments.token_file), answer_within_s=COMMIT_WITHIN_S)
     return agent, RsyncTransport(
         host=arguments.ssh,

@@ -45,7 +45,10 @@ def _arguments(parser: Parser) -> None:
 
 
 def _take_late_cluster(options: argparse.Namespace) -> None:
-    """`manor run ROLE --cluster NAME COMMAND` is a released form."""
+    """Move a `--cluster` from the container's command to the options.
+
+    `manor run ROLE --cluster NAME COMMAND` is a released form.
+    """
     match options.words:
         case ["--cluster", name, *rest]:
             options.cluster, options.words = name, _without_separator(rest)
@@ -147,7 +150,7 @@ def _run_on_old_node(context: Context, node: str, script: str, words: Sequence[s
 
 
 def _names_a_role(context: Context, view: ClusterView) -> bool:
-    """Whether this is the form `ROLE COMMAND`. A service of the selected project wins over another role."""
+    """Return whether this is the form `ROLE COMMAND`. A service of the selected project wins over another role."""
     name, words = context.options.service, context.options.words
     if not words or name not in (view.schedule.get("roles") or {}) or context.project.chosen_name not in (None, name):
         return False

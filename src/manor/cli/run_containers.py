@@ -24,7 +24,7 @@ _OUTPUT_WITHIN_S: Final = 10.0
 
 
 def tracks_runs(view: ClusterView, node: str) -> bool:
-    """Whether the node is new enough to list and stop these containers."""
+    """Return whether the node is new enough to list and stop these containers."""
     report = view.nodes[node].report if node in view.nodes else None
     return report is not None and report.commands is not None
 
@@ -65,7 +65,10 @@ def _stop_interrupted(context: Context, node: str, name: str, client: subprocess
 
 
 def wait_until_listed(context: Context, project: str, names: Sequence[str], *, is_listed: bool = True) -> None:
-    """Let `manor ps` catch up with the nodes. A short run may end before it is ever reported."""
+    """Wait briefly until `manor ps` lists these runs, or no longer does.
+
+    A short run may end before it is ever reported.
+    """
     deadline = time.monotonic() + _REPORTED_WITHIN_S
     while time.monotonic() < deadline:
         if any(run.name in names for run in ClusterView.fetch(context.agent).runs(project)) == is_listed:
@@ -115,9 +118,9 @@ def pin_written_volumes(context: Context, view: ClusterView, project: str, setup
     from manor.deployment.setup_release import wait_for_pins
     from manor.volume_operations.access import VolumeAccess
 
-    transfer = VolumeAccess(context.cluster, context.agent, context.warn)
+    access = VolumeAccess(context.cluster, context.agent, context.warn)
     sandbox = view.project(project).sandbox
-    written = [volume for volume in unpinned if transfer.on_node(node, "state", f"{sandbox}/{volume}") == "present"]
+    written = [volume for volume in unpinned if access.on_node(node, "state", f"{sandbox}/{volume}") == "present"]
     view = wait_for_pins(context.agent, project, written)
     for volume in written:
         if (pin := view.volume_pin(project, volume)) is not None and pin.host != node:

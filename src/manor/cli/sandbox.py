@@ -41,10 +41,10 @@ def _name(text: str) -> str:
 
 
 def _ports(text: str) -> tuple[int, int]:
-    found = re.fullmatch("([0-9]{1,5})(?:-([0-9]{1,5}))?", text)
-    if found is None or not 1 <= int(found[1]) <= int(found[2] or found[1]) <= 65_535:
+    match = re.fullmatch("([0-9]{1,5})(?:-([0-9]{1,5}))?", text)
+    if match is None or not 1 <= int(match[1]) <= int(match[2] or match[1]) <= 65_535:
         raise argparse.ArgumentTypeError("write a port, or a range such as 5000-5100")
-    return int(found[1]), int(found[2] or found[1])
+    return int(match[1]), int(match[2] or match[1])
 
 
 def _port(text: str) -> int:
@@ -130,7 +130,10 @@ def _named_grants(options: argparse.Namespace) -> Allowances:
 
 
 def _require_readers(context: Context, named: Allowances) -> None:
-    """An older node would reject a whole sandbox for an option that it does not know."""
+    """Raise DeployFailed if a node is too old for these allowances.
+
+    An older node would reject a whole sandbox for an option that it does not know.
+    """
     if named.host_ports or named.host_network or named.direct_ports or named.set_id:
         nodes = context.agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
         require_current_nodes(nodes, _SET_ID_FORMAT if named.set_id else _HOST_NETWORK_FORMAT)

@@ -22,10 +22,10 @@ _INTERRUPTED = "the counts that were set stay; see `manor ps`"
 
 
 def _count(text: str) -> tuple[str, int | None]:
-    found = re.fullmatch(r"([^=]+)=(auto|[0-9]{1,9})", text)
-    if found is None or (found[2] != "auto" and int(found[2]) > COUNT_MAX):
+    match = re.fullmatch(r"([^=]+)=(auto|[0-9]{1,9})", text)
+    if match is None or (match[2] != "auto" and int(match[2]) > COUNT_MAX):
         raise argparse.ArgumentTypeError(f"`{text}` is not SERVICE=COUNT, with a count up to {COUNT_MAX} or `auto`")
-    return found[1], None if found[2] == "auto" else int(found[2])
+    return match[1], None if match[2] == "auto" else int(match[2])
 
 
 def _scale_arguments(parser: Parser) -> None:

@@ -85,7 +85,10 @@ class _Target:
 
 
 def listen(chosen: int | None, default: int) -> socket.socket:
-    """Raises ManorError if the port that the user chose cannot be used."""
+    """Listen on the chosen local port, or else on `default` or any free one.
+
+    Raises ManorError if the port that the user chose cannot be used.
+    """
     try:
         return socket.create_server((LOOPBACK, chosen or default))
     except OSError as error:

@@ -35,19 +35,19 @@ def _run(context: Context) -> int:
         cluster, agent = context.cluster, context.agent
         while True:
             try:
-                found = fetch_overview(cluster, agent, brief=not options.json)
+                overview = fetch_overview(cluster, agent, brief=not options.json)
             except NoConnection:
                 if not options.watch:
                     raise
                 agent = cluster.another_agent()
                 continue
             if options.json:
-                print(json.dumps(found), flush=True)
+                print(json.dumps(overview), flush=True)
             else:
-                text = "\n".join(map(visible, describe(found, options.cluster)))  # messages may quote a program
+                text = "\n".join(map(visible, describe(overview, options.cluster)))  # messages may quote a program
                 print(f"\x1b[H\x1b[J{text}" if options.watch and sys.stdout.isatty() else text, flush=True)
             if not options.watch:
-                return 1 if found["problems"] else 0
+                return 1 if overview["problems"] else 0
             time.sleep(REFRESH_S)
     except KeyboardInterrupt:
         return 0
@@ -69,7 +69,7 @@ def fetch_overview(cluster: Cluster, agent: Client, *, brief: bool = False) -> d
         "nodes": agent.get("/v1/nodes?brief=1" if brief else "/v1/nodes"),
         "roles": roles,
         "measured": fetch_load(agent),
-        "wrong": [one.message for one in problems],
+        "wrong": [problem.message for problem in problems],
         "problems": msgspec.to_builtins(problems),
     }
 
@@ -77,7 +77,7 @@ def fetch_overview(cluster: Cluster, agent: Client, *, brief: bool = False) -> d
 def fetch_load(agent: Client) -> dict[str, dict[str, float]]:
     """Return query -> node -> value, for those of QUERIES that cantal responds to."""
     readings = fetch_usage(agent, QUERIES).readings
-    return {name: {one.node: one.value for one in found} for name, found in readings.items()}
+    return {name: {reading.node: reading.value for reading in of_query} for name, of_query in readings.items()}
 
 
 def wrong(status: Mapping[str, Any], nodes: Mapping[str, Any], roles: Mapping[str, Any]) -> Iterator[str]:
@@ -90,12 +90,12 @@ def wrong(status: Mapping[str, Any], nodes: Mapping[str, Any], roles: Mapping[st
         from_leader=True,
         schedule={},
     )
-    return (one.message for one in find_problems(snapshot) if one.kind != "data_missing")
+    return (problem.message for problem in find_problems(snapshot) if problem.kind != "data_missing")
 
 
 def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Iterator[str]:
     """Format the result of `fetch_overview`. Suggested commands repeat the user's `--cluster`."""
-    problems = {one.message: one for one in msgspec.convert(found.get("problems", []), list[Problem])}
+    problems = {problem.message: problem for problem in msgspec.convert(found.get("problems", []), list[Problem])}
     for message in found["wrong"]:
         yield f"! {message}"
         if message in problems:

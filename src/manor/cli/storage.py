@@ -26,7 +26,7 @@ _NOT_ENABLED: Final = "replicated storage is not enabled; see `manor storage ena
 
 
 def _fetch(context: Context) -> StorageOverview:
-    """Without a leader, the schedule may lack a volume."""
+    """Return the state of replicated storage. Raises ManorError without a leader: the schedule may lack a volume."""
     if context.agent.get("/v1/status", Status).leader is None:
         raise ManorError("the cluster has no leader, so the state of its storage is unknown; see `manor status`")
     return fetch_storage(context.agent)
@@ -164,11 +164,11 @@ def _disable(context: Context) -> None:
         if not context.options.yes:
             refusal = f"this would {effect}; confirm it with --yes"
             confirm(f"This will {effect}.", refusal=refusal, to_type="disable" if doomed else None)
-        transfer = VolumeAccess(context.cluster, context.agent, context.warn)
+        access = VolumeAccess(context.cluster, context.agent, context.warn)
         _volumes_to_abandon(context)  # a deployment may have come in between
         nodes.stop_agents(is_ceph_lost=bool(abandoned))
         for key in abandoned:
-            transfer.act("abandon_replicated_volume", key)
+            access.act("abandon_replicated_volume", key)
         nodes.on_each(nodes.remotes, "disable", "removing its storage")
     for node, server in servers.items():
         if device := server.disk.device:

@@ -52,9 +52,9 @@ def connect_arguments(parser: Parser) -> None:
 
 
 def _device(text: str) -> tuple[str, Disk]:
-    if (found := re.fullmatch(r"(?:([^:/]+):)?(/dev/\S+)", text)) is None:
+    if (match := re.fullmatch(r"(?:([^:/]+):)?(/dev/\S+)", text)) is None:
         raise argparse.ArgumentTypeError("write a path such as /dev/sdb, or node1:/dev/sdb")
-    return found[1] or "", Disk(device=found[2])
+    return match[1] or "", Disk(device=match[2])
 
 
 def _file_size(text: str) -> int:
@@ -68,11 +68,11 @@ def _file_size(text: str) -> int:
 
 
 def _monitor(text: str) -> str:
-    if (found := re.fullmatch(r"([A-Za-z0-9.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?", text)) is None:
+    if (match := re.fullmatch(r"([A-Za-z0-9.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?", text)) is None:
         raise argparse.ArgumentTypeError("write HOST or HOST:PORT, with an IPv6 address in brackets")
-    if found[2] == "6789":
+    if match[2] == "6789":
         raise argparse.ArgumentTypeError("port 6789 has no encryption; leave the port out")
-    return f"{found[1]}:{found[2] or MONITOR_PORT}"
+    return f"{match[1]}:{match[2] or MONITOR_PORT}"
 
 
 def _name(text: str) -> str:
@@ -82,14 +82,14 @@ def _name(text: str) -> str:
 
 
 def read_key(file: Path, user: str) -> str:
-    """From the output of `ceph auth get-key`, or from the user's section of a keyring."""
+    """Read a Ceph key from the output of `ceph auth get-key`, or from the user's section of a keyring."""
     with open(file, "rb") as opened:
         content = opened.read(_KEY_FILE_BYTES_MAX)
     text = content.decode("utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig", errors="replace")
     section = rf"\[client\.{re.escape(user)}\][^\[]*?\bkey\s*="
-    if (found := re.search(rf"(?:\A|{section})\s*([A-Za-z0-9+/]{{38,}}=*)(?!\S)", text)) is None:
+    if (match := re.search(rf"(?:\A|{section})\s*([A-Za-z0-9+/]{{38,}}=*)(?!\S)", text)) is None:
         raise ManorError(f"{file}:1:1: no key of client.{user}; save the output of `ceph auth get client.{user}`")
-    return found[1]
+    return match[1]
 
 
 def enable(context: Context) -> None:
@@ -126,7 +126,7 @@ def _require_no_replicated_volumes(context: Context) -> None:
 
 
 def _require_other_copies(nodes: StorageNodes, plan: StoragePlan) -> int:
-    """Return the bytes that the images take."""
+    """Raise ManorError if the plan gives up a copy that is needed. Returns the bytes of RBD images to copy again."""
     if plan.given_up is None:
         return 0
     health = nodes.health(name for name, server in plan.config.servers.items() if server.is_built)
@@ -229,7 +229,7 @@ def _check_external_pool(context: Context, nodes: StorageNodes, node: str) -> No
 
 
 def _report(context: Context, nodes: StorageNodes) -> None:
-    """The next deployment reads the nodes' reports."""
+    """Wait until all nodes report their storage, which the next deployment reads, and print the result."""
     capacity = 0
 
     def is_reported() -> bool:

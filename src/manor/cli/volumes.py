@@ -59,7 +59,7 @@ class Volumes:
         if options.json:
             print(json.dumps(msgspec.to_builtins(volumes)))
         else:
-            print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(one) for one in volumes])
+            print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(volume) for volume in volumes])
         for operation in last_operations(self._access).values():
             if not has_succeeded(operation):
                 self._access.say(describe(operation))
@@ -92,8 +92,8 @@ class Volumes:
             note = loss if volume.lost else "replicated" if volume.replicated else ""
             nodes.append(f"{volume.node} ({note})" if note else volume.node)
         nodes += [host if volume.node is None else f"{host} (stale)" for host in volume.copies]
-        users = ", ".join(volume.users) or "-"
-        return [volume.name, ", ".join(nodes), format_size(volume.size), users, _last_backups(volume)]
+        services = ", ".join(volume.users) or "-"
+        return [volume.name, ", ".join(nodes), format_size(volume.size), services, _last_backups(volume)]
 
     def save(self, options: argparse.Namespace) -> None:
         request = SaveRequest(
@@ -117,10 +117,10 @@ class Volumes:
         volumes = self._inventory.volumes
         working = set(working_users(self._access, *volumes.values()))
         moved = move_volume(self._access, MoveRequest(volume=volume.name, target=options.node))
-        users = {user for key in moved if key in volumes for user in volumes[key].users}
-        verify_services(self._access.agent, sorted(users & working), self._access.say)
-        for user in sorted(users - working):
-            self._access.say(f"warning: {user} was not ready before the move, and is unchecked; see `manor ps`")
+        services = {service for key in moved if key in volumes for service in volumes[key].users}
+        verify_services(self._access.agent, sorted(services & working), self._access.say)
+        for service in sorted(services - working):
+            self._access.say(f"warning: {service} was not ready before the move, and is unchecked; see `manor ps`")
         for key in moved:
             print(f"{key} is on {options.node}")
 
@@ -187,9 +187,9 @@ def _save_arguments(parser: Parser) -> None:
     _name_argument(parser)
     text = "a new file (default: PROJECT-VOLUME-TIME.EXT)"
     parser.add_argument("file", metavar="FILE", nargs="?", type=Path, help=text)
-    how = parser.add_mutually_exclusive_group()
-    how.add_argument("--archive", action="store_true", help="write a tar.gz even if there is a backup command")
-    how.add_argument("--last-backup", action="store_true", help="download the newest scheduled backup instead")
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument("--archive", action="store_true", help="write a tar.gz even if there is a backup command")
+    source.add_argument("--last-backup", action="store_true", help="download the newest scheduled backup instead")
 
 
 def _load_arguments(parser: Parser) -> None:

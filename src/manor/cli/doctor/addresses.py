@@ -17,7 +17,7 @@ def check_encryption(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[F
 
 
 def lost_addresses(cluster: Cluster, nodes: Sequence[Facts]) -> dict[str, Finding]:
-    """A finding, by login, for each node that no longer has the address at which the others know it."""
+    """Return a finding, by login, for each node that no longer has the address at which the others know it."""
     saved = {host.login: host.address for host in cluster.file.hosts}
     findings = {}
     for node in nodes:
@@ -30,7 +30,10 @@ def lost_addresses(cluster: Cluster, nodes: Sequence[Facts]) -> dict[str, Findin
 
 
 def stale_endpoints(cluster: Cluster, nodes: Sequence[Facts]) -> Iterator[Finding]:
-    """WireGuard follows a node to its new public address, but forgets it when the other nodes restart."""
+    """Warn of each node whose WireGuard endpoint is no longer its public address.
+
+    WireGuard follows a node to its new public address, but forgets it when the other nodes restart.
+    """
     saved = {host.login: host.wireguard.host for host in cluster.file.hosts if host.wireguard is not None}
     for node in nodes:
         endpoint = saved.get(node.login)

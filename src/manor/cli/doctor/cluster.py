@@ -32,22 +32,22 @@ def check_hosts(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding
     """Check all hosts in parallel, then compare them."""
     connect_all(remotes)  # prompts one at a time; errors are reported below
     with ThreadPoolExecutor(max(1, len(remotes))) as pool:
-        for found in pool.map(lambda remote: list(_remote_findings(remote)), remotes):
-            yield from found
-        facts = [one for one in pool.map(_gather_facts, remotes) if one is not None]
+        for findings in pool.map(lambda remote: list(_remote_findings(remote)), remotes):
+            yield from findings
+        facts = [node for node in pool.map(_gather_facts, remotes) if node is not None]
         saved = {host.login: host.address for host in cluster.file.hosts}  # may differ from the one ssh reaches
-        facts = [replace(one, address=saved.get(one.login) or one.address) for one in facts]
+        facts = [replace(node, address=saved.get(node.login) or node.address) for node in facts]
         lost = lost_addresses(cluster, facts)
         yield from lost.values()
         yield from stale_endpoints(cluster, facts)
         targets = [node for node in facts if node.login not in lost]
-        for found in pool.map(lambda remote: list(check_connectivity(remote, targets)), remotes):
-            yield from found
+        for findings in pool.map(lambda remote: list(check_connectivity(remote, targets)), remotes):
+            yield from findings
     yield from compare_hosts(facts)
 
 
 def check_size(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding]:
-    """A small cluster is a choice, not a defect, so its limits are only stated."""
+    """State what a cluster of this size survives. That is never a warning, because a small cluster is a choice."""
     if limits := fault_tolerance(sum(bool(host.address) for host in cluster.file.hosts)):
         yield Finding("cluster size", Verdict.GOOD, limits)
 
@@ -55,17 +55,17 @@ def check_size(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding
 def _remote_findings(remote: Remote) -> Iterator[Finding]:
     """Run `manor doctor` on a host and return its problems."""
     try:
-        answer = remote.run(shell_script("doctor"), f"{SKIP_VARIABLE}=1")
+        output = remote.run(shell_script("doctor"), f"{SKIP_VARIABLE}=1")
     except ManorError as error:
         yield Finding(remote.login, Verdict.LACKING, str(error))
         return
-    if (findings := json.loads(answer)) is None:
+    if (findings := json.loads(output)) is None:
         yield Finding(remote.login, Verdict.LACKING, "manor is not installed there; run `manor setup`")
         return
-    found = [one for one in findings if one["verdict"] != Verdict.GOOD.value]
-    for one in found:
-        yield Finding(f"{remote.login}: {one['what']}", Verdict(one["verdict"]), one["text"])
-    if not found:
+    problems = [finding for finding in findings if finding["verdict"] != Verdict.GOOD.value]
+    for finding in problems:
+        yield Finding(f"{remote.login}: {finding['what']}", Verdict(finding["verdict"]), finding["text"])
+    if not problems:
         yield Finding(remote.login, Verdict.GOOD, "all checks passed")
 
 
@@ -79,32 +79,32 @@ def _gather_facts(remote: Remote) -> Facts | None:
 
 def compare_hosts(looked: Sequence[Facts]) -> Iterator[Finding]:
     """Find clock skew, differing versions or keys, and duplicate host names or machine ids."""
-    for one in looked:
-        if abs(one.clock_off_s) > CLOCK_WARNING_S:
-            text = f"clock skew of {one.clock_off_s:+.0f} s from this machine; enable `systemd-timesyncd` or chrony"
-            yield Finding(f"{one.login}: clock", Verdict.WARNING, text)
-        if one.has_old_python:
-            text = f"manor still uses Python {one.package_python}, which {one.system} does not update"
-            yield Finding(f"{one.login}: package", Verdict.WARNING, f"{text}; run `manor setup`")
+    for node in looked:
+        if abs(node.clock_off_s) > CLOCK_WARNING_S:
+            text = f"clock skew of {node.clock_off_s:+.0f} s from this machine; enable `systemd-timesyncd` or chrony"
+            yield Finding(f"{node.login}: clock", Verdict.WARNING, text)
+        if node.has_old_python:
+            text = f"manor still uses Python {node.package_python}, which {node.system} does not update"
+            yield Finding(f"{node.login}: package", Verdict.WARNING, f"{text}; run `manor setup`")
     for what, values, remedy in (
-        ("versions", {one.login: one.package for one in looked}, "run `manor setup` to install one version"),
-        ("cluster keys", {one.login: one.key for one in looked}, "run `manor setup` to install one key"),
+        ("versions", {node.login: node.package for node in looked}, "run `manor setup` to install one version"),
+        ("cluster keys", {node.login: node.key for node in looked}, "run `manor setup` to install one key"),
     ):
         if len(set(values.values())) > 1:
-            told = ", ".join(f"{login} {value or 'none'}" for login, value in values.items())
-            yield Finding(what, Verdict.LACKING, f"differ: {told}; {remedy}")
+            listed = ", ".join(f"{login} {value or 'none'}" for login, value in values.items())
+            yield Finding(what, Verdict.LACKING, f"differ: {listed}; {remedy}")
     for what in ("name", "machine_id"):
         seen: dict[str, str] = {}
-        for one in looked:
-            other = seen.setdefault(getattr(one, what), one.login)
-            if other != one.login:
-                text = f"the same as on {other}: {getattr(one, what)}; every machine needs its own"
-                yield Finding(f"{one.login}: {what.replace('_', ' ')}", Verdict.LACKING, text)
+        for node in looked:
+            first_login = seen.setdefault(getattr(node, what), node.login)
+            if first_login != node.login:
+                text = f"the same as on {first_login}: {getattr(node, what)}; every machine needs its own"
+                yield Finding(f"{node.login}: {what.replace('_', ' ')}", Verdict.LACKING, text)
 
 
 def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Finding]:
-    """Can this machine reach the others' agents?"""
-    targets = [f"{one.address}/{port}" for one in looked if one.login != remote.login for port in PORTS]
+    """Yield a finding for each agent of another node that this machine cannot reach."""
+    targets = [f"{node.address}/{port}" for node in looked if node.login != remote.login for port in PORTS]
     try:
         closed = remote.run(shell_script("closed_ports"), *targets).split()
     except ManorError:

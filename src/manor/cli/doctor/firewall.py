@@ -54,7 +54,7 @@ def firewall(master: Path = lithos.DEFAULT_MASTER_CONFIG) -> Iterator[Finding]:
 
 
 def _output(*command: str) -> str:
-    """A command's output; empty if it is not installed or fails."""
+    """Return a command's output; empty if it is not installed or fails."""
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S).stdout
     except (OSError, subprocess.TimeoutExpired):
@@ -86,8 +86,8 @@ def _verdict(rules: str, chain: str, flag: str) -> str | None:
     for target in re.findall(pattern, rules):
         if target == "RETURN":
             break
-        if found := target if target in ("ACCEPT", "DROP", "REJECT") else _verdict(rules, target, flag):
-            return found
+        if verdict := target if target in ("ACCEPT", "DROP", "REJECT") else _verdict(rules, target, flag):
+            return verdict
     return None
 
 

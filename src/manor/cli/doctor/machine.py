@@ -74,17 +74,17 @@ def overlay() -> Iterator[Finding]:
 
 def programs() -> Iterator[Finding]:
     for program, package, use in (("rsync", "rsync", "`manor push`"), ("ssh", "openssh-client", "`manor push`")):
-        found = shutil.which(program)
-        if found is not None:
-            yield Finding(program, Verdict.GOOD, found)
+        path = shutil.which(program)
+        if path is not None:
+            yield Finding(program, Verdict.GOOD, path)
         else:
             yield Finding(program, Verdict.WARNING, f"not found; {use} needs it: `apt install {package}`")
 
 
 def client() -> Iterator[Finding]:
-    """The only check on a computer without Linux."""
-    found = shutil.which("ssh")
-    yield Finding("ssh", Verdict.GOOD if found else Verdict.LACKING, found or "not found; install OpenSSH")
+    """Check for `ssh`, which is all that a computer without Linux needs."""
+    path = shutil.which("ssh")
+    yield Finding("ssh", Verdict.GOOD if path else Verdict.LACKING, path or "not found; install OpenSSH")
     yield Finding("containers", Verdict.WARNING, "not Linux; `manor up`, `manor demo` and `vagga` do not run here")
 
 

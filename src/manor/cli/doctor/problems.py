@@ -23,9 +23,9 @@ def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Find
     except ManorError as error:
         yield Finding("cluster", Verdict.LACKING, f"health is unknown: {error}")
         return
-    for one in problems:
-        text = visible(f"{one.message}. {format_remedy(one, cluster.name)}")
-        verdict = Verdict.LACKING if one.severity == "critical" else Verdict.WARNING
-        yield Finding(f"cluster: {one.kind}", verdict, text)
+    for problem in problems:
+        text = visible(f"{problem.message}. {format_remedy(problem, cluster.name)}")
+        verdict = Verdict.LACKING if problem.severity == "critical" else Verdict.WARNING
+        yield Finding(f"cluster: {problem.kind}", verdict, text)
     if not problems:
         yield Finding("cluster", Verdict.GOOD, "no problems")

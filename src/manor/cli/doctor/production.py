@@ -48,7 +48,10 @@ def _check_volumes(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _check_volume(volume: VolumeInfo, response: Response) -> Iterator[Finding]:
-    """`check_backups` reports a volume without any backup, and `check_problems` a failed drill."""
+    """Warn of a volume that has had no drill, or is backed up only inside the cluster.
+
+    `check_backups` reports a volume without any backup, and `check_problems` a failed drill.
+    """
     is_enabled = bool(response.id)
     status = response.status.volumes.get(volume.name)
     is_saved_here = status is not None and status.last_good is not None
