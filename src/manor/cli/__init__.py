@@ -114,7 +114,8 @@ def _load(name: str) -> Callable[[list[str]], int]:
 
 def _with_command_first(words: list[str]) -> list[str]:
     """Move common options behind the command's name: `manor -p staging logs` is `manor logs -p staging`."""
-    options, rest = [], list(words)
+    options = []
+    rest = list(words)
     while rest and rest[0].startswith("-"):
         word = rest.pop(0)
         if word in _LEADING_SWITCHES:

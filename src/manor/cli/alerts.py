@@ -29,7 +29,8 @@ def parse_receiver(url: str, kind: str | None) -> tuple[str, AlertReceiver]:
         import apprise  # deferred: it is slow to import
 
         url = re.sub(r"^https://(?:ptb|canary)\.(?=discord(?:app)?\.com/)", "https://", url)  # from its beta clients
-        if (service := apprise.Apprise.instantiate(url)) is not None:
+        service = apprise.Apprise.instantiate(url)
+        if service is not None:
             return re.sub("[^a-z0-9]", "", str(service.service_name).lower()), AlertReceiver("apprise", url)
         if kind or not url.startswith(("http://", "https://")):
             raise BadUsage("Apprise does not accept this URL; check it against Apprise's list of services")
@@ -94,7 +95,8 @@ def _test_arguments(parser: Parser) -> None:
 
 def _test(context: Context) -> int:
     agent = context.cluster.any_agent(CANTAL_PORT)
-    if not (known := [info.id for info in list_receivers(agent)]):
+    known = [info.id for info in list_receivers(agent)]
+    if not known:
         raise ManorError(NO_RECEIVERS)
     if context.options.id not in (None, *known):
         raise ManorError("no receiver has that id; see `manor alerts list`")

@@ -27,7 +27,8 @@ def _arguments(parser: Parser) -> None:
 
 
 def _run(context: Context) -> None:
-    options, local = context.options, local_target()
+    options = context.options
+    local = local_target()
     if options.apparmor_profile:
         print(apparmor_profile(Path(sys.executable).parent.resolve()), end="")
         return

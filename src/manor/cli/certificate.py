@@ -42,9 +42,13 @@ def _arguments(parser: Parser) -> None:
 
 def _request(context: Context) -> list[CertificateInfo]:
     options = context.options
-    method, path, body = "GET", "/v1/certificates", None
+    method = "GET"
+    path = "/v1/certificates"
+    body = None
     if options.action != "list":
-        method, path, body = "POST", f"{path}/{options.action}", {"domain": options.arguments[0]}
+        method = "POST"
+        path = f"{path}/{options.action}"
+        body = {"domain": options.arguments[0]}
     if options.action == "add":
         body = {"secret_pem": "\n".join(_read(Path(name)) for name in options.arguments)}
     agent = context.agent
@@ -72,11 +76,9 @@ def _read(path: Path) -> str:
 def _row(certificate: CertificateInfo) -> tuple[str, ...]:
     now = time.time() * 1000
     if certificate.error is not None:
-        state = certificate.error + (
-            f"; next attempt in {span_ms(certificate.retry_at - now)}"
-            if certificate.retry_at and certificate.retry_at > now
-            else ""
-        )
+        state = certificate.error
+        if certificate.retry_at and certificate.retry_at > now:
+            state += f"; next attempt in {span_ms(certificate.retry_at - now)}"
     elif certificate.due_since is not None:
         state = "ordering"
     elif certificate.not_after is None:

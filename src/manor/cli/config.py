@@ -33,7 +33,8 @@ def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
     from manor.compose.traefik.translation import translate_traefik
     from manor.verwalter.ingress.routes import long_route, parse_domain
 
-    project, lines = translate_traefik(project, Target(), diagnostics), []
+    project = translate_traefik(project, Target(), diagnostics)
+    lines = []
     services = [Service(name, project, diagnostics) for name in project.spec.services]
     ports.check_routes(services, Target())
     for service in services:
@@ -47,7 +48,8 @@ def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
 
 
 def _run(context: Context) -> None:
-    options, diagnostics = context.options, Diagnostics()
+    options = context.options
+    diagnostics = Diagnostics()
     if options.schema:
         from manor.compose.extension import compose_schema
 
@@ -64,7 +66,8 @@ def _run(context: Context) -> None:
     if options.quiet:
         return
     text = format_config(project)
-    document, as_json = json.loads(text), options.json or options.format == "json"
+    document = json.loads(text)
+    as_json = options.json or options.format == "json"
     if options.routes:
         text = json.dumps(routes) if as_json else "\n".join(routes)
     elif options.listing:

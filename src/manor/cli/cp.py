@@ -58,7 +58,8 @@ def _split(text: str) -> tuple[str | None, str]:
 
 
 def _run(context: Context) -> None:
-    (from_service, source), (to_service, target) = _split(context.options.source), _split(context.options.target)
+    from_service, source = _split(context.options.source)
+    to_service, target = _split(context.options.target)
     if (from_service is None) == (to_service is None):
         context.usage_error("exactly one of SOURCE and TARGET is SERVICE:PATH")
     if "-" in (source, target):
@@ -67,7 +68,8 @@ def _run(context: Context) -> None:
     stopped = _find_stopped(context, service)
     if stopped is None:
         inside = instance_command(context, service, _user_flags(context), terminal=False)
-        (download if from_service else upload)(inside, source, target)
+        copy = download if from_service else upload
+        copy(inside, source, target)
     elif from_service:
         download(_one_off(context, stopped, f"--copy-from={source}")[1], source, target)
     else:
@@ -101,7 +103,9 @@ def _one_off(context: Context, service: _StoppedService, flag: str) -> tuple[str
 
 
 def _upload_to_stopped(context: Context, service: _StoppedService, source: str, target: str) -> None:
-    view, project, setup = service.view, service.project, service.setup
+    view = service.view
+    project = service.project
+    setup = service.setup
     node, inside = _one_off(context, service, f"--copy-to={target}")
     try:
         upload(inside, source, target)
@@ -118,7 +122,8 @@ def _upload_to_stopped(context: Context, service: _StoppedService, source: str, 
 def upload(inside: Inside, source: str, target: str) -> None:
     """Copy into the directory `target` if it exists, else to that name. `DIR/.` stands for a directory's contents."""
     os.lstat(source)
-    directory, name = target, posixpath.basename(source.rstrip("/"))
+    directory = target
+    name = posixpath.basename(source.rstrip("/"))
     if subprocess.run(inside(["sh", "-c", 'test -d "$0"', target]), stdin=subprocess.DEVNULL).returncode != 0:
         if target.endswith("/") and not os.path.isdir(source):
             raise ManorError(f"the container has no directory {target}")
@@ -144,7 +149,8 @@ def download(inside: Inside, source: str, target: str) -> None:
     require_programs("tar")
     directory, name = posixpath.split(source.rstrip("/") or "/.")
     if name == "..":
-        directory, name = source, "."
+        directory = source
+        name = "."
     destination = Path(target, name) if os.path.isdir(target) else Path(target)
     staging_parent = Path(target) if os.path.isdir(target) else destination.parent
     if not staging_parent.is_dir():

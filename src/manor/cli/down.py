@@ -51,14 +51,21 @@ def _down(context: Context) -> None:
         project = context.project.narrowing_name
         option = "" if project is None else f" -p {project}"
         raise BadUsage(f"it removes the whole project; use `manor stop {' '.join(options.names)}{option}`")
-    if (run := local_run(context, is_destructive=True)) is not None:
+    run = local_run(context, is_destructive=True)
+    if run is not None:
         _down_locally(context, run)
         return
-    project, place = context.project.name, f"on the cluster `{context.cluster.name}`"
+    project = context.project.name
+    place = f"on the cluster `{context.cluster.name}`"
     view = ClusterView.fetch(context.agent)
-    is_deployed, doomed = project in view.projects, _project_volumes(context, view) if options.volumes else []
-    effects = [f"stop all of {project}"] * is_deployed
-    effects += [f"delete the volume{'s' * (len(doomed) > 1)} {', '.join(doomed)} for good"] * bool(doomed)
+    is_deployed = project in view.projects
+    doomed = _project_volumes(context, view) if options.volumes else []
+    effects = []
+    if is_deployed:
+        effects.append(f"stop all of {project}")
+    if doomed:
+        noun = "volumes" if len(doomed) > 1 else "volume"
+        effects.append(f"delete the {noun} {', '.join(doomed)} for good")
     if not effects:
         print(f"{project} is not deployed {place}")
     elif _is_confirmed(context, f"{' and '.join(effects)} {place}", to_type=project if doomed else None):
@@ -72,7 +79,8 @@ def _down(context: Context) -> None:
 
 
 def _down_locally(context: Context, run: BackgroundRun) -> None:
-    options, project = context.options, run.project_name
+    options = context.options
+    project = run.project_name
     effect = f"stop {project}{' and delete its volumes for good' * options.volumes} on this machine"
     if (options.volumes or options.dry_run) and not _is_confirmed(context, effect, to_type=project):
         return
@@ -113,9 +121,11 @@ def _project_volumes(context: Context, view: ClusterView) -> list[str]:
 
     A role may share its sandbox with others, whose unused volumes look like its own.
     """
-    project, roles = context.project.name, view.schedule.get("roles") or {}
+    project = context.project.name
+    roles = view.schedule.get("roles") or {}
     sandbox = (roles.get(project) or {}).get("sandbox") or project
-    if others := [name for name, role in roles.items() if name != project and role.get("sandbox") == sandbox]:
+    others = [name for name, role in roles.items() if name != project and role.get("sandbox") == sandbox]
+    if others:
         raise ManorError(f"{project} shares its sandbox with {others[0]}; delete volumes with `manor volumes remove`")
     recorded = fetch_external_volumes(context.agent, project, roles.get(project) or {})
     kept = {f"{sandbox}/{name}" for name in (*recorded, *_external_volumes(context.project))}
@@ -130,7 +140,8 @@ def _external_volumes(selection: ProjectSelection) -> list[str]:
 def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> None:
     """Remove a project, and wait until nothing of it runs on a live node."""
     send_action(agent, role, action="remove")
-    prefix, deadline = f"{agent.get('/v1/roles')[role]['sandbox']}/", time.monotonic() + STOP_WITHIN_S
+    prefix = f"{agent.get('/v1/roles')[role]['sandbox']}/"
+    deadline = time.monotonic() + STOP_WITHIN_S
     while running := [
         host
         for host, node in retrying(lambda: agent.get("/v1/nodes")).items()

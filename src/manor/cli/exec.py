@@ -47,7 +47,8 @@ def instance_command(
     context: Context, service: str, flags: Sequence[str] = (), *, terminal: bool
 ) -> Callable[[Sequence[str]], list[str]]:
     """Choose an instance. Returns a function from a command in it to the local command that runs that."""
-    options, hosts = context.options, reachable_hosts(context)
+    options = context.options
+    hosts = reachable_hosts(context)
     schedule = schedule_of(context.agent.get("/v1/schedule"))
     reachable = [name for name in hosts if options.node in (None, name)]
     node, instances = choose_instances(schedule, *context.project.service(service, schedule), reachable, options.index)

@@ -36,7 +36,8 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> None:
     project, names = context.project.services(context.options.names)
-    view, number = ClusterView.fetch(context.agent), context.options.signal
+    view = ClusterView.fetch(context.agent)
+    number = context.options.signal
     runs, others = select_runs(view, project, names)
     names = [service.service for service in long_running(view, project, others)] if others or not names else []
     if number == signal.SIGKILL:

@@ -26,7 +26,10 @@ def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRu
         context.usage_error("--local cannot be combined with --cluster")
     if options.local:
         return BackgroundRun(context.project.local.name)
-    if options.cluster or (run := context.project.background_run()) is None:
+    if options.cluster:
+        return None
+    run = context.project.background_run()
+    if run is None:
         return None
     try:
         cluster, name = context.cluster, run.project_name
@@ -41,14 +44,16 @@ def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRu
 
 def local_services(context: Context, run: BackgroundRun, names: Collection[str] = ()) -> list[LocalService]:
     """Return the named services of the run, or all."""
-    if (state := run.state()) is None:
+    state = run.state()
+    if state is None:
         raise ManorError(f"{run.project_name} does not run on this machine; start it with `manor up -d`")
     for name in (name for name in names if name not in state.services):
         raise ManorError(f"`{name}` does not run on this machine; these do: {', '.join(state.services)}")
     services = [service for name, service in sorted(state.services.items()) if not names or name in names]
     if not run.is_running():
         for service in (service for service in services if service.state not in ("completed", "failed")):
-            service.state, service.published = "stopped", []
+            service.state = "stopped"
+            service.published = []
     return services
 
 
@@ -66,7 +71,8 @@ def print_output(run: BackgroundRun, names: Collection[str], tail: int | None, *
     def selected(lines: Iterable[bytes]) -> Iterator[tuple[str, bytes]]:
         for line in lines:
             label, _, text = line.partition(b" | ")  # as the supervisor writes it
-            if (name := label.decode(errors="replace").rstrip()) in names or not names:
+            name = label.decode(errors="replace").rstrip()
+            if name in names or not names:
                 yield name, (line if prefix else text) + b"\n"
 
     rest = b""

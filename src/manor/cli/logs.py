@@ -47,10 +47,12 @@ COLOURS: Final = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
 
 
 def _run(context: Context) -> None:
-    if (run := local_run(context)) is not None:
+    run = local_run(context)
+    if run is not None:
         _print_local(context, run)
         return
-    options, sources = context.options, _sources(context)
+    options = context.options
+    sources = _sources(context)
     try:
         cluster = context.cluster
         preload_msgspec_types()
@@ -96,7 +98,8 @@ def _arguments(parser: Parser) -> None:
 
 
 def _print_local(context: Context, run: BackgroundRun) -> None:
-    options, query = context.options, _query(context)
+    options = context.options
+    query = _query(context)
     if query.since or query.until or query.grep or options.node or options.timestamps or options.json or options.access:
         context.usage_error("on this machine, only SERVICE, --follow, --tail and --no-log-prefix apply")
     local_services(context, run, options.names)
@@ -106,7 +109,8 @@ def _print_local(context: Context, run: BackgroundRun) -> None:
 
 def _sources(context: Context) -> list[tuple[str, OutputQuery]]:
     """Return the projects to read, each with a query for one of its services or for all."""
-    query, selection = _query(context), context.project
+    query = _query(context)
+    selection = context.project
     named = [_locate(selection, name) for name in context.options.names]
     named = named or [(project, "") for project in selection.roles or [selection.name]]
     distinct = [
@@ -223,7 +227,8 @@ class _NodeLog:
                 _warn(f"{self.name}: runs an older version: searches are slower and omit lines without a newline")
                 self._is_legacy = True
                 return
-            self._cursor, self.instances = page.next, set(page.instances)
+            self._cursor = page.next
+            self.instances = set(page.instances)
             self.truncated |= page.truncated
             for warning in page.warnings:
                 _warn(f"{self.name}: {warning}")
@@ -233,7 +238,8 @@ class _NodeLog:
 
     def _search_locally(self, agent: Client) -> list[OutputLine]:
         """Download the whole range from a node that cannot filter, and filter it here."""
-        query, cursor = self._query, self._cursor
+        query = self._query
+        cursor = self._cursor
         last = query.last if cursor is None else None
         if cursor is None and (query.since or query.until or query.grep or last in (None, LINES_MAX)):
             cursor = f"0-{max(0, query.since - 1)}"  # a node resumes an unknown cursor after the time that it ends in
@@ -244,7 +250,8 @@ class _NodeLog:
         while short_pages < 2:  # such a node also ends a page at an unfinished line in a rotated file
             position = {"last": (last or 0) + 1} if cursor is None else {"after": cursor}
             page = read_output(agent, self._role, self.name, process=process, **position)
-            cursor, short_pages = page.next, short_pages + 1 if len(page.lines) < LINES_MAX else 0
+            cursor = page.next
+            short_pages = short_pages + 1 if len(page.lines) < LINES_MAX else 0
             for line in page.lines:
                 self.instances.add(line.instance)
                 if query.selects(line.instance) and line.at <= (query.until or line.at):
@@ -367,7 +374,8 @@ def _describe_unknown(selection: ProjectSelection, agent: Client, name: str) -> 
         return f"`{name}` is neither a deployed project nor a service of `{project}`, which has {', '.join(services)}"
     with contextlib.suppress(ManorError):  # it is only a hint
         placed = entries(schedule_of(agent.get("/v1/schedule")))
-        if owners := sorted({role for role, _, key, entry in placed if (entry.get("daemon") or key) == name}):
+        owners = sorted({role for role, _, key, entry in placed if (entry.get("daemon") or key) == name})
+        if owners:
             commands = " or ".join(f"`manor logs {owner}/{name}`" for owner in owners)
             return f"`{name}` is a service, so name its project too: {commands}"
     return f"the project `{name}` is not deployed; `manor status` lists those that are"
@@ -375,7 +383,8 @@ def _describe_unknown(selection: ProjectSelection, agent: Client, name: str) -> 
 
 def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
     was_asked_for = query.per_instance and query.last != LINES_MAX  # by --tail, unless the limit has cut it
-    if query.last and not was_asked_for and (truncated := [node.name for node in nodes if node.truncated]):
+    truncated = [node.name for node in nodes if node.truncated]
+    if query.last and not was_asked_for and truncated:
         _warn(f"showing only the last {query.last} lines of {', '.join(truncated)}; `--tail all` shows all")
     instances = sorted({name for node in nodes for name in node.instances})
     if instances and not any(map(query.selects, instances)):

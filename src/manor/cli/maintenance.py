@@ -35,7 +35,8 @@ def _read_page(file: Path) -> str:
 
 
 def _run(context: Context) -> None:
-    options, is_on = context.options, context.options.mode == "on"
+    options = context.options
+    is_on = context.options.mode == "on"
     project, names = context.project.services(options.names)
     file = options.page or (DEFAULT_PAGE if DEFAULT_PAGE.is_file() else None)
     page = _read_page(file) if is_on and file else None

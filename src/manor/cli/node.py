@@ -38,7 +38,8 @@ class NodeRow(Struct, frozen=True, kw_only=True):
 
 def _list(context: Context) -> None:
     status: Status = context.agent.get("/v1/status", Status)
-    view, leader = read_view(context.agent), None if status.leader is None else status.leader.hostname
+    view = read_view(context.agent)
+    leader = None if status.leader is None else status.leader.hostname
     nodes = [
         NodeRow(
             name=name,
@@ -77,13 +78,15 @@ def _node_name(context: Context, name: str) -> str:
 
 
 def _drain(context: Context) -> None:
-    agent, name = context.agent, _node_name(context, context.options.node)
+    agent = context.agent
+    name = _node_name(context, context.options.node)
     for service in host_writers(ClusterView.fetch(agent), name):
         print(f"warning: {service} moves, but what it has written to host paths stays on {name}")
     node_action(agent, "drain_node", name)
     if not context.options.no_wait:
         staying = wait_for_moves(agent, name)
-        if stuck := [resident for resident in staying if resident.tie not in (Tie.VOLUME, Tie.GLOBAL)]:
+        stuck = [resident for resident in staying if resident.tie not in (Tie.VOLUME, Tie.GLOBAL)]
+        if stuck:
             raise ManorError(
                 f"{name} is not drained, and keeps {describe_residents(stuck)}; "
                 f"make room on another node, or end the drain with `manor node activate {name}`"

@@ -82,7 +82,8 @@ class RollingReboot:
             self.display.say(f"the services of {', '.join(moving)} restart each time their node is drained")
         elif not pauses:
             self.display.say("no service pauses")
-        if inactive := ", ".join(name for name in names if view.nodes[name].mode.mode != "active"):
+        inactive = ", ".join(name for name in names if view.nodes[name].mode.mode != "active")
+        if inactive:
             self.display.say(f"takes no instances now, and will be activated: {inactive}")
         if (pauses or inactive) and not self.confirmed:
             confirm(refusal=None, error=SetupFailed)
@@ -103,7 +104,8 @@ class RollingReboot:
         return observe_pool(remotes.values()) if is_server else None
 
     def _require_other_copies(self, view: ClusterView, name: str) -> None:
-        if (pool := self._pool_of(view, name)) is not None and (risk := pool.risk_of_losing(name)):
+        pool = self._pool_of(view, name)
+        if pool is not None and (risk := pool.risk_of_losing(name)):
             raise SetupFailed(f"replicated volumes need {name} now: {risk}; see `manor storage status`")
 
     def _awaited_copy(self, view: ClusterView, node: str) -> str | None:
@@ -163,7 +165,8 @@ class RollingReboot:
                 if not self.force:
                     raise SetupFailed(f"{name} was not rebooted: {text}; make room, or accept a pause with --force")
                 self.display.say(f"warning: {text}")
-            if in_maintenance := not all(resident.pauses for resident in staying):
+            in_maintenance = not all(resident.pauses for resident in staying)
+            if in_maintenance:
                 node_action(agent, "maintenance_node", name)
                 wait_for_view(agent, self.within_s, partial(awaited_mode, node=name, mode="maintenance"))
             view = wait_for_view(agent, self.within_s, reboot_plan.awaited_routes)
@@ -187,7 +190,8 @@ class RollingReboot:
         deadline = time.monotonic() + (_ANSWER_WITHIN_S if refusal else self.within_s)
         while True:
             try:
-                if (new_id := self._boot_id(host)) != old_id:
+                new_id = self._boot_id(host)
+                if new_id != old_id:
                     return new_id
                 problem = f"it has not shut down: {refusal.splitlines()[-1]}" if refusal else "it has not shut down"
             except RemoteFailed as error:

@@ -45,7 +45,8 @@ def find_host(cluster: Cluster, name: str) -> Host | None:
 
 
 def require_host(cluster: Cluster, login: str) -> Host:
-    if (host := find_host(cluster, login)) is None:
+    host = find_host(cluster, login)
+    if host is None:
         names = ", ".join(host.login for host in cluster.file.hosts) or "none"
         raise SetupFailed(f"cluster `{cluster.name}` has no host {login}; its hosts are: {names}")
     return host
@@ -75,7 +76,8 @@ class NodeRemoval:
     abandon_volumes: bool = False  # leave them, and the backups, on the machine
 
     def remove(self, host: Host) -> None:
-        is_reachable, survivors = self._is_reachable(host), self._without([host.name])
+        is_reachable = self._is_reachable(host)
+        survivors = self._without([host.name])
         if survivors.file.hosts:
             self._leave_cluster(host, survivors, is_reachable=is_reachable)
         elif is_reachable:
@@ -96,7 +98,8 @@ class NodeRemoval:
         for name in names:
             if name not in view.nodes and find_host(self.cluster, name) is None:
                 raise SetupFailed(f"unknown node `{name}`; known are {', '.join(view.nodes)}")
-        if members := [name for name in names if name in view.nodes]:
+        members = [name for name in names if name in view.nodes]
+        if members:
             self._confirm(view.risks_of_forgetting(members))
             forget_nodes(survivors, agent, members, recover=not view.has_majority)
         for name in names:
@@ -104,7 +107,8 @@ class NodeRemoval:
             self.display.node(name, "forgotten")
 
     def _leave_cluster(self, host: Host, survivors: Cluster, *, is_reachable: bool) -> None:
-        agent, name = survivors.any_agent(), host.name
+        agent = survivors.any_agent()
+        name = host.name
         view = read_view(agent) if is_reachable else _view_after_failure(agent, [name])
         if is_reachable and name in view.nodes and not view.storage_nodes and stores_copy(self.cluster.remote(host)):
             raise SetupFailed(f"{name} has data of Ceph, on which no node has reported; see `manor storage status`")
@@ -123,7 +127,8 @@ class NodeRemoval:
         moves = self._plan_moves(view, name, access if is_reachable and is_alive else None)
         if is_alive:
             view.require_active_successor(name)
-        if staying := [*view.unpinned_on(name), *(view.volumes_on(name) if self.abandon_volumes else ())]:
+        staying = [*view.unpinned_on(name), *(view.volumes_on(name) if self.abandon_volumes else ())]
+        if staying:
             self.display.say(f"warning: volume {', '.join(staying)} is not moved, and stays on the disk of {name}")
         if is_alive:
             self._evacuate(host, access, moves)
@@ -174,7 +179,7 @@ class NodeRemoval:
             else:
                 move_volume(access, MoveRequest(volume=key, target=target))
         if self.abandon_volumes and read_view(access.agent).volumes_on(host.name):
-            node_action(access.agent, "drain_node", host.name, deadline="0s")  # their users cannot move
+            node_action(access.agent, "drain_node", host.name, deadline="0s")  # their services cannot move
         wait_until_drained(access.agent, host.name)
 
     def _leave_while_running(self, agent: Client, name: str) -> bool:
@@ -198,7 +203,8 @@ class NodeRemoval:
             if len(view.running) > 1:
                 others = ", ".join(sorted(view.running - {host.name}))
                 raise SetupFailed(f"this computer knows no login for {others}; run `manor setup {host.login}` first")
-            if (volumes := view.volumes_on(host.name)) and not self.abandon_volumes:
+            volumes = view.volumes_on(host.name)
+            if volumes and not self.abandon_volumes:
                 raise SetupFailed(
                     f"{host.name} is the last node and has volume {', '.join(volumes)}; add another node first, "
                     f"or leave the data on its disk with `manor node remove {host.name} --abandon-volumes`"
@@ -226,7 +232,8 @@ class NodeRemoval:
     def _drop_member(self, name: str, survivors: Cluster, leaving: Collection[str] = ()) -> None:
         if survivors.file.hosts:
             forget_in_gossip(survivors, name)
-        if (host := find_host(self.cluster, name)) is not None:
+        host = find_host(self.cluster, name)
+        if host is not None:
             record_removal(self.cluster, host.name, leaving)
             wireguard.leave_mesh(self.cluster, host, self.display)
 

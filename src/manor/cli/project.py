@@ -79,7 +79,8 @@ def _default_if_named(name: str) -> Cluster | None:
 
 def wanted_roles(project: Project, names: list[str]) -> Mapping[str, ProjectRole]:
     """Select the named roles, or all. Raises ManorError for an unknown name."""
-    if unknown := [name for name in names if name not in project.roles]:
+    unknown = [name for name in names if name not in project.roles]
+    if unknown:
         raise ManorError(f"{FILE} has no role `{unknown[0]}`; it has {', '.join(project.roles)}")
     return {name: role for name, role in project.roles.items() if not names or name in names}
 
@@ -190,7 +191,8 @@ class ProjectSelection:
                 raise
             return None
         env_files = {path.resolve() for path in self.env_files or [project.directory / ".env"]}
-        if errors := [error for error in diagnostics.errors if Path(error.at.file).resolve() in env_files]:
+        errors = [error for error in diagnostics.errors if Path(error.at.file).resolve() in env_files]
+        if errors:
             raise ConfigError(errors)
         return project
 
@@ -205,7 +207,10 @@ class ProjectSelection:
 
         try:
             name = self.local.compose_name
-            return run if name is not None and (run := BackgroundRun(name)).state() is not None else None
+            if name is None:
+                return None
+            run = BackgroundRun(name)
+            return None if run.state() is None else run
         except (ManorError, OSError):  # the command reports it, if it needs the project
             return None
 
@@ -226,7 +231,8 @@ class ProjectSelection:
         resolved = [self.service(text) for text in texts]
         if len({project for project, _ in resolved}) > 1:
             raise NoProject("name services of one project only")
-        return resolved[0][0] if resolved else self.name, [service for _, service in resolved]
+        project = resolved[0][0] if resolved else self.name
+        return project, [service for _, service in resolved]
 
     def service(self, text: str, schedule: Mapping[str, Any] | None = None) -> tuple[str, str]:
         """Resolve `[PROJECT/]SERVICE` to project and service.

@@ -33,8 +33,11 @@ def _run(context: Context) -> None:
     options = context.options
     options.json |= options.format == "json"
     states = {state for name in options.status or () for state in _DOCKER_STATES.get(name, [name])}
-    if (run := local_run(context)) is not None:
-        states.update(options.status or (), ["failed"] * ("exited" in (options.status or ())))
+    run = local_run(context)
+    if run is not None:
+        states.update(options.status or ())
+        if "exited" in states:
+            states.add("failed")
         local = local_services(context, run, options.names)
         print_services(context, [service for service in local if not states or service.state in states])
         return
@@ -125,12 +128,14 @@ def _cells(service: ServiceStatus) -> tuple[str, ...]:
     if service.state == "job":
         return "job", "-", "-", "-", "-", _describe_job(service)
     notes = [service.error] if service.error else []
-    notes += ["in maintenance"] * service.maintenance
+    if service.maintenance:
+        notes.append("in maintenance")
     if service.manual_count is not None:
         what = f"scaled to {service.manual_count}" if service.manual_count else "stopped"
         notes.append(f"{what} by {service.scaled_by or 'hand'}, overrides the file")
     is_shrinking = service.state == "stopping" and service.wanted > 0
-    notes += ["other instances are still stopping"] * is_shrinking
+    if is_shrinking:
+        notes.append("other instances are still stopping")
     nodes = sorted({instance.node for instance in service.instances})
     return (
         "running" if is_shrinking else service.state,

@@ -35,7 +35,8 @@ def _row(release: ReleaseInfo) -> tuple[str, ...]:
     if len(changes) > _CHANGES_MAX:
         changes[_CHANGES_MAX:] = [f"{len(changes) - _CHANGES_MAX} more"]
     outcome = result, release.verdict.outcome if release.verdict else "-", ", ".join(changes) or "-"
-    if (origin := release.origin) is None:
+    origin = release.origin
+    if origin is None:
         return release.version, "-", "-", "-", *outcome
     commit = (
         f"{origin.commit[:8]}{'+' * origin.dirty} {shortened(origin.subject or '', SUBJECT_MAX)}"
@@ -67,7 +68,8 @@ def _fetch(context: Context) -> list[ReleaseInfo]:
     project = context.project.name
     view = ClusterView.fetch(context.agent)
     role = view.project(project)
-    if (releases := fetch_releases(context.agent, project)) is not None:
+    releases = fetch_releases(context.agent, project)
+    if releases is not None:
         return releases
     origins = fetch_origins(context.agent, project)
     unknown = "times and commits" if origins is None else "changes and verdicts"
@@ -82,7 +84,8 @@ def _run(context: Context) -> None:
         raise ManorError(f"{context.project.name} has no release {version}; `manor releases` lists them")
     context.print_listing(releases, _HEADER, list(map(_row, releases)))
     details = [] if version is None else list(_describe_history(releases[0]))
-    if verdict := next((release.verdict for release in releases if release.verdict), None):
+    verdict = next((release.verdict for release in releases if release.verdict), None)
+    if verdict:
         details += _describe_verdict(verdict)
     if details and not context.options.json:
         print("", *map(visible, details), sep="\n")

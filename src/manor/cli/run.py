@@ -51,9 +51,11 @@ def _take_late_cluster(options: argparse.Namespace) -> None:
     """
     match options.words:
         case ["--cluster", name, *rest]:
-            options.cluster, options.words = name, _without_separator(rest)
+            options.cluster = name
+            options.words = _without_separator(rest)
         case [word, *rest] if word.startswith("--cluster="):
-            options.cluster, options.words = word.partition("=")[2], _without_separator(rest)
+            options.cluster = word.partition("=")[2]
+            options.words = _without_separator(rest)
 
 
 def _without_separator(words: list[str]) -> list[str]:
@@ -63,7 +65,8 @@ def _without_separator(words: list[str]) -> list[str]:
 def _run(context: Context) -> int:
     _take_late_cluster(context.options)
     apply_input_option(context.options)
-    options, view = context.options, ClusterView.fetch(context.agent)
+    options = context.options
+    view = ClusterView.fetch(context.agent)
     flags = process_flags(options) + ([] if options.entrypoint is None else [f"--entrypoint={options.entrypoint}"])
     if _names_a_role(context, view):
         if flags:
@@ -151,7 +154,8 @@ def _run_on_old_node(context: Context, node: str, script: str, words: Sequence[s
 
 def _names_a_role(context: Context, view: ClusterView) -> bool:
     """Return whether this is the form `ROLE COMMAND`. A service of the selected project wins over another role."""
-    name, words = context.options.service, context.options.words
+    name = context.options.service
+    words = context.options.words
     if not words or name not in (view.schedule.get("roles") or {}) or context.project.chosen_name not in (None, name):
         return False
     project, services = context.project.local_services() or (None, [])

@@ -123,6 +123,7 @@ def pin_written_volumes(context: Context, view: ClusterView, project: str, setup
     written = [volume for volume in unpinned if access.on_node(node, "state", f"{sandbox}/{volume}") == "present"]
     view = wait_for_pins(context.agent, project, written)
     for volume in written:
-        if (pin := view.volume_pin(project, volume)) is not None and pin.host != node:
+        pin = view.volume_pin(project, volume)
+        if pin is not None and pin.host != node:
             raise ManorError(f"`{volume}` was also written to on {pin.host}, whose copy counts; repeat the command")
     return written

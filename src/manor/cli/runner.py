@@ -38,7 +38,8 @@ class Context:
 
     def __init__(self, parser: Parser, options: argparse.Namespace, cleanup: contextlib.ExitStack) -> None:
         self.options = options
-        self._parser, self._cleanup = parser, cleanup
+        self._parser = parser
+        self._cleanup = cleanup
 
     @cached_property
     def cluster(self) -> Cluster:
@@ -129,7 +130,8 @@ class Command:
             print(f"{parser.prog}: {path}{error.strerror or error}", file=sys.stderr)
             return FAILED
         except (KeyboardInterrupt, EOFError):
-            if advice := chosen.interrupted or self.interrupted:
+            advice = chosen.interrupted or self.interrupted
+            if advice:
                 print(f"{parser.prog}: interrupted; {advice}", file=sys.stderr)
             return INTERRUPTED
         return status

@@ -60,7 +60,8 @@ def _domain(text: str) -> str:
 
 
 def _capability(text: str) -> str:
-    if (name := text.upper().removeprefix("CAP_")) not in CAPABILITIES:
+    name = text.upper().removeprefix("CAP_")
+    if name not in CAPABILITIES:
         raise argparse.ArgumentTypeError(f"unknown capability `{text}`; see capabilities(7)")
     return name
 

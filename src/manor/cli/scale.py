@@ -70,7 +70,8 @@ def _stop(context: Context) -> None:
     counts = dict.fromkeys([*jobs, *(service.service for service in services)], 0)
     wanted = Wanted(counts=counts, stopped_runs=tuple(run.name for run in runs))
     change_services(context, Change(read_state(view, project), wanted), lambda: stop_runs(context, project, runs))
-    if left := [run.name for run in view.runs(project) if run not in runs and (not names or run.service in names)]:
+    left = [run.name for run in view.runs(project) if run not in runs and (not names or run.service in names)]
+    if left:
         remedy = f"stop them with `manor stop {' '.join(left)} -p {project}`"
         context.warn(f"jobs or one-off containers still run; {remedy}")
 
@@ -87,7 +88,9 @@ def _start(context: Context) -> None:
     daemons = [name for name in names if name not in jobs]
     services = long_running(view, project, daemons) if daemons or not names else []
     names = [service.service for service in services]
-    if (state := role_state(view.schedule, project)) and (slot := state.slots[state.slot]).declaration:
+    state = role_state(view.schedule, project)
+    slot = state.slots[state.slot] if state else None
+    if slot is not None and slot.declaration:
         role = declared_role(slot.declaration, slot.daemons, slot.commands)
         names += role.with_dependencies(name for name in names if name in role.daemons)
     names += jobs

@@ -101,7 +101,8 @@ def relay(client: socket.socket, command: Sequence[str]) -> None:
     """Connect a client to a command's standard input and output, until that output ends."""
     client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as session:
-        requests, responses = session.stdin, session.stdout
+        requests = session.stdin
+        responses = session.stdout
         assert requests is not None and responses is not None
 
         def send() -> None:

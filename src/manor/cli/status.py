@@ -117,7 +117,8 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
             "-" if memory is None else f"{memory:.0%}", str(node.instances) if is_counted else "-",
         ))  # fmt: skip
     yield from plain(("NODE", "STATE", "LOAD", "MEMORY", "INSTANCES"), rows).splitlines()
-    if pending := sorted(name for name, node in nodes.items() if node.reboot_pending):
+    pending = sorted(name for name, node in nodes.items() if node.reboot_pending)
+    if pending:
         option = f" --cluster {cluster_option}" if cluster_option else ""
         yield f"A reboot is pending after an update: manor node reboot {' '.join(pending)}{option}"
     yield ""
@@ -126,7 +127,8 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
     for name, role in sorted(roles.items()):
         if role.version is None and role.declared_by == "release" and not role.wanted:
             continue  # removed
-        update, text = role.update, ""
+        update = role.update
+        text = ""
         if update is not None:
             is_forward = update.direction == "forward"
             text = f"{update.step or ''} to {update.to}" if is_forward else f"rolling back to {update.from_}"

@@ -90,7 +90,8 @@ def _remove(context: Context) -> None:
     image = context.options.image
 
     def require_unused() -> None:
-        if image not in (unused := _fetch(context).unused_images):
+        unused = _fetch(context).unused_images
+        if image not in unused:
             raise ManorError(f"`{image}` is not an unused image; those are: {', '.join(unused) or 'none'}")
 
     require_unused()

@@ -52,7 +52,8 @@ def connect_arguments(parser: Parser) -> None:
 
 
 def _device(text: str) -> tuple[str, Disk]:
-    if (match := re.fullmatch(r"(?:([^:/]+):)?(/dev/\S+)", text)) is None:
+    match = re.fullmatch(r"(?:([^:/]+):)?(/dev/\S+)", text)
+    if match is None:
         raise argparse.ArgumentTypeError("write a path such as /dev/sdb, or node1:/dev/sdb")
     return match[1] or "", Disk(device=match[2])
 
@@ -68,7 +69,8 @@ def _file_size(text: str) -> int:
 
 
 def _monitor(text: str) -> str:
-    if (match := re.fullmatch(r"([A-Za-z0-9.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?", text)) is None:
+    match = re.fullmatch(r"([A-Za-z0-9.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?", text)
+    if match is None:
         raise argparse.ArgumentTypeError("write HOST or HOST:PORT, with an IPv6 address in brackets")
     if match[2] == "6789":
         raise argparse.ArgumentTypeError("port 6789 has no encryption; leave the port out")
@@ -87,7 +89,8 @@ def read_key(file: Path, user: str) -> str:
         content = opened.read(_KEY_FILE_BYTES_MAX)
     text = content.decode("utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig", errors="replace")
     section = rf"\[client\.{re.escape(user)}\][^\[]*?\bkey\s*="
-    if (match := re.search(rf"(?:\A|{section})\s*([A-Za-z0-9+/]{{38,}}=*)(?!\S)", text)) is None:
+    match = re.search(rf"(?:\A|{section})\s*([A-Za-z0-9+/]{{38,}}=*)(?!\S)", text)
+    if match is None:
         raise ManorError(f"{file}:1:1: no key of client.{user}; save the output of `ceph auth get client.{user}`")
     return match[1]
 
@@ -100,7 +103,8 @@ def enable(context: Context) -> None:
     wishes = Wishes(nodes=options.node, disks=disks, small_caches=options.small_caches, rebuild=options.rebuild)
     with open_storage_nodes(context.cluster, context.display) as nodes:
         facts = nodes.inspect()
-        if (before := storage_plan.current_config(facts)) is not None and not before.servers:
+        before = storage_plan.current_config(facts)
+        if before is not None and not before.servers:
             if wishes != Wishes(nodes=[], disks={}):
                 raise ManorError(
                     "this cluster uses an external Ceph cluster; leave out the options, or disable it first"
@@ -118,7 +122,8 @@ def enable(context: Context) -> None:
 
 
 def _require_no_replicated_volumes(context: Context) -> None:
-    if names := [volume.name for volume in fetch_storage(context.agent).volumes if volume.image]:
+    names = [volume.name for volume in fetch_storage(context.agent).volumes if volume.image]
+    if names:
         raise ManorError(
             f"{', '.join(names)} is on storage that no reachable node has; bring its nodes back, "
             "or give it up with `manor storage disable --abandon-volumes`"
@@ -137,7 +142,8 @@ def _require_other_copies(nodes: StorageNodes, plan: StoragePlan) -> int:
 
 def _review(context: Context, nodes: StorageNodes, plan: StoragePlan) -> None:
     """Refuse what cannot work, print the plan, and ask."""
-    config, say = plan.config, context.display.say
+    config = plan.config
+    say = context.display.say
     facts = nodes.inspect(plan.fresh and list(config.servers))
     if unmet := list(storage_plan.unmet_requirements(plan, facts)):
         raise ManorError("\n".join(unmet))

@@ -58,7 +58,8 @@ def _create(context: Context) -> None:
 
 
 def _list(context: Context) -> None:
-    document, rows = [], []
+    document = []
+    rows = []
     for token in administration.list_tokens(context.cluster, context.warn):
         projects = [pattern for pattern in token.roles_allowed if pattern != DELETE_VOLUMES]
         deletes = DELETE_VOLUMES in token.roles_allowed

@@ -40,13 +40,15 @@ def _run(context: Context) -> int:
 
 
 def _up(context: Context) -> int:
-    options, diagnostics = context.options, Diagnostics()
+    options = context.options
+    diagnostics = Diagnostics()
     project = load_project(Path.cwd(), os.environ, context.project.for_loader(local=True), diagnostics)
     diagnostics.raise_errors()
     if options.remove_volumes:
         remove_volumes(project)
         return 0
-    names, pull = list(options.services), options.pull
+    names = list(options.services)
+    pull = options.pull
     if pull and names and names[0] in PULL_POLICIES and names[0] not in project.spec.services:
         pull = names.pop(0) == "always"
     named = set(names or project.spec.services)
@@ -69,7 +71,8 @@ def _up(context: Context) -> int:
     status = background.start(
         lambda: _reporting_errors(partial(run, background=background)), until_healthy=options.wait
     )
-    if (state := background.state()) is not None:
+    state = background.state()
+    if state is not None:
         for service in state.services.values():
             print(f"{service.service}: {service.state}")
         print("See `manor ps --local` and `manor logs --local`; stop it with `manor down --local`.")

@@ -89,7 +89,11 @@ class Volumes:
         nodes = []
         if volume.node is not None:
             loss = "missing" if volume.node in self._inventory.live_nodes else "dead"
-            note = loss if volume.lost else "replicated" if volume.replicated else ""
+            note = ""
+            if volume.lost:
+                note = loss
+            elif volume.replicated:
+                note = "replicated"
             nodes.append(f"{volume.node} ({note})" if note else volume.node)
         nodes += [host if volume.node is None else f"{host} (stale)" for host in volume.copies]
         services = ", ".join(volume.users) or "-"

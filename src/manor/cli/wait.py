@@ -25,7 +25,8 @@ def _run(context: Context) -> int:
     while True:
         services = view.services(project) if project in view.projects else {}
         for name, watch in list(watches.items()):
-            if (result := watch.observe(services.get(name), view.nodes)) is not None:
+            result = watch.observe(services.get(name), view.nodes)
+            if result is not None:
                 print(f"{project}/{name}: {result.text}", flush=True)
                 status = status or result.status
                 del watches[name]

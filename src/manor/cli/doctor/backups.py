@@ -22,7 +22,8 @@ def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Findi
     except ManorError:
         return  # `check_problems` reports it
     volumes = [volume for volume in inventory.volumes.values() if not volume.backups and volume.name not in excluded]
-    if unpinned := sorted(volume.name for volume in volumes if volume.node is None and volume.users):
+    unpinned = sorted(volume.name for volume in volumes if volume.node is None and volume.users)
+    if unpinned:
         remedy = "a volume that exists on each node is not backed up; `x-manor: { backup: false }` accepts that"
         yield Finding("backups", Verdict.WARNING, f"none of {', '.join(unpinned)}; {remedy}")
     for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
@@ -35,7 +36,8 @@ def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Findi
         saved = {key for key, status in statuses.items() if status.last_good is not None}
         if response.id:  # a node's status lacks the backups from before a volume moved there
             saved |= {volume.name for volume in volumes if volume.off_site is not None}
-        if lacking := sorted({volume.name for volume in volumes if volume.node == node} - saved):
+        lacking = sorted({volume.name for volume in volumes if volume.node == node} - saved)
+        if lacking:
             enable = "" if response.id else "`manor backup enable REPOSITORY` once, then "
             remedy = f"run {enable}`manor backup now`"
             yield Finding(f"{node}: backups", Verdict.WARNING, f"none of {', '.join(lacking)}; {remedy}")

@@ -48,7 +48,8 @@ def check_hosts(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding
 
 def check_size(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding]:
     """State what a cluster of this size survives. That is never a warning, because a small cluster is a choice."""
-    if limits := fault_tolerance(sum(bool(host.address) for host in cluster.file.hosts)):
+    limits = fault_tolerance(sum(bool(host.address) for host in cluster.file.hosts))
+    if limits:
         yield Finding("cluster size", Verdict.GOOD, limits)
 
 
@@ -59,7 +60,8 @@ def _remote_findings(remote: Remote) -> Iterator[Finding]:
     except ManorError as error:
         yield Finding(remote.login, Verdict.LACKING, str(error))
         return
-    if (findings := json.loads(output)) is None:
+    findings = json.loads(output)
+    if findings is None:
         yield Finding(remote.login, Verdict.LACKING, "manor is not installed there; run `manor setup`")
         return
     problems = [finding for finding in findings if finding["verdict"] != Verdict.GOOD.value]

@@ -69,11 +69,13 @@ def _iptables_problems() -> Iterator[str]:
         if not blocked:
             continue
         if "-j ufw-user-forward" in rules:
-            name, note = "ufw", ""
+            name = "ufw"
+            note = ""
             commands = [f"ufw route allow {'in' if flag == '-i' else 'out'} on {LINKS}" for flag in blocked]
         else:
             name, chain = ("Docker", "DOCKER-USER") if "-j DOCKER-USER" in rules else (program, "FORWARD")
-            commands, note = [f"{program} -I {chain} {flag} {LINKS} -j ACCEPT" for flag in blocked], ", also at boot"
+            commands = [f"{program} -I {chain} {flag} {LINKS} -j ACCEPT" for flag in blocked]
+            note = ", also at boot"
         yield f"{name} drops the traffic of containers; run `{' && '.join(commands)}`{note}"
         return  # both programs may show the same rules
 
@@ -86,7 +88,8 @@ def _verdict(rules: str, chain: str, flag: str) -> str | None:
     for target in re.findall(pattern, rules):
         if target == "RETURN":
             break
-        if verdict := target if target in ("ACCEPT", "DROP", "REJECT") else _verdict(rules, target, flag):
+        verdict = target if target in ("ACCEPT", "DROP", "REJECT") else _verdict(rules, target, flag)
+        if verdict:
             return verdict
     return None
 

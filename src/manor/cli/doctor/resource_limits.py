@@ -34,14 +34,17 @@ def check_cgroups() -> Iterator[Finding]:
 
 def _check(layout: cgroups.Layout, parent: str) -> tuple[Verdict, str]:
     kind = layout.kind.name.lower()
-    if missing := [name for name in CONTROLLERS if name not in layout.controllers]:
+    missing = [name for name in CONTROLLERS if name not in layout.controllers]
+    if missing:
         return Verdict.WARNING, f"{kind}, without {', '.join(missing)}: these container limits have no effect"
-    summary, directory = f"{kind}, with {', '.join(CONTROLLERS)}", layout.controllers["cpu"] / parent
+    summary = f"{kind}, with {', '.join(CONTROLLERS)}"
+    directory = layout.controllers["cpu"] / parent
     if not directory.is_dir():  # lithos does not run here
         return Verdict.GOOD, summary
     if layout.kind is cgroups.Kind.V2:
         enabled = (directory / "cgroup.controllers").read_text().split()
-        if missing := [name for name in CONTROLLERS if name not in enabled]:
+        missing = [name for name in CONTROLLERS if name not in enabled]
+        if missing:
             advice = f"set {' and '.join(UNIT_SETTINGS[name] for name in missing)} in lithos.service"
             return Verdict.WARNING, f"{', '.join(missing)} limits have no effect: not enabled in {parent}; {advice}"
     if os.geteuid() != 0:
