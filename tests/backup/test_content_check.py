@@ -11,9 +11,8 @@ from pathlib import Path
 import pytest
 
 from manor.backup import restore, stored, take
-from manor.backup.content_check import check_upload, require_used
-from manor.backup.dump_coverage import has_more_than_a_database, require_covered
-from manor.backup.dumps import by_declared_command
+from manor.backup.content_check import check_staged, require_used
+from manor.backup.dump_coverage import dumps_whole_server, has_more_than_a_database, require_covered
 from manor.backup.model import BackupFailed
 from manor.config.errors import ManorError
 from manor.verwalter.projects.volumes import VolumeInfo, users_of
@@ -42,7 +41,7 @@ def upload(target, name):
     with Volume(target.path).staging("load") as data:
         shutil.rmtree(data)
         create(data / name)
-    return check_upload(target)
+    return check_staged(target)
 
 
 @pytest.mark.parametrize(
@@ -50,6 +49,7 @@ def upload(target, name):
     [
         ("app.db", "app.db", ""),
         ("a.jpg", "b.jpg", ""),
+        ("appendonly.aof", "dump.rdb", "Redis has used 'appendonly.aof', but the new content has 'dump.rdb'"),
         ("db/app.db", "app.db", "the database belongs at 'db/app.db', but the new content has its own at 'app.db'"),
         ("app.db", "dump.sql", "the database belongs at 'app.db', but the new content has no database files"),
         ("a.jpg", "_data/a.jpg", "the volume has 'a.jpg' at its top, but the new content has it in '_data'"),
@@ -115,16 +115,69 @@ def test_a_dump_never_stands_for_what_is_beside_its_database(machine, node, requ
     start = POSTGRES.format(options="").replace("/data", "/data/pg")
     database = Database(machine, node, request, f"mkdir -p pg; cd pg{start}", PSQL)
     declare(node, ["pg_dump", "-U", "shop"])
-    dump = take.back_up(node, KEY)
     database.query("create database billing")
+    dump = take.back_up(node, KEY)
     with pytest.raises(BackupFailed, match="would remove 1 more of this server"):
         restore.stage(node, dump, KEY, "transfer")
 
+    spare, _ = node.restic().snapshots(KEY)
+    database.query("drop database billing")
+    database.restore(spare)
+    assert "billing" in database.query("select datname from pg_database")
+
     (node.target(KEY).path / "upload.jpg").write_text("kept")
 
-    assert (dump.method, by_declared_command(node.target(KEY))) == ("command", None)
+    take.back_up(node, KEY)
+    taken = [(snapshot.method, snapshot.spare) for snapshot in node.restic().snapshots(KEY)]
+    assert taken == [("paused", True), ("command", False), ("command", True), ("paused", False)]
     with pytest.raises(BackupFailed, match=r"restoring it would remove 'upload\.jpg'"):
         restore.stage(node, dump, KEY, "transfer")
+
+
+@pytest.mark.parametrize(
+    ("command", "files", "is_whole", "has_more"),
+    [
+        ("pg_dumpall -U shop --clean", ["global/pg_control"], True, False),
+        ("pg_dumpall --globals-only", ["global/pg_control"], False, False),
+        ("pg_dump shop", ["global/pg_control"], False, False),
+        ("mongodump --archive -d shop", ["db/WiredTiger", "a.png"], False, True),
+        ("sqlite3 app.db .dump", ["app.db", "app.db-wal"], False, False),
+        ("sqlite3 app.db .dump", ["app.db", "uploads/a.png"], False, True),
+        ("wiki export", ["app.db", "uploads/a.png"], False, False),
+    ],
+)
+def test_what_a_declared_command_covers(tmp_path, command, files, is_whole, has_more):
+    bare_node = make_node(tmp_path)
+    declare(bare_node, command.split(), ["load"])
+    target = bare_node.target(KEY)
+    for name in files:
+        create(target.path / name)
+    assert (dumps_whole_server(target), has_more_than_a_database(target)) == (is_whole, has_more)
+
+
+@pytest.mark.system
+def test_another_layout_is_a_doubt_until_the_service_has_run(tmp_path):
+    target = make_node(tmp_path).target(KEY)
+    create(target.path / "main.db")
+    upload(target, "old.db")
+    Volume(target.path).activate("load")
+    assert "belongs at 'main.db', but the new content has its own at 'old.db'" in require_used(target)
+    create(target.path / "main.db")
+    with pytest.raises(BackupFailed, match="created an empty database"):
+        require_used(target)
+
+
+@pytest.mark.system
+def test_restored_files_below_another_volume_are_named(machine, node):  # noqa: F811
+    nested = config("true", "true").replace("volumes: {", "volumes: { /data/uploads: !Volume { name: media },")
+    machine.image("shop/v1", {"app": nested})
+    declare(node)
+    target = node.target(KEY)
+    upload(target, "uploads/a.png")
+    Volume(target.path).activate("load")
+    assert "the volume `media` hides the files in 'uploads'" in require_used(target)
+    (target.path / "uploads/a.png").unlink()
+    assert require_used(target) == ""
 
 
 def test_a_dump_does_not_cover_a_second_server(tmp_path):
@@ -167,7 +220,7 @@ def test_emptying_a_database_needs_consent(tmp_path):
     create(target.path / "app.db")
     with Volume(target.path).staging("load"):
         pass
-    assert check_upload(target) == "the database belongs at 'app.db', but the new content has no database files"
+    assert check_staged(target) == "the database belongs at 'app.db', but the new content has no database files"
 
 
 @pytest.mark.system

@@ -156,6 +156,24 @@ def test_the_plan_says_that_a_dump_replaces_more_than_it_may_have(method):
     assert ("that the backup command leaves out" in text) == (method == "command")
 
 
+def test_a_spare_is_offered_but_restored_only_by_its_id():
+    cluster = facts([taken(2, spare=True), taken(3, method="command"), taken(4, spare=True)], {DATA: pin()})
+    assert steps(cluster) == {DATA: ("a3", "a")}
+    assert "`--snapshot a2` restores all of its files" in plan(cluster).warnings[0]
+    assert steps(cluster, snapshot="a2") == {DATA: ("a2", "a")}
+
+
+def test_a_stored_dump_is_not_chosen_for_a_volume_that_has_more_than_a_database():
+    snapshots = [taken(2, method="command", spare=True), taken(3), taken(4, method=STORED)]
+    with pytest.raises(UnclearChoice, match=r"`--snapshot a3` restores all.*`--snapshot a4` only the database"):
+        plan(facts(snapshots, {DATA: pin()}))
+
+
+def test_a_spare_expires_with_its_backup_and_takes_no_place_in_the_retention():
+    snapshots = [taken(hour, spare=hour not in (3, 5, 8)) for hour in range(2, 10)]
+    assert expired(snapshots, "own", pin(), {"last": 2}) == {"a2", "a3", "a6"}
+
+
 def test_the_plan_says_what_is_given_up_and_whose_passwords_apply():
     cluster = facts([taken(45)], {DATA: pin(), "staging/data": pin("b")})
     text = describe_step(plan(cluster).steps[0], cluster, Space(needed=3 << 20, available=9 << 20))

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Collection, Iterator
 from pathlib import Path
+from typing import Final
 
 from manor.backup.databases import POSTGRES, dump_form, find_servers
 from manor.backup.dump_files import read_head
 from manor.backup.model import BackupFailed, Target
 from manor.backup.paused_copy import find_sqlite_files
+
+_RESTORE_FILES: Final = "choose a backup of the files with --snapshot"
+_DATABASE_TOOL: Final = re.compile(r"pg_dump|mysqldump|mariadb-dump|mongodump|sqlite")
+_WHOLE_SERVER: Final = re.compile(r"pg_dumpall|--all-databases|mongodump")
+_SELECTION: Final = re.compile(r"-only|--(exclude|ignore|filter|where|no-data|no-role|db\b|uri)|\s-[adgrst]\b")
 
 
 def files_beside(volume: Path, data_directories: Collection[str]) -> Iterator[str]:
@@ -26,11 +33,26 @@ def files_beside(volume: Path, data_directories: Collection[str]) -> Iterator[st
 
 
 def has_more_than_a_database(target: Target) -> bool:
-    """Return whether the volume has a server's directory, and files that its client cannot bring back."""
+    """Return whether the volume's `command` dumps one database, and the volume has other files too."""
+    if _has_restore_command(target) and not _DATABASE_TOOL.search(_command_of(target)):
+        return False  # an application's own export
     servers = list(find_servers(target.path))
-    if not servers or _has_restore_command(target):
+    if servers:
+        return any(files_beside(target.path, servers[:1]))
+    sqlite_files = find_sqlite_files(target.path)
+    if not sqlite_files:
         return False
-    return any(files_beside(target.path, servers[:1]))
+    return any(not path.startswith(sqlite_files[0]) for path in files_beside(target.path, ()))
+
+
+def dumps_whole_server(target: Target) -> bool:
+    """Return whether the volume's `command` plainly dumps all of its server. If in doubt, return False."""
+    command = _command_of(target)
+    return bool(_WHOLE_SERVER.search(command) and not _SELECTION.search(command) and find_servers(target.path))
+
+
+def _command_of(target: Target) -> str:
+    return " ".join((target.declared("backup_commands") or {}).get("command", ()))
 
 
 def require_covered(target: Target, loaded: Path, dump: Path, taken_at_ms: int = 0) -> None:
@@ -53,8 +75,7 @@ def require_covered(target: Target, loaded: Path, dump: Path, taken_at_ms: int =
             raise BackupFailed(
                 "method",
                 f"the dump is loaded into the database that POSTGRES_DB names, and would remove {lacking} more of this"
-                " server; deploy with POSTGRES_DB set to the dumped one, and if there are others, use `pg_dumpall`"
-                " or save and drop them",
+                f" server; {_RESTORE_FILES}, or set POSTGRES_DB to the dumped one, and save and drop the others",
             )
 
 
@@ -81,7 +102,7 @@ def _require_some_files(target: Target, servers: Collection[str], loaded: Path, 
 
 def _removal_of(path: str) -> BackupFailed:
     cause = f"the dump has only the database, so restoring it would remove {path!r}"
-    return BackupFailed("method", f"{cause}; move such files to another volume, or choose another backup")
+    return BackupFailed("method", f"{cause}; {_RESTORE_FILES}, or move such files to another volume")
 
 
 def _has_restore_command(target: Target) -> bool:

@@ -12,7 +12,7 @@ from typing import IO, Final
 
 from manor.backup import databases, inside, isolated
 from manor.backup.databases import Server, find_servers, shell
-from manor.backup.dump_coverage import files_beside, has_more_than_a_database, require_covered
+from manor.backup.dump_coverage import files_beside, require_covered
 from manor.backup.dump_files import require_complete
 from manor.backup.loader import Loader
 from manor.backup.model import BackupFailed, Capture, Restored, ServiceNotDeployed, Target
@@ -28,16 +28,11 @@ LOOPBACK_ADDRESSES: Final = ("0100007F", "00000000000000000000000001000000")  # 
 
 
 def by_declared_command(target: Target) -> Capture | None:
-    """Return the capture by the volume's `command`.
-
-    None if it has none, if its service is stopped or does not mount the volume, or if a dump would leave out files.
-    """
+    """Return the capture by the volume's `command`, or None if it has none that a service of the volume could run."""
     if (job := target.declared("backup_commands")) is None:
         return None
     daemons = (target.declared("backup_restores") or {}).get("daemons")  # an older leader leaves it out
     if daemons and daemons[0] not in target.daemons():
-        return None
-    if has_more_than_a_database(target):
         return None
     name = f"{target.sandbox}/{job['instance']}"
     running = (record for record in inside.containers_using(target) if record.state == "running")

@@ -4,6 +4,7 @@
 - A node that is cut off goes on backing up. What it takes after its volume went elsewhere is stale: that is restored
   only by its id, and never takes another backup's place in retention.
 - Restoring an earlier backup rejects those between it and the restore. They are restored only by their time or id.
+- A spare is restored only by its id, and expires with the backup that follows it.
 - Retention touches only the present volume id, and no generation that the node has not heard of.
 """
 
@@ -77,7 +78,7 @@ def _trace(snapshot: Snapshot, owners: Mapping[int, str], pin: VolumePin | None)
 
 def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, at: int | None, now: int) -> Choice:
     """The backup to restore: the newest, or the newest up to `at`. Raises UnclearChoice."""
-    traced = trace(snapshots, cluster, pin)
+    traced = [snapshot for snapshot in trace(snapshots, cluster, pin) if not snapshot.spare]
     valid = [snapshot for snapshot in traced if not snapshot.stale]
     until = max((snapshot.time for snapshot in traced), default=0) if at is None else at
     source = _choose_cluster(valid, cluster, until, now)
@@ -174,15 +175,18 @@ def _own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> 
 
 def newest_own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> Snapshot | None:
     """The backup for a drill."""
-    return next((snapshot for snapshot in _own(snapshots, cluster, pin) if not snapshot.stale), None)
+    own = _own(snapshots, cluster, pin)
+    return next((snapshot for snapshot in own if not snapshot.stale and not snapshot.spare), None)
 
 
 def expired(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, keep: Mapping[str, int]) -> set[str]:
     """The ids of those that the policy does not keep."""
     own = _own(snapshots, cluster, pin)
-    valid = [snapshot for snapshot in own if not snapshot.stale]
-    stale = [snapshot for snapshot in own if snapshot.stale]
+    valid = [snapshot for snapshot in own if not snapshot.stale and not snapshot.spare]
+    stale = [snapshot for snapshot in own if snapshot.stale and not snapshot.spare]
     kept = _kept_by_policy(valid, keep) | _kept_by_policy(stale, keep) | _ends_of_generations(valid)
+    kept |= {earlier.id for later, earlier in pairwise(own) if earlier.spare and later.id in kept}
+    kept |= {newest.id for newest in own[:1]}  # a spare whose backup has failed
     return {snapshot.id for snapshot in own} - kept
 
 

@@ -20,18 +20,21 @@ from manor.container.pid_one import discards_signal
 from manor.delivery.layers import missing_layers
 from manor.kernel import namespaces, netlink, process
 from manor.kernel.watchdog import undoing
+from manor.lithos.databases.commands import Command
 from manor.lithos.errors import StartRefused
 from manor.lithos.events import RunProbe
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Volume
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName
 from manor.lithos.formats.state import Record, RecordStore
+from manor.lithos.instance.database_claims import find_claims
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host, prepare
 from manor.lithos.instance.start import Request, command_record, is_alive, kill_leftovers, remove, start
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.validation.machine_config import Alternate, read_configured
-from manor.lithos.validation.resolve import resolve_instance
+from manor.lithos.validation.resolve import has_secrets, resolve_instance
 from manor.lithos.validation.results import Instance
+from manor.lithos.validation.secrets import sandbox_keys, secret_variables
 
 HEALTHY_WITHIN_S: Final = 300.0
 STAYS_UP_S: Final = 15.0  # what a service without a health check must survive
@@ -65,15 +68,34 @@ def _writes_to(instance: Instance, name: str) -> bool:
     return any(isinstance(one, DataVolume) and one.name == name and not one.read_only for one in volumes)
 
 
+def environment_of(target: Target, instance: Instance) -> dict[str, str]:
+    """Return a service's variables, with the secret ones."""
+    variables = dict(instance.environ)
+    if has_secrets(instance.container):
+        variables |= secret_variables(instance.container, sandbox_keys(instance.limits, target.sandbox))
+    return variables
+
+
+def database_directories(target: Target, instance: Instance) -> set[Path]:
+    """Return the directories of the volume, as real paths, on which a service's command starts a database server."""
+    config = instance.container
+    command = Command((config.executable, *instance.arguments), environment_of(target, instance), config.workdir)
+    claims = find_claims(instance, instance.image.resolve(), command)
+    return {
+        Path(os.path.realpath(claim.directory)) for claim in claims if claim.is_certain and claim.volume == target.name
+    }
+
+
 def standalone_service(target: Target) -> Instance | None:
-    """A service that writes to the volume, and needs no other service or writable host directory."""
+    """Return a writer of the volume that needs no other service or writable host directory; a database first."""
     found = []
     for instance in services_writing(target):
         config = instance.container
         has_host_directory = any(isinstance(volume, Persistent) for volume in config.volumes.values())
         if not (config.depends_on or config.tcp_ports or has_host_directory):
             found.append(instance)
-    return min(found, key=lambda instance: not (instance.readiness or instance.health), default=None)
+    servers = [instance for instance in found if database_directories(target, instance)]
+    return min(servers or found, key=lambda instance: not (instance.readiness or instance.health), default=None)
 
 
 def try_service(

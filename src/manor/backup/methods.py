@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from manor.backup import dumps, redis
 from manor.backup.databases import find_servers
+from manor.backup.dump_coverage import dumps_whole_server, has_more_than_a_database
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, Target, excluded_volumes
 from manor.backup.paused_copy import CannotCopy, copy_server, copy_sqlite, copy_volume
@@ -16,12 +19,42 @@ def is_excluded(target: Target) -> bool:
     return f"{target.sandbox}/{target.name}" in excluded_volumes(target.schedule)
 
 
+def captures(target: Target, work: Path) -> Iterator[Capture]:
+    """Yield what one backup stores: a spare, if there is one, and then the capture that a restore uses.
+
+    A declared `command` adds a dump. It takes the place of manor's own method only if it leaves nothing out.
+    """
+    declared = dumps.by_declared_command(target)
+    if declared is None:
+        yield capture(target, work)
+    elif has_more_than_a_database(target):
+        yield replace(declared, spare=True)
+        yield _by_content(target, work)
+    else:
+        if not dumps_whole_server(target):
+            yield from _spare_files(target, work)
+        yield declared
+
+
+def _spare_files(target: Target, work: Path) -> list[Capture]:
+    """Return a copy of the files, unless none can be made: a `command` is the remedy for just that."""
+    try:
+        files = _by_content(target, work)
+    except BackupFailed:
+        return []
+    return [replace(files, spare=True)] if files.stream is None else []
+
+
 def capture(target: Target, work: Path) -> Capture:
-    """Consistent copies of single files go to `work / "copies"`."""
-    if (declared := dumps.by_declared_command(target)) is not None:
-        return declared
-    has_append_only_file = False
-    if (pid := redis.find_server(target)) is not None and not (has_append_only_file := redis.has_append_only_file(pid)):
+    """Return the capture by the declared `command`, or else by manor's own method."""
+    return dumps.by_declared_command(target) or _by_content(target, work)
+
+
+def _by_content(target: Target, work: Path) -> Capture:
+    """Return the capture that suits the volume's content. Consistent copies of single files go to `work / "copies"`."""
+    pid = redis.find_server(target)
+    has_append_only_file = pid is not None and redis.has_append_only_file(pid)
+    if pid is not None and not has_append_only_file:
         redis.save(target, pid)
     containers = containers_using(target)
     if not (servers := without_fragments(target.path, find_servers(target.path), containers)):

@@ -58,6 +58,13 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     size: int | None = None  # in bytes: of the volume on disk, or of a stored file
     mount: MountRecord | None = None  # that of its pin
     stale: bool = False  # set by `history.trace`
+    spare: bool = False  # taken along with the next backup, by another method; restored only by its id
+
+    @property
+    def is_dump(self) -> bool:
+        if self.method == STORED:
+            return not self.id.endswith(".tar.gz")
+        return self.method in ("dump", "command")
 
     def apply_owner(self, directory: Path) -> None:
         uid, gid, mode = self.owner
@@ -117,6 +124,7 @@ class Capture:
     stream: Callable[[IO[bytes]], None] | None = None
     excludes: Sequence[str] = ()  # relative to the volume
     source: Path | None = None  # a copy of the whole volume, to store in its place
+    spare: bool = False  # see Snapshot
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,9 +47,9 @@ def perform(node: Node, request: Request) -> Response:
         case "remove" if request.snapshot is not None:
             _remove(node, request.snapshot)
         case "check-upload":
-            return Response(doubt=content_check.check_upload(node.target(request.volume)))
+            return Response(doubt=content_check.check_staged(node.target(request.volume)))
         case "check-used":
-            content_check.require_used(node.target(request.volume))
+            return Response(doubt=content_check.require_used(node.target(request.volume)))
         case "mark-restored":
             node.follow_pin(request.volume, node.pin(request.volume))
             node.update_status(request.volume, restored=True)

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from manor.backup.isolated import environment_of
 from manor.backup.model import BackupFailed, Target
 from manor.backup.paused_copy import cgroups_using
 from manor.config.errors import ManorError
@@ -20,8 +21,6 @@ from manor.lithos.formats.state import RecordStore
 from manor.lithos.instance.secret_arguments import reveal_arguments
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.validation.machine_config import read_configured
-from manor.lithos.validation.resolve import has_secrets
-from manor.lithos.validation.secrets import sandbox_keys, secret_variables
 
 PROGRAMS: Final = ("redis-server", "valkey-server")
 SAVE_WITHIN_S: Final = 3600.0
@@ -159,9 +158,7 @@ def _command_and_environment(target: Target, pid: int) -> tuple[list[str], dict[
     entries = read_configured(places, only=target.sandbox).sandboxes[target.sandbox].entries.values()
     for instance in (instance for entry in entries for instance in entry.instances):
         if record is not None and str(instance.name) == record.name:
-            variables = dict(instance.environ)
-            if has_secrets(instance.container):
-                variables |= secret_variables(instance.container, sandbox_keys(instance.limits, target.sandbox))
+            variables = environment_of(target, instance)
             return list(reveal_arguments(places.files_of(record.id), instance.arguments)), variables
     return [], {}
 

@@ -20,6 +20,10 @@ class Store(msgspec.Struct, frozen=True):
     is_append_only: bool
     name: bytes = b""  # of its file or subdirectory
 
+    @property
+    def path(self) -> str:
+        return os.fsdecode(os.path.normpath(os.path.join(self.directory, self.name)))
+
 
 def find_stores(content: Path) -> list[Store]:
     """Return the stores in a copy of a volume. A snapshot that is older than the append-only files does not count."""

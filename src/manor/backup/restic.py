@@ -162,6 +162,8 @@ def tags_of(snapshot: Snapshot) -> list[str]:
         tags.append(f"size={snapshot.size}")
     if snapshot.mount is not None:
         tags.append(f"mount={quote(msgspec.json.encode(snapshot.mount))}")  # a comma would separate tags
+    if snapshot.spare:
+        tags.append("spare")
     return [*tags, "restored"] if snapshot.restored else tags
 
 
@@ -185,6 +187,7 @@ def _snapshot_of(listed: _Listed) -> Snapshot:
         owner=(int(uid), int(gid), int(mode, 8)),
         since=int(tags["since"]),
         restored="restored" in tags,
+        spare="spare" in tags,
         volume_id=tags.get("volume-id", ""),
         generation=int(tags.get("generation", 0)),
         size=int(tags["size"]) if "size" in tags else None,

@@ -56,16 +56,12 @@ def measure(node: Node, snapshot: Snapshot | None, key: str) -> Space:
     else:
         size = node.restic().restored_size(snapshot.id)
         loaded = snapshot.size or size
-    return Space(needed=size + loaded if _is_dump(snapshot) else size, available=available)
-
-
-def _is_dump(snapshot: Snapshot) -> bool:
-    return not snapshot.id.endswith(".tar.gz") if snapshot.method == STORED else snapshot.method in ("dump", "command")
+    return Space(needed=size + loaded if snapshot.is_dump else size, available=available)
 
 
 def _loads_on_disk(node: Node, snapshot: Snapshot, target: Target, directory: Path) -> bool:
     """A replicated volume flushes each write, so a database would take many times as long to start and load there."""
-    if not (_is_dump(snapshot) and target.path.is_relative_to(RUNTIME_DIRECTORY) and target.path.exists()):
+    if not (snapshot.is_dump and target.path.is_relative_to(RUNTIME_DIRECTORY) and target.path.exists()):
         return False
     disk, volume = shutil.disk_usage(directory), shutil.disk_usage(target.path)
     most = measure(node, snapshot, "").needed + volume.free  # no more could be copied into the volume

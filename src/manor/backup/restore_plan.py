@@ -110,6 +110,8 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
     for source in _in_scope(sorted(sources), request, facts, plan):
         own = [snapshot for snapshot in snapshots if snapshot.volume == source]
         snapshot = _choose(source, own, request, facts, plan)
+        if snapshot is not None and request.snapshot is None:
+            plan.warnings += _compare_with_files(snapshot, history.trace(own, facts.id, facts.pins.get(source)))
         if snapshot is not None or _starts_empty(source, bool(own), request, facts, plan):
             chosen[request.target_of(source)] = snapshot
     if not chosen:
@@ -164,7 +166,8 @@ def _split_run(chosen: Sequence[Snapshot], snapshots: Sequence[Snapshot]) -> str
     """Volumes are backed up one after the other, so a time can fall between two backups that belong together."""
     latest = max((snapshot.time for snapshot in chosen), default=0)
     for own in chosen:
-        times = (other.time for other in snapshots if (other.volume, other.cluster) == (own.volume, own.cluster))
+        same_volume = (other for other in snapshots if (other.volume, other.cluster) == (own.volume, own.cluster))
+        times = (other.time for other in same_volume if not other.spare)
         following = min((time for time in times if time > latest), default=None)
         if following is not None and following - latest < latest - own.time:
             gap = span_ms(latest - own.time)
@@ -244,6 +247,27 @@ def _choose(
     choice = history.avoid_rejected(choice.snapshot, snapshots, point)
     plan.warnings += choice.warnings
     return choice.snapshot
+
+
+def _compare_with_files(chosen: Snapshot, snapshots: Sequence[Snapshot]) -> list[str]:
+    """Return a warning that names the files' backup, if a dump was chosen and may lack something.
+
+    Raises UnclearChoice if it certainly does: the last off-site backup has found more than a database.
+    """
+    earlier = [other for other in snapshots if other.cluster == chosen.cluster and other.time <= chosen.time]
+    off_site = [other for other in earlier if other.method != STORED and not other.stale]
+    last_two = sorted(off_site, key=lambda other: other.time)[-2:]
+    if not chosen.is_dump or [other.spare for other in last_two] != [True, False]:
+        return []
+    spare, backup = last_two
+    files = spare if backup.is_dump else backup
+    remedy = f"`--snapshot {short_id(files)}` restores all of its files as of {format_time(files.time)}"
+    if files is spare:
+        return [f"the dump of {chosen.volume} has only what its command wrote; {remedy}"]
+    raise UnclearChoice(
+        f"{chosen.volume} has more than a database, but its newest backup is a dump; {remedy},"
+        f" and `--snapshot {short_id(chosen)}` only the database"
+    )
 
 
 def _starts_empty(

@@ -53,7 +53,9 @@ def back_up(node: Node, key: str) -> Snapshot:
 
 
 def _take(node: Node, key: str, work: Path) -> Snapshot:
-    target, status, restic = node.target(key), node.status(key), node.restic()
+    """Store each of the volume's captures, and return the snapshot that a restore uses."""
+    target = node.target(key)
+    status = node.status(key)
     pin = read_pins(target.schedule).get(key)
     if pin is not None:
         require_current(target.path, pin.oldest_copy)
@@ -63,15 +65,13 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
     top = target.path.stat()
     place = target.path.resolve()
     is_repository_damaged = damage.prepare_backup(node, key)
-    capture = methods.capture(target, work)
     snapshot = Snapshot(
         id="",
-        time=now_ms(),
+        time=0,
         volume=key,
         node=node.name,
         cluster=node.config().cluster,
-        method=capture.method,
-        service=capture.service,
+        method="",
         owner=(top.st_uid, top.st_gid, stat.S_IMODE(top.st_mode)),
         since=status.since,
         restored=status.restored or (pin is not None and pin.restored),
@@ -80,8 +80,21 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
         mount=None if pin is None else pin.mount,
         size=Volume(target.path).size(),
     )
-    words = ["backup", "--json", "--quiet", f"--host={node.name}", f"--tag={','.join(tags_of(snapshot))}"]
+    for capture in methods.captures(target, work):
+        snapshot = replace(snapshot, time=now_ms(), method=capture.method, service=capture.service, spare=capture.spare)
+        snapshot_id = _store(node, snapshot, capture, work, place, reads_all=is_repository_damaged)
+        snapshot = replace(snapshot, id=snapshot_id)
     if is_repository_damaged:
+        damage.require_readable(node, key, snapshot.id)
+    return snapshot
+
+
+def _store(node: Node, snapshot: Snapshot, capture: Capture, work: Path, place: Path, *, reads_all: bool) -> str:
+    """Upload a capture, and return its id. `place` is where the volume's path led when the backup began."""
+    target = node.target(snapshot.volume)
+    restic = node.restic()
+    words = ["backup", "--json", "--quiet", f"--host={node.name}", f"--tag={','.join(tags_of(snapshot))}"]
+    if reads_all:
         words.append("--force")  # read unchanged files too
     if capture.stream is not None:
         output = restic.run_unlocking([*words, "--stdin", "--stdin-filename=dump"], stream=capture.stream)
@@ -97,9 +110,7 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
     elif path := next((path for path in unread if _is_unreadable(target.path, work, path)), None):
         problem = f"cannot read {path}"
     else:
-        if is_repository_damaged:
-            damage.require_readable(node, key, summary["snapshot_id"])
-        return replace(snapshot, id=summary["snapshot_id"])
+        return str(summary["snapshot_id"])
     restic.run_unlocking(["forget", summary["snapshot_id"]])
     raise BackupFailed("method", problem)
 

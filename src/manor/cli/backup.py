@@ -116,7 +116,7 @@ def _stored_argument(parser: Parser) -> None:
 def _list_arguments(parser: Parser) -> None:
     _name_argument(parser)
     _stored_argument(parser)
-    parser.add_argument("--all", action="store_true", help="with --json: list both kinds, as the table does")
+    parser.add_argument("--all", action="store_true", help="with --json: list all kinds, as the table does")
 
 
 def _remove_arguments(parser: Parser) -> None:

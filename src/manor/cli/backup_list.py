@@ -67,7 +67,7 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
         place = ",".join(sorted(copy.node for copy in copies)) if is_stored else "off-site"
         drill = _drill_result(snapshot, statuses.get(snapshot.volume))
         document = msgspec.to_builtins(replace(snapshot, cluster="") if is_stored else snapshot)
-        if is_stored == options.stored or options.all:  # programs expect the ids of one kind
+        if options.all or (is_stored == options.stored and not snapshot.spare):  # programs expect the ids of one kind
             documents.append(document | {"place": place, "drill": drill})
         rows.append([
             snapshot.volume, format_time(snapshot.time), snapshot.method, short_id(snapshot),
@@ -100,7 +100,9 @@ def _note(snapshot: Snapshot, pin: VolumePin | None, *, is_own: bool) -> str:
     if snapshot.stale:
         return f"stale copy on {snapshot.node}"
     is_deleted = is_own and (pin is None or pin.id not in ("", snapshot.volume_id))
-    return "deleted volume" if is_deleted else ""
+    if is_deleted:
+        return "deleted volume"
+    return "spare" if snapshot.spare else ""
 
 
 def _drill_result(snapshot: Snapshot, status: VolumeBackupStatus | None) -> str | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping, Sequence
 
 from manor.backup.model import BackupFailed
@@ -38,13 +37,16 @@ def require_used(access: VolumeAccess, steps: Sequence[Step]) -> None:
         access.say(f"warning: {warning}")
     for step in filled:
         volume = volumes.get(step.volume)
-        if volume is None or volume.node is None or not volume.users:
+        if volume is None or volume.node is None:
             continue
         try:
-            with contextlib.suppress(NodeTooOld):
-                BackupNodes(access).call(volume.node, Request(operation="check-used", volume=step.volume))
+            doubt = BackupNodes(access).call(volume.node, Request(operation="check-used", volume=step.volume)).doubt
+        except NodeTooOld:
+            continue
         except BackupFailed as error:
             raise ManorError(f"the data is in {step.volume}, but is not used: {error}") from error
+        if doubt:
+            access.say(f"warning: {step.volume} on {volume.node} may go unused: {doubt}")
 
 
 def check_mounted(filled: Sequence[Step], schedule: ScheduleData, volumes: Mapping[str, VolumeInfo]) -> list[str]:
