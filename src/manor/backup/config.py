@@ -43,7 +43,7 @@ class BackupSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def sftp_destination(location: str) -> tuple[str, str]:
-    """The login and the port of `sftp:USER@HOST:PATH` or `sftp://USER@HOST:PORT//PATH`."""
+    """Return the login and the port of `sftp:USER@HOST:PATH` or `sftp://USER@HOST:PORT//PATH`."""
     found = re.match(r"sftp://(\w[\w.@-]*)(?::(\d+))?/|sftp:(\w[\w.@-]*):", location)
     if found is None:
         raise ManorError("write an SFTP repository as sftp:USER@HOST:/PATH or sftp://USER@HOST:PORT//PATH")

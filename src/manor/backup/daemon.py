@@ -26,13 +26,13 @@ RETRY_AFTER_MS: Final = 3_600_000
 
 
 def _own_pins(node: Node, schedule: Mapping[str, Any]) -> dict[str, VolumePin]:
-    """Without the volumes that are locked for a move or a restore."""
+    """Return this node's pins, without those that are locked for a move or a restore."""
     pins = read_pins(schedule)
     return {key: pin for key, pin in pins.items() if pin.host == node.name and pin.lock is None}
 
 
 def live_volumes(node: Node) -> list[str]:
-    """A stale copy is never backed up."""
+    """Return the volumes that this node backs up. A stale copy is never among them."""
     schedule = node.schedule()
     excluded = excluded_volumes(schedule)
     return [key for key, pin in _own_pins(node, schedule).items() if pin.state is State.PRESENT and key not in excluded]
@@ -90,7 +90,10 @@ def take_due_backups(node: Node) -> None:
 
 
 def expire_backups(node: Node, keys: list[str]) -> None:
-    """This needs the repository to itself. Other nodes back up at the same time, so a first lock is no problem."""
+    """Apply the retention, and free the space.
+
+    This needs the repository to itself. Other nodes back up at the same time, so a first lock is no problem.
+    """
     failure, retry = None, None
     unfinished = any(node.status(key).retention_retry for key in keys)
     try:
@@ -107,7 +110,10 @@ def expire_backups(node: Node, keys: list[str]) -> None:
 
 
 def publish_due_times(node: Node) -> None:
-    """From these, verwalter tells that a backup is late, also if this daemon hangs."""
+    """Record when each volume's next backup is due.
+
+    From these, verwalter tells that a backup is late, also if this daemon hangs.
+    """
     repository = node.follow_repository()
     schedule = node.config().schedule
     for key, pin in _own_pins(node, node.schedule()).items():
@@ -124,7 +130,7 @@ def publish_due_times(node: Node) -> None:
 
 
 def run_due_drill(node: Node) -> None:
-    """One at a time, so that backups that come due meanwhile go first."""
+    """Run one drill that is due. Backups that come due meanwhile go before the next."""
     for key in live_volumes(node):
         with _logging_errors(key):
             drill.remove_leftovers(node, key)

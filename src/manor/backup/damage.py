@@ -84,6 +84,6 @@ def _check_structure(node: Node) -> None:
 
 
 def _run_check(node: Node, *options: str) -> None:
-    """Without a lock, which would be exclusive and stop the backups of other nodes."""
+    """Run `restic check` without a lock, which would be exclusive and stop the backups of other nodes."""
     cache = [] if options else ["--with-cache"]
     node.restic().run(["check", "--no-lock", "--quiet", *cache, *options], within_s=TRANSFER_WITHIN_S)

@@ -51,7 +51,7 @@ SERVERS: Final = {server.marker: server for server in (POSTGRES, MYSQL, MONGODB)
 
 
 def find_servers(volume: Path) -> dict[str, Server]:
-    """The servers whose data is in a volume, by their data directory relative to it."""
+    """Return the servers whose data is in a volume, by their data directory relative to it."""
     found = {}
     for directory, _, names, _ in os.fwalk(volume) if volume.exists() else ():
         for server in (SERVERS[name] for name in SERVERS.keys() & names):
@@ -74,7 +74,7 @@ def shell(script: str, *arguments: str) -> list[str]:
 
 
 def dump_form(head: bytes) -> str:
-    """By its first bytes: a PostgreSQL `archive`, SQL that creates databases (`cluster`), or other `sql`."""
+    """Return what a dump is: a PostgreSQL `archive`, SQL that creates databases (`cluster`), or other `sql`."""
     if is_postgres_archive(head):
         return "archive"
     header = head.partition(b"\nCOPY ")[0]
@@ -82,7 +82,7 @@ def dump_form(head: bytes) -> str:
 
 
 def require_loaded(server: Server, ended: Ended) -> None:
-    """Raises BackupFailed unless the whole dump went in."""
+    """Raise BackupFailed unless the whole dump went in."""
     ended.require_success(f"the client of {server.name}")
     if (error := first_error(ended.errors.splitlines())) is not None:
         raise BackupFailed("method", f"the client of {server.name} failed {error}")

@@ -27,7 +27,7 @@ TRANSFER: Final = "deferred"
 
 
 def _directory(target: Target) -> Path:
-    """`manor volumes remove` deletes it too."""
+    """Return where the waiting dump is kept. `manor volumes remove` deletes it too."""
     return Volume(target.path).hidden(".incoming") / "deferred"
 
 

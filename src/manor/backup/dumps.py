@@ -44,7 +44,7 @@ def by_declared_command(target: Target) -> Capture | None:
 
 
 def by_own_program(target: Target, servers: Mapping[str, Server], reason: BackupFailed) -> Capture:
-    """For a database whose files cannot be copied. Raises `reason` if there is no way to dump it either."""
+    """Return a capture by the database's dump program. Raises `reason` if there is no way to dump it."""
     server, containers = next(iter(servers.values())), inside.containers_using(target)
     container = next((record for record in containers if databases.processes(record, server)), None)
     if len(servers) > 1 or server.dump is None or container is None:
@@ -123,7 +123,10 @@ def _find_service(target: Target, preferred: Sequence[str]) -> Instance:
 
 
 def _wait_until_serving(target: Target, container: Record, volume: Path) -> dict[str, Server]:
-    """An image sets up a new database with a temporary server, which has no public port but may pass a health check."""
+    """Wait until the real server takes connections, and return the volume's servers.
+
+    An image sets up a new database with a temporary server, which has no public port but may pass a health check.
+    """
     started_at = time.monotonic()
     while (age_s := time.monotonic() - started_at) < isolated.HEALTHY_WITHIN_S:
         is_listening, servers = _is_listening(container), find_servers(volume)
@@ -141,7 +144,7 @@ def _is_listening(container: Record) -> bool:
 
 
 def listening_addresses(container: Record) -> list[str]:
-    """As /proc/net/tcp writes them. Raises isolated.Exited."""
+    """Return a container's listening addresses, as /proc/net/tcp writes them. Raises isolated.Exited."""
     if not is_alive(container.init_pid, container.init_start_time):
         raise isolated.Exited
     network = Path(f"/proc/{container.init_pid}/net")

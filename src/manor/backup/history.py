@@ -77,7 +77,7 @@ def _trace(snapshot: Snapshot, owners: Mapping[int, str], pin: VolumePin | None)
 
 
 def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, at: int | None, now: int) -> Choice:
-    """The backup to restore: the newest, or the newest up to `at`. Raises UnclearChoice."""
+    """Return the backup to restore: the newest, or the newest up to `at`. Raises UnclearChoice."""
     traced = [snapshot for snapshot in trace(snapshots, cluster, pin) if not snapshot.spare]
     valid = [snapshot for snapshot in traced if not snapshot.stale]
     until = max((snapshot.time for snapshot in traced), default=0) if at is None else at
@@ -137,7 +137,7 @@ def _choose_cluster(snapshots: Sequence[Snapshot], cluster: str, until: int, now
 
 
 def _clusters_being_left(snapshots: Sequence[Snapshot], cluster: str, now: int) -> set[str]:
-    """Those that went on backing up after a young cluster got the volume, as the old one does in a migration."""
+    """Return the clusters that went on backing up after a young one got the volume, as in a migration."""
     own = [snapshot for snapshot in snapshots if snapshot.cluster == cluster]
     since = min((snapshot.since for snapshot in own), default=0)
     if not own or now - since >= RECOVERY_WITHIN_MS:
@@ -148,7 +148,7 @@ def _clusters_being_left(snapshots: Sequence[Snapshot], cluster: str, now: int) 
 
 
 def _refuse_recreated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> None:
-    """After `down -v` and a deployment, the newest backup is of a volume that began empty."""
+    """Raise UnclearChoice if the chosen backup is of a volume that recently began empty, as after `down -v`."""
     present = [snapshot for snapshot in snapshots if snapshot.volume_id == chosen.volume_id]
     earlier = [snapshot for snapshot in snapshots if snapshot.volume_id != chosen.volume_id]
     if not chosen.volume_id or not earlier or any(snapshot.restored for snapshot in present):
@@ -163,7 +163,7 @@ def _refuse_recreated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int)
 
 
 def _own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> list[Snapshot]:
-    """Those of the volume as a node knows it, newest first."""
+    """Return the backups of the volume as a node knows it, newest first."""
     own = [snapshot for snapshot in trace(snapshots, cluster, pin) if snapshot.cluster == cluster]
     if pin is None or not pin.id:  # if an older leader has dropped an id, what came before that id is another volume
         latest = max((_age_order(snapshot) for snapshot in own if snapshot.volume_id), default=(0, 0))
@@ -174,13 +174,13 @@ def _own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> 
 
 
 def newest_own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> Snapshot | None:
-    """The backup for a drill."""
+    """Return the backup for a drill."""
     own = _own(snapshots, cluster, pin)
     return next((snapshot for snapshot in own if not snapshot.stale and not snapshot.spare), None)
 
 
 def expired(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, keep: Mapping[str, int]) -> set[str]:
-    """The ids of those that the policy does not keep."""
+    """Return the ids of the backups that the policy does not keep."""
     own = _own(snapshots, cluster, pin)
     valid = [snapshot for snapshot in own if not snapshot.stale and not snapshot.spare]
     stale = [snapshot for snapshot in own if snapshot.stale and not snapshot.spare]
@@ -191,7 +191,10 @@ def expired(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, 
 
 
 def _kept_by_policy(newest_first: Sequence[Snapshot], keep: Mapping[str, int]) -> set[str]:
-    """As in restic, `daily=7` is the last backup of each of the last seven days that have one."""
+    """Return the ids that the policy keeps.
+
+    As in restic, `daily=7` is the last backup of each of the last seven days that have one.
+    """
     kept = {snapshot.id for snapshot in newest_first[: max(1, keep.get("last", 1))]}
     for unit, pattern in _PERIODS.items():
         periods: dict[str, str] = {}
@@ -202,7 +205,7 @@ def _kept_by_policy(newest_first: Sequence[Snapshot], keep: Mapping[str, int]) -
 
 
 def _ends_of_generations(newest_first: Sequence[Snapshot]) -> set[str]:
-    """The last backup before each recent restore or promotion, which may turn out to be a mistake."""
+    """Return the last backup before each recent restore or promotion, which may turn out to be a mistake."""
     return {
         earlier.id
         for later, earlier in pairwise(newest_first)

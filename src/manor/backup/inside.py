@@ -66,7 +66,7 @@ def run(
     within_s: float = TRANSFER_WITHIN_S,
     silence_max_s: float = TRANSFER_WITHIN_S,
 ) -> Ended:
-    """The program reads `source`, and its output goes to `write`. It is killed with this process. Raises OSError.
+    """Run a program that reads `source`, and pass its output to `write`. It dies with this process. Raises OSError.
 
     It fails after `silence_max_s` without output.
     """

@@ -47,7 +47,7 @@ class Exited(Exception):
 
 
 def services_writing(target: Target) -> list[Instance]:
-    """The daemons that write to the volume: the deployed ones, which need not run on this node, then this node's."""
+    """Return the daemons that write to the volume: the deployed ones, on any node, or else this node's."""
     places = read_master_config(target.master)[1]
     deployed = {
         name: {"image": setup.image, "config": setup.config, "variables": setup.variables}
@@ -81,9 +81,8 @@ def database_directories(target: Target, instance: Instance) -> set[Path]:
     config = instance.container
     command = Command((config.executable, *instance.arguments), environment_of(target, instance), config.workdir)
     claims = find_claims(instance, instance.image.resolve(), command)
-    return {
-        Path(os.path.realpath(claim.directory)) for claim in claims if claim.is_certain and claim.volume == target.name
-    }
+    own = [claim for claim in claims if claim.is_certain and claim.volume == target.name]
+    return {Path(os.path.realpath(claim.directory)) for claim in own}
 
 
 def standalone_service(target: Target) -> Instance | None:
@@ -172,7 +171,10 @@ def _job(target: Target) -> str:
 
 
 def _isolate(service: Instance, volumes: Path, restored: str) -> Instance:
-    """`network: host` is the namespace of the thread that starts the container."""
+    """Return a copy of the service that has scratch volumes and no network.
+
+    `network: host` is the namespace of the thread that starts the container.
+    """
     config = replace(
         service.container,
         kind="CommandOrDaemon",

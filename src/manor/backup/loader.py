@@ -64,7 +64,10 @@ class Loader:
         self._feed(shell(self.server.load, form), f"the client of {self.server.name}")
 
     def _load_with_command(self, command: Sequence[str]) -> None:
-        """The command may connect to any database that the image has created, so those come back empty."""
+        """Feed the dump to the volume's `restore` command.
+
+        The command may connect to any database that the image has created, so those come back empty.
+        """
         self.dump.chmod(0o644)  # so that any user can open /dev/stdin
         if self.server is POSTGRES and self._is_of_whole_server():
             self._empty_databases(drop="all", create="ordinary")
@@ -100,7 +103,7 @@ class Loader:
         return head.startswith(b"--\n-- PostgreSQL database cluster dump\n") and b"\nCREATE ROLE " in head
 
     def _empty_databases(self, *, drop: str, create: str) -> bool:
-        """False if manor cannot log in."""
+        """Drop and create databases, and return whether manor could log in."""
         return self._run_script(shell_script("postgres_empty"), drop, create) is not None
 
     def _run_script(self, script: str, *arguments: str) -> bytes | None:
@@ -130,7 +133,7 @@ class Loader:
 
 
 def _is_unread(dump: Path) -> bool:
-    """Whether its access time is still 0, on a file system that records access times."""
+    """Return whether the dump's access time is still 0, on a file system that records access times."""
     if dump.stat().st_atime != 0:
         return False
     dump_files.read_head(dump)

@@ -95,13 +95,13 @@ class Target:
         return {name: role for name, role in roles.items() if role.get("sandbox") == self.sandbox}
 
     def declared(self, field: str) -> Mapping[str, Any] | None:
-        """The volume's entry in a field of its role."""
+        """Return the volume's entry in a field of its role."""
         return next(
             (role[field][self.name] for role in self._roles().values() if self.name in role.get(field, ())), None
         )
 
     def daemons(self) -> dict[str, Setup]:
-        """The deployed daemons that mount the volume, on any node; if there are none, those that an update adds."""
+        """Return the deployed daemons that mount the volume, on any node, or else those that an update adds."""
         current: dict[str, Setup] = {}
         incoming: dict[str, Setup] = {}
         for role in self._roles():
@@ -139,7 +139,7 @@ class Restored:
 
 
 def choose_snapshot(snapshots: Sequence[Snapshot], cluster: str, at: int, now: int) -> Snapshot | None:
-    """The snapshot of one volume to restore: the newest at or before `at`, preferably of this cluster.
+    """Return the snapshot of one volume to restore: the newest at or before `at`, preferably of this cluster.
 
     After a cluster is lost, a deployment to its successor creates empty volumes. Their backups do not count until the
     volume has been restored.
@@ -159,7 +159,7 @@ def choose_snapshot(snapshots: Sequence[Snapshot], cluster: str, at: int, now: i
 
 
 def rival_clusters(snapshots: Sequence[Snapshot], chosen: Snapshot, cluster: str) -> set[str]:
-    """The further clusters that backed up a volume at about the time of `chosen`, if that is not this cluster's own.
+    """Return the further clusters that backed up a volume near the time of `chosen`, if that is another cluster's.
 
     Nothing tells the lost cluster from a rehearsal of its recovery, a failed attempt or a staging cluster.
     """

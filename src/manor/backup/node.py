@@ -39,7 +39,7 @@ def now_ms() -> int:
 
 
 def _name_in_cluster() -> str:
-    """verwalter keeps its name when the machine gets another one."""
+    """Return this node's name. verwalter keeps its name when the machine gets another one."""
     return read_own_volumes(_STORAGE / OWN_VOLUMES_FILE).node or node_name()
 
 

@@ -64,7 +64,10 @@ def _remove(node: Node, snapshot: Snapshot) -> None:
 
 
 def _check(restic: Restic) -> Response:
-    """A lost cluster may have left the repository locked or full, which must not keep its successor from restoring."""
+    """Return the repository's id, and why it cannot be written.
+
+    A lost cluster may have left the repository locked or full, which must not keep its successor from restoring.
+    """
     found = restic.repository_id()
     try:
         restic.run(["snapshots", "--quiet", "--latest=1"])  # its lock proves write access
@@ -83,7 +86,7 @@ def respond(request: Request) -> Response:
 
 
 def main() -> None:
-    """For clients that predate `cli/node_calls.py`."""
+    """Respond to a request on standard input, for clients that predate `cli/node_calls.py`."""
     request = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
     sys.stdout.buffer.write(msgspec.json.encode(respond(request)))
 

@@ -53,7 +53,7 @@ def copy_server(target: Target, work: Path) -> Capture:
 
 
 def copy_sqlite(target: Target, work: Path) -> Capture | None:
-    """None if the volume has no SQLite database."""
+    """Copy the volume's SQLite databases consistently. Return None if it has none."""
     databases = find_sqlite_files(target.path)
     if not databases:
         return None

@@ -31,7 +31,7 @@ _REQUIREPASS: Final = re.compile(r"""(?m)^[^#\n]*?requirepass[ \t]+(?:"([^"\n]*)
 
 
 def find_server(target: Target) -> int | None:
-    """The PID of a server whose data directory is in the volume."""
+    """Return the PID of a server whose data directory is in the volume."""
     pids = sorted(pid for group in cgroups_using(target) for pid in cgroups.processes(group, recursive=True))
     if not (servers := [pid for pid in pids if _is_server(pid)]):
         return None
@@ -134,7 +134,7 @@ def _wait_for_save(server: socket.socket, deadline: float) -> None:
 
 
 def _passwords(target: Target, pid: int) -> Iterator[str]:
-    """What the server's own container was given: in its command, config file, environment or a secret file."""
+    """Yield the passwords in the server's own container: in its command, config file, environment or secret files."""
     words, variables = _command_and_environment(target, pid)
     for index, word in enumerate(words[:-1]):
         if word == "--requirepass":
@@ -150,7 +150,7 @@ def _passwords(target: Target, pid: int) -> Iterator[str]:
 
 
 def _command_and_environment(target: Target, pid: int) -> tuple[list[str], dict[str, str]]:
-    """The server has overwritten both in /proc with its title."""
+    """Return the server's arguments and variables. The server has overwritten both in /proc with its title."""
     places = read_master_config(target.master)[1]
     groups = cgroups.groups_of(pid).values()
     records = RecordStore(places.records).read_all()[0]

@@ -75,7 +75,7 @@ class RepositoryDamaged(BackupFailed):
     """Files of the repository are lost or changed. Older clients would reject a cause of its own."""
 
     def __init__(self, finding: str) -> None:
-        remedy = "see `A damaged repository` in the backup guide"
+        remedy = "see `A damaged repository` in the backup reference"
         super().__init__("other", f"the repository is damaged (restic: {finding.strip()[:200]}); {remedy}")
 
 
@@ -173,7 +173,7 @@ def _volume_tags(key: str) -> list[str]:
 
 
 def _snapshot_of(listed: _Listed) -> Snapshot:
-    """Raises KeyError or ValueError if manor did not make it."""
+    """Return the snapshot that these tags describe. Raises KeyError or ValueError if manor did not make it."""
     tags = {name: value for name, _, value in (tag.partition("=") for tag in listed.tags or ())}
     uid, gid, mode = tags["owner"].split(":")
     return Snapshot(
@@ -206,14 +206,14 @@ class Restic:
     """One repository. Methods raise BackupFailed."""
 
     def __init__(self, repository: Repository, directory: Path, lock_within_s: float = LOCK_WITHIN_S) -> None:
-        """`directory` is private, and holds the cache."""
+        """Keep the cache in `directory`, which must be private."""
         self._repository, self._directory, self._lock_within_s = repository, directory, lock_within_s
 
     def repository_id(self) -> str:
         return str(msgspec.json.decode(self.run(["cat", "config", "--no-lock"]))["id"])
 
     def snapshots(self, key: str | None = None) -> list[Snapshot]:
-        """Those of one volume, or of all, oldest first."""
+        """Return the snapshots of one volume, or of all, oldest first."""
         tags = ",".join(_volume_tags(key)) if key else "manor"
         output = self.run(["snapshots", "--json", "--no-lock", f"--tag={tags}"])
         found = []
@@ -223,11 +223,11 @@ class Restic:
         return sorted(found, key=lambda snapshot: snapshot.time)
 
     def expired(self, key: str, cluster: str, keep: dict[str, int], pin: VolumePin | None = None) -> set[str]:
-        """The snapshots of a volume that the policy does not keep; see `history.py`."""
+        """Return the snapshots of a volume that the policy does not keep; see `history.py`."""
         return history.expired(self.snapshots(key), cluster, pin, keep)
 
     def restored_size(self, id: str) -> int:
-        """An estimate of the bytes on disk: on average, a file wastes half a block."""
+        """Return an estimate of the bytes on disk: on average, a file wastes half a block."""
         output = self.run(["stats", "--json", "--no-lock", "--mode=restore-size", id], within_s=TRANSFER_WITHIN_S)
         stats = msgspec.json.decode(output, type=_Stats)
         return stats.total_size + stats.total_file_count * _BLOCK_BYTES // 2
@@ -328,7 +328,7 @@ class Restic:
 
 
 def _write_input(child: subprocess.Popen[bytes], stream: Callable[[IO[bytes]], None], sink: IO[bytes]) -> None:
-    """If restic has exited, its error is the cause of the writer's."""
+    """Write restic's input. If restic has exited, its error is the cause of the writer's."""
     try:
         stream(sink)
     except Exception:

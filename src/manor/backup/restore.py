@@ -47,7 +47,7 @@ def _move_copies(copies: Path, data: Path) -> None:
 
 
 def measure(node: Node, snapshot: Snapshot | None, key: str) -> Space:
-    """What `stage` needs, and what the volume `key` has available. Either may be left out."""
+    """Return what `stage` needs, and what the volume `key` has available. Either may be left out."""
     available = Volume(node.target(key).path).available() if key else 0
     if snapshot is None:
         return Space(available=available)
@@ -60,7 +60,10 @@ def measure(node: Node, snapshot: Snapshot | None, key: str) -> Space:
 
 
 def _loads_on_disk(node: Node, snapshot: Snapshot, target: Target, directory: Path) -> bool:
-    """A replicated volume flushes each write, so a database would take many times as long to start and load there."""
+    """Return whether to load a dump on the node's disk, and copy the result.
+
+    A replicated volume flushes each write, so a database would take many times as long to start and load there.
+    """
     if not (snapshot.is_dump and target.path.is_relative_to(RUNTIME_DIRECTORY) and target.path.exists()):
         return False
     disk, volume = shutil.disk_usage(directory), shutil.disk_usage(target.path)
@@ -69,7 +72,7 @@ def _loads_on_disk(node: Node, snapshot: Snapshot, target: Target, directory: Pa
 
 
 def is_being_replaced(node: Node, key: str) -> bool:
-    """Whether a restore may be under way. A backup would delay its swap."""
+    """Return whether a restore may be under way. A backup would delay its swap."""
     try:
         with node.locked(key, wait=False), Volume(node.target(key).path).locked(wait=False):
             staging = Volume(node.target(key).path).hidden(".incoming")

@@ -89,12 +89,12 @@ class RestorePlan:
 
 
 def is_selected(key: str, name: str | None) -> bool:
-    """Whether a volume is the one named, or belongs to the project named."""
+    """Return whether a volume is the one named, or belongs to the project named."""
     return name in (None, key, key.partition("/")[0])
 
 
 def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
-    """Raises NoBackup, UnclearChoice, ManorError."""
+    """Return which backup replaces each volume, and where. Raises NoBackup, UnclearChoice, ManorError."""
     live_nodes = facts.inventory.live_nodes
     if request.node is not None and request.node not in live_nodes:
         raise ManorError(f"`{request.node}` is not a live node; choose one of {', '.join(sorted(live_nodes))}")
@@ -163,7 +163,10 @@ def chosen_backups(plan: RestorePlan, request: RestoreRequest, facts: ClusterFac
 
 
 def _split_run(chosen: Sequence[Snapshot], snapshots: Sequence[Snapshot]) -> str | None:
-    """Volumes are backed up one after the other, so a time can fall between two backups that belong together."""
+    """Return a warning if the chosen backups are from different runs.
+
+    Volumes are backed up one after the other, so a time can fall between two backups that belong together.
+    """
     latest = max((snapshot.time for snapshot in chosen), default=0)
     for own in chosen:
         same_volume = (other for other in snapshots if (other.volume, other.cluster) == (own.volume, own.cluster))
@@ -188,7 +191,10 @@ def _matching_snapshots(request: RestoreRequest, facts: ClusterFacts) -> list[Sn
 
 
 def _in_scope(sources: list[str], request: RestoreRequest, facts: ClusterFacts, plan: RestorePlan) -> list[str]:
-    """A command that is meant for a dead node must not reset the volumes on the others, also when it is repeated."""
+    """Return the volumes that the request covers.
+
+    A command that is meant for a dead node must not reset the volumes on the others, also when it is repeated.
+    """
     targets = {source: request.target_of(source) for source in sources}
     live = [key for key in targets.values() if facts.condition(key) == "live"]
     lost = [key for key in targets.values() if facts.condition(key) == "lost"]
@@ -292,7 +298,10 @@ def _starts_empty(
 
 
 def _place(chosen: Mapping[str, Snapshot | None], request: RestoreRequest, facts: ClusterFacts) -> dict[str, str]:
-    """A live volume stays on its node. The others join those that they shared a node with."""
+    """Return the node for each volume.
+
+    A live volume stays on its node. The others join those that they shared a node with.
+    """
     live_nodes = facts.inventory.live_nodes
     usable = live_nodes - set(facts.draining) or live_nodes
     nodes = {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.condition(key) != "lost"}
@@ -311,7 +320,7 @@ def _place(chosen: Mapping[str, Snapshot | None], request: RestoreRequest, facts
 
 
 def _node_of_siblings(key: str, facts: ClusterFacts) -> str | None:
-    """That of a live volume which one of its services mounts too."""
+    """Return the node of a live volume that shares a service with `key`, or None."""
     volumes = facts.inventory.volumes
     users = set(volumes[key].users) if key in volumes else set()
     siblings = (name for name, volume in volumes.items() if users.intersection(volume.users) and not volume.replicated)
@@ -319,7 +328,7 @@ def _node_of_siblings(key: str, facts: ClusterFacts) -> str | None:
 
 
 def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -> str:
-    """One paragraph of the plan, as the command prints it."""
+    """Return one paragraph of the plan, as the command prints it."""
     snapshot = step.snapshot
     if snapshot is None:
         return f"{step.volume} on {step.node}\n  starts empty: it is lost, and has no backup"

@@ -19,7 +19,7 @@ LOGS: Final = {POSTGRES: ("pg_wal", "pg_xlog"), MYSQL: ("ib_logfile0", "#innodb_
 
 
 def outside_parts(volume: Path, servers: Mapping[str, Server], containers: list[Record]) -> list[str]:
-    """Those of the running servers, by their paths in the container."""
+    """Return the running servers' parts outside the volume, by their paths in the container."""
     found = set()
     for directory, server in servers.items():
         if (running := _find_process(volume / directory, server, containers)) is not None:
@@ -43,7 +43,7 @@ def running_servers(volume: Path, servers: Mapping[str, Server], containers: lis
 
 
 def _find_process(directory: Path, server: Server, containers: list[Record]) -> tuple[str, int] | None:
-    """The root of its container, and its PID. MongoDB alone does not enter its data directory."""
+    """Return the container root and the PID of a directory's server. MongoDB alone does not enter that directory."""
     for record in containers:
         for pid in processes(record, server):
             with contextlib.suppress(OSError):  # it has exited

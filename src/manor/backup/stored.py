@@ -41,7 +41,7 @@ def list_stored(node: Node) -> list[Snapshot]:
 
 
 def remove(node: Node, snapshot: Snapshot) -> None:
-    """The directory belongs to verwalter's user, so root follows no link in it."""
+    """Delete a stored backup. The directory belongs to verwalter's user, so root follows no link in it."""
     directory = open_beneath_no_symlinks(node.stored, snapshot.volume, os.O_PATH)
     try:
         os.unlink(os.path.basename(snapshot.id), dir_fd=directory)
@@ -50,7 +50,7 @@ def remove(node: Node, snapshot: Snapshot) -> None:
 
 
 def unpacked_size(node: Node, snapshot: Snapshot) -> int:
-    """Of a file on this node. gzip's own length field has only 32 bits, so this reads all of it."""
+    """Return a stored file's unpacked size. gzip's own length field has only 32 bits, so this reads all of it."""
     with open(open_beneath_no_symlinks(node.stored, f"{snapshot.volume}/{snapshot.id}"), "rb") as file:
         if not file.peek(2).startswith(b"\x1f\x8b"):
             return file.seek(0, os.SEEK_END)
@@ -61,7 +61,7 @@ def unpacked_size(node: Node, snapshot: Snapshot) -> int:
 
 
 def fetch(node: Node, snapshot: Snapshot, target: Target, scratch: Path) -> Restored:
-    """As `restore.fetch`. The file of another node must have been uploaded, and is deleted."""
+    """Unpack a stored backup into `scratch`. The file of another node must have been uploaded, and is deleted."""
     remove_tree(scratch)
     scratch.mkdir(mode=0o700)
     data, dump = scratch / "files", scratch / "dump"

@@ -123,7 +123,7 @@ def _store_files(restic: Restic, words: list[str], capture: Capture, volume: Pat
 
 
 def _is_unreadable(volume: Path, work: Path, item: str) -> bool:
-    """Whether a file that restic has skipped is damaged, rather than deleted or replaced during the backup."""
+    """Return whether a file that restic has skipped is damaged, rather than deleted or replaced meanwhile."""
     path = os.path.relpath(work / item, work / "files")
     try:
         descriptor = open_beneath_no_symlinks(volume, path, os.O_RDONLY | os.O_NONBLOCK)

@@ -61,7 +61,10 @@ def _read(file: Path | None, default: str) -> str:
 
 
 def _repository(options: argparse.Namespace, known: Repository) -> Repository:
-    """What the command line leaves out is taken from `known`. The key is empty if it is not known."""
+    """Return the repository that the command names.
+
+    What the command line leaves out is taken from `known`. The key is empty if it is not known.
+    """
     location = known.location
     if not location.startswith(("s3:", "sftp:", "/")) or re.match(r"s3:(\w+://)?[^/]*@", location):
         raise ManorError("write the repository as s3:https://HOST/BUCKET, sftp:USER@HOST:/PATH or /DIRECTORY")
@@ -83,7 +86,7 @@ def _repository(options: argparse.Namespace, known: Repository) -> Repository:
 
 
 def _open_or_create(remote: Remote, repository: Repository) -> tuple[Repository, bool]:
-    """Also return whether it had to be created."""
+    """Open the repository, and also return whether it had to be created."""
     candidate = replace(repository, key=repository.key or secrets.token_hex(24))
     try:
         call(remote, Request(operation="check", repository=candidate))

@@ -21,7 +21,7 @@ def require_backups(transfer: VolumeAccess, roles: Iterable[str]) -> None:
 
 
 def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
-    """Raises ManorError at the first backup that fails."""
+    """Back up the roles' volumes. Raises ManorError at the first backup that fails."""
     for key in _volumes(transfer, roles):
         try:
             snapshot = BackupNodes(transfer).back_up(key)
@@ -32,7 +32,7 @@ def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
 
 
 def _volumes(transfer: VolumeAccess, roles: Iterable[str]) -> dict[str, str]:
-    """The roles' existing volumes, each with its node."""
+    """Return the roles' existing volumes, each with its node."""
     schedule = transfer.schedule()
     sandboxes = {found_at(schedule, "roles", role, "sandbox") for role in roles}
     pins = sorted(transfer.pins().items())

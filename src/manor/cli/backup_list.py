@@ -87,7 +87,7 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
 
 
 def _traced(snapshots: Sequence[Snapshot], cluster: str, pins: Mapping[str, VolumePin]) -> list[list[Snapshot]]:
-    """Each backup with its copies on other nodes, oldest first."""
+    """Return each backup with its copies on other nodes, oldest first."""
     copies: dict[tuple[int, str, str], list[Snapshot]] = {}
     by_volume = sorted(snapshots, key=lambda snapshot: snapshot.volume)
     for key, group in groupby(by_volume, lambda snapshot: snapshot.volume):

@@ -21,7 +21,7 @@ _END_OF_TIME_MS: Final = 2**62
 
 
 def parse_time(text: str, now: datetime | None = None) -> int:
-    """The last millisecond that `--at` includes. A day means its end; times are local unless they have an offset."""
+    """Return the last millisecond that `--at` includes. A day means its end; a time without an offset is local."""
     now = now or datetime.now()
     if text == "now":
         return _END_OF_TIME_MS  # a node's clock may be ahead

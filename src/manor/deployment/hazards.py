@@ -12,7 +12,7 @@ Distance = tuple[int, int] | None  # commits that only we have, and that only th
 
 
 def is_same_project(ours: Origin, theirs: Origin, distance: Distance) -> bool:
-    """Whether both come from one directory of one repository. A moved or forked one still has their commit."""
+    """Return whether both come from one directory of one repository. A moved or forked one has their commit."""
     if ours.commit is None or theirs.commit is None or ours.directory != theirs.directory:
         return False
     if ours.repository and theirs.repository:
@@ -34,7 +34,10 @@ def name_taken(name: str, ours: Origin, theirs: Origin, distance: Distance) -> s
 
 
 def stale_checkout(name: str, ours: Origin, theirs: Origin, distance: Distance) -> str | None:
-    """Without their commit, as in a shallow clone, or on another branch, the commit times decide."""
+    """Return a warning if this checkout is older than the running release.
+
+    Without their commit, as in a shallow clone, or on another branch, the commit times decide.
+    """
     if ours.commit is None or theirs.commit is None or ours.commit == theirs.commit:
         return None
     only_ours, only_theirs = distance or (None, None)

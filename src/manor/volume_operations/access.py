@@ -84,7 +84,7 @@ class VolumeAccess:
         raise ManorError(f"no SSH login is known for `{node}`; run this where `manor setup` was run")
 
     def node_command(self, operation: FileOperation, key: str) -> list[str]:
-        """What a node runs for an operation that reads or writes a stream."""
+        """Return what a node runs for an operation that reads or writes a stream."""
         return _VOLUME.streaming(VolumeRequest(operation=operation, volume=key, transfer=self.id))
 
     def command(self, node: str, operation: FileOperation, key: str) -> list[str]:
@@ -105,12 +105,12 @@ class VolumeAccess:
         return run_on(node, self.command(node, operation, key), stdin=stdin, stdout=stdout, watch=watch)
 
     def watch(self, key: str, node: str) -> Watch | None:
-        """What ends a command that is silent because its node has lost the volume."""
+        """Return what ends a command that is silent because its node has lost the volume."""
         return partial(require_attached, self.agent, key, node) if key in self._replicated else None
 
     @cached_property
     def _replicated(self) -> set[str]:
-        """Without a request of its own, since a call to a node must also work while there is no schedule."""
+        """Return the replicated volumes as last seen: a call to a node must also work while there is no schedule."""
         return {key for key, pin in read_pins(self._last_schedule or {}).items() if pin.is_movable}
 
     # The lease.

@@ -27,7 +27,7 @@ class Archive:
 
 
 def check_archive(file: Path) -> Archive:
-    """Raises ManorError, OSError."""
+    """Check that a file is a whole tar archive, and return its kind and size. Raises ManorError, OSError."""
     with file.open("rb") as raw:
         is_gzip = os.pread(raw.fileno(), 2, 0) == b"\x1f\x8b"
         stream = gzip.GzipFile(fileobj=raw) if is_gzip else raw
@@ -62,7 +62,7 @@ def _begins_as_tar(stream: BufferedIOBase, *, may_be_empty: bool) -> bool:
 
 
 def _has_end_marker(stream: BufferedIOBase) -> bool:
-    """Whether a whole block follows the last member. If that is no end marker, tar will say so."""
+    """Return whether a whole block follows the last member. If that is no end marker, tar will say so."""
     stream.seek(0)
     archive = tarfile.TarFile(fileobj=stream)
     if not archive.offset:  # it is empty

@@ -42,7 +42,7 @@ _LATER_OPERATIONS: Final = {
 
 
 def call(remote: Remote, request: Request) -> Response:
-    """Raises BackupFailed, RemoteFailed."""
+    """Send a request to a node, and return its response. Raises BackupFailed, RemoteFailed."""
     send = dataclasses.replace(_BACKUP, needs=_LATER_OPERATIONS.get(request.operation, _BACKUP.needs))
     response = send(remote, request)
     if response.failure is not None:
@@ -61,14 +61,14 @@ class BackupNodes:
         return call(self.transfer.remote(node), request)
 
     def nearest(self) -> str:
-        """The node that this command talks to."""
+        """Return the node that this command talks to."""
         return str(self.transfer.agent.get("/v1/status")["hostname"])
 
     def list_snapshots(self) -> Response:
         return self.call(self.nearest(), Request(operation="list"))
 
     def list_stored(self, name: str | None) -> list[Snapshot]:
-        """The files that roles' `backups` keep on the live nodes, once for each node that has one."""
+        """Return the files that roles' `backups` keep on the live nodes, once for each node that has one."""
 
         def list_on(node: str) -> list[Snapshot]:
             try:
@@ -99,7 +99,7 @@ class BackupNodes:
         return replace(listing, snapshots=snapshots)
 
     def measure(self, snapshot: Snapshot, key: str, node: str) -> Space | None:
-        """What a restore needs on `node`, and what it has. None if a node is too old to tell."""
+        """Return what a restore needs on `node`, and what it has. None if a node is too old to tell."""
         try:
             if snapshot.method != STORED or snapshot.node == node:
                 return self.call(node, Request(operation="measure", volume=key, snapshot=snapshot)).space
@@ -130,7 +130,7 @@ class BackupNodes:
             raise ManorError(f"cannot read {snapshot.id} on {snapshot.node}")
 
     def back_up(self, key: str) -> Snapshot | None:
-        """None if the volume is excluded."""
+        """Take a backup of a volume and return it, or None if the volume is excluded."""
         if (pin := self.transfer.pins().get(key)) is None:
             raise ManorError("it was deleted meanwhile")
         response = self.call(pin.host, Request(operation="back-up", volume=key))

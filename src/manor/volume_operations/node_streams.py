@@ -42,7 +42,10 @@ def run_on(
 def read_output(
     node: str, command: Sequence[str], stdin: IO[bytes] | None = None, watch: Watch | None = None
 ) -> Generator[bytes, None, None]:
-    """The command starts at the first read, and is killed if the generator is closed early."""
+    """Yield a command's output.
+
+    The command starts at the first read, and is killed if the generator is closed early.
+    """
     with tempfile.TemporaryFile() as errors:
         with subprocess.Popen(command, stdin=stdin or subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors) as ssh:
             assert ssh.stdout is not None

@@ -54,7 +54,7 @@ class RemovalPlan:
 
     @property
     def is_stale(self) -> bool:
-        """Whether the volume outlives this copy. A replicated one may have such a copy on its own node."""
+        """Return whether the volume outlives this copy. A replicated one may have such a copy on its own node."""
         return self.volume.node is not None and self.node in self.volume.copies
 
     @property
@@ -160,7 +160,10 @@ class VolumeRemoval:
     """Methods raise ManorError."""
 
     def __init__(self, transfer: VolumeAccess, key: str, *, stays_pinned: bool) -> None:
-        """With `stays_pinned`, or while Ceph is down, only the copy on a disk is deleted, which always needs root."""
+        """Prepare the removal of a copy.
+
+        With `stays_pinned`, or while Ceph is down, only the copy on a disk is deleted, which always needs root.
+        """
         caller = retrying(lambda: transfer.agent.get("/v1/whoami", Caller))
         self._transfer = transfer
         self._key = key
@@ -187,7 +190,10 @@ class VolumeRemoval:
                 self._require_root(host)
 
     def require_no_image(self) -> None:
-        """A node deletes an unpinned volume with its images, which the removal of one copy has not asked for."""
+        """Raise ManorError if removing this copy would delete a Ceph image too.
+
+        A node deletes an unpinned volume with its images, which the removal of one copy has not asked for.
+        """
         for image in self._storage.unused_images:
             if volume_of(image) == self._key:
                 remedy = f"copy its data out if you need it, and run `manor storage remove {image}` first"

@@ -119,7 +119,7 @@ def _can_spool(access: VolumeAccess, key: str, node: str) -> bool:
 
 @contextlib.contextmanager
 def _new_file(path: Path) -> Iterator[IO[bytes]]:
-    """A private file that gets its name only when it is complete."""
+    """Yield a private file that gets its name only when it is complete."""
     if path.exists():
         raise ManorError(f"{path} exists already; name another file")
     try:

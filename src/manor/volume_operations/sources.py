@@ -46,7 +46,7 @@ def stage(transfer: VolumeAccess, key: str, node: str, source: Path, *, is_repli
 
 
 def _after_conversion(key: str, node: str, source: Path) -> Path:
-    """An undo command from when the volume was replicated names a directory that is on its node's disk by now."""
+    """Return where a source is now: the kept content of a once replicated volume has moved to its node's disk."""
     directory = Path(str(source).partition(":")[2])
     if directory.parent != attached_path(key).with_name(".replaced"):
         return source
@@ -65,7 +65,10 @@ def _upload_archive(transfer: VolumeAccess, key: str, node: str, file: Path, *, 
 
 
 def _pipe(transfer: VolumeAccess, key: str, node: str, pack: Sequence[str], shown: str) -> None:
-    """An archive that lacks a file still unpacks, so the packer's exit status decides."""
+    """Send the packer's output to the node.
+
+    An archive that lacks a file still unpacks, so the packer's exit status decides.
+    """
     with tempfile.TemporaryFile() as errors:
         failure = None
         with subprocess.Popen(pack, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors) as packer:
