@@ -36,9 +36,9 @@ def reachable_addresses(parties: Sequence[Party], arrivals: Arrivals) -> dict[st
         senders = parties[1:] if party is parties[0] else parties[:1]
         counts = {}
         for address in party.candidates:
-            if seen := [
-                arrival for sender in senders if (arrival := arrivals.get((sender.login, party.login, address)))
-            ]:
+            attempts = (arrivals.get((sender.login, party.login, address)) for sender in senders)
+            seen = [arrival for arrival in attempts if arrival]
+            if seen:
                 counts[address] = (sum(arrival.is_accepted for arrival in seen), len(seen))
         if counts:
             found[party.login] = max(counts, key=counts.__getitem__)
@@ -47,11 +47,12 @@ def reachable_addresses(parties: Sequence[Party], arrivals: Arrivals) -> dict[st
 
 def has_contact(first: Party, second: Party, arrivals: Arrivals) -> bool:
     """Return whether either accepts the other's datagrams, which is enough for a WireGuard handshake."""
-    return any(
-        (arrival := arrivals.get((sender.login, receiver.login, address))) and arrival.is_accepted
+    attempts = (
+        arrivals.get((sender.login, receiver.login, address))
         for sender, receiver in ((first, second), (second, first))
         for address in receiver.candidates
     )
+    return any(arrival and arrival.is_accepted for arrival in attempts)
 
 
 def describe_failures(first: Party, second: Party, arrivals: Arrivals, port: int) -> Iterator[str]:

@@ -54,11 +54,9 @@ def plan_services(views: Mapping[str, View], addresses: Mapping[str, str | None]
     names = {node: f"{SANDBOX}/probe{index}" for index, node in enumerate(views)}
     first = next(iter(views.values()))
     tunnel = {TUNNEL: first.tunnel_port} if first.tunnel_port else {}
-    ports = allocate(
-        [TUNNEL, *(f"{name}:{port}" for name in names.values() for port in _PORTS)],
-        tunnel | _taken(view.ports for view in views.values()),
-        NODE_PORTS,
-    )
+    port_names = [f"{name}:{port}" for name in names.values() for port in _PORTS]
+    taken_ports = _taken(view.ports for view in views.values())
+    ports = allocate([TUNNEL, *port_names], tunnel | taken_ports, NODE_PORTS)
     numbers = allocate(names.values(), _taken(view.numbers for view in views.values()), SERVICE_NUMBERS)
     subnets = allocate(sorted(views), {}, SUBNET_NUMBERS)
     services = {

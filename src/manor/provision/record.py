@@ -138,7 +138,10 @@ def merge_records(first: Record, second: Record) -> Record:
 
 
 def _merge_maps(first: Mapping[str, T], second: Mapping[str, T], merge: Callable[[T, T], T]) -> dict[str, T]:
-    return dict(first) | {key: merge(first[key], value) if key in first else value for key, value in second.items()}
+    merged = dict(first)
+    for key, value in second.items():
+        merged[key] = merge(first[key], value) if key in first else value
+    return merged
 
 
 def with_settings(record: Record, settings: Settings) -> Record:

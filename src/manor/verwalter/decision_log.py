@@ -41,12 +41,13 @@ class Search:
         if decision.at < self.since or (self.until is not None and decision.at > self.until):
             return False
         words = "\n".join([*decision.changes, decision.error or ""])
-        return bool(
-            (self.idle or words or decision.nodes)
-            and (not self.role or any(line.startswith(f"{self.role}:") for line in decision.changes))
-            and (not self.host or self.host in decision.nodes or self.host in re.split(r"[^\w.-]+", words))
-            and self.text.casefold() in words.casefold()
-        )
+        if not (self.idle or words or decision.nodes):
+            return False
+        if self.role and not any(line.startswith(f"{self.role}:") for line in decision.changes):
+            return False
+        if self.host and self.host not in decision.nodes and self.host not in re.split(r"[^\w.-]+", words):
+            return False
+        return self.text.casefold() in words.casefold()
 
 
 class DecisionLog:

@@ -182,7 +182,7 @@ class Daemon:
             loop.add_signal_handler(number, stop.set)
         connector = aiohttp.TCPConnector(limit=CONNECTIONS_MAX, ssl=self._trust())
         async with aiohttp.ClientSession(connector=connector, trust_env=False) as session, asyncio.TaskGroup() as tasks:
-            self._make(session)
+            self._create_components(session)
             try:
                 await self._listen()
             except OSError as error:
@@ -200,7 +200,7 @@ class Daemon:
             notify("STOPPING=1")
             await self._stop(running)
 
-    def _make(self, session: aiohttp.ClientSession) -> None:
+    def _create_components(self, session: aiohttp.ClientSession) -> None:
         """Create and connect the components, without starting them."""
         options, settings, errors = self.options, self.options.settings, self.errors
         identity = options.identity
@@ -263,7 +263,7 @@ class Daemon:
             tokens=self._secrets.tokens,
             verifier=None if keys is None else RequestVerifier(keys.purpose("node-report"), identity.id),
             allowed_hosts=(identity.name, identity.hostname, *settings.allowed_hosts),
-            audit=self._noticed,
+            audit=self._audit,
             gate=ConnectionLimiter(connections_max=INCOMING_CONNECTIONS_MAX),
         )
         service.doorkeeper.tokens_in_clear = not settings.tls.require or self.options.insecure
@@ -288,7 +288,7 @@ class Daemon:
         service.pages(single_page_application(APPLICATION))
         return service
 
-    def _noticed(self, request: AuditRecord) -> None:
+    def _audit(self, request: AuditRecord) -> None:
         """Write a mutating request to the audit log."""
         path = request.path.partition("?")[0]
         if path.startswith("/v1/delivery/objects/") and request.status in (200, 429):  # `begin` and `commit` are logged

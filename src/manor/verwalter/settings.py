@@ -274,12 +274,12 @@ class Secrets:
 
 def read_secrets(options: Options) -> Secrets:
     """Read the cluster key and the tokens, where their files exist. Raises KeyFileError, TokensFileError."""
-    keys = ClusterKeys.read(options.key_file) if _may_be_there(options.key_file) else None
-    tokens = Tokens.read(options.tokens_file) if _may_be_there(options.tokens_file) else None
+    keys = ClusterKeys.read(options.key_file) if _may_exist(options.key_file) else None
+    tokens = Tokens.read(options.tokens_file) if _may_exist(options.tokens_file) else None
     return Secrets(keys, tokens)
 
 
-def _may_be_there(path: Path) -> bool:
+def _may_exist(path: Path) -> bool:
     """Return False only if the path certainly does not exist.
 
     An unreadable path or a dangling symlink counts as present, so that authentication fails closed.

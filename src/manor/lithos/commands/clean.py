@@ -102,7 +102,8 @@ def run(options: argparse.Namespace) -> int:
     failed = 1 if any(images.problem is not None for images in directories.values()) else 0
     if options.delete_unused:
         return _delete(unused, leftovers, verbose=options.verbose or is_verbose()) or failed
-    for path in unused if options.unused else sorted(path for listed in directories.values() for path in listed.used):
+    used = sorted(path for images in directories.values() for path in images.used)
+    for path in unused if options.unused else used:
         print(json.dumps(str(path), ensure_ascii=False))
     return failed
 

@@ -245,7 +245,7 @@ def _queued(record: Record, port: int, remote_port: int) -> str | None:
 
 
 def is_in_accept_queue(table: str, port: int, remote_port: int) -> bool:
-    """Return whether the server has yet to accept a connection. It then has no inode. Source: proc_pid_net(5), tcp."""
+    """Return whether the server has yet to accept a connection: its end has no inode. Source: proc_pid_net(5), tcp."""
     local, remote = f":{port:04X} ", f":{remote_port:04X} "
     at = -1
     while (at := table.find(remote, at + 1)) >= 0:

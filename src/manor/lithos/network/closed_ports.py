@@ -80,9 +80,8 @@ def _networks_among(sources: Sequence[str]) -> str | None:
     Single hosts, which are usually the other nodes, and the node's inner links are left out.
     """
     inner = ("lo", "127.", LINK_PREFIX, "manor0", "docker")
-    return (
-        ", ".join(source for source in sources if not source.endswith("/32") and not source.startswith(inner)) or None
-    )
+    networks = [source for source in sources if not source.endswith("/32") and not source.startswith(inner)]
+    return ", ".join(networks) or None
 
 
 def _follow(saved: str, chain: str, connection: Connection) -> _Verdict | None:

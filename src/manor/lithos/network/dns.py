@@ -86,10 +86,10 @@ class Records:
             records = [_record(_PTR, b"".join(bytes([len(label)]) + label for label in labels) + b"\0")]
         else:
             return None
-        fitting = (
-            records[: max(0, bytes_max - _HEADER.size - len(query.question)) // len(records[0])] if records else []
-        )
-        return _response(query, _AUTHORITATIVE | (_TRUNCATED if len(fitting) < len(records) else 0), fitting)
+        bytes_left = max(0, bytes_max - _HEADER.size - len(query.question))
+        fitting = records[: bytes_left // len(records[0])] if records else []
+        truncated = _TRUNCATED if len(fitting) < len(records) else 0
+        return _response(query, _AUTHORITATIVE | truncated, fitting)
 
 
 def server_failure(query: Query) -> bytes:

@@ -41,7 +41,9 @@ def key(_session: Session, options: argparse.Namespace) -> None:
         print(generate_key())
         return
     text = _read(options.file) if options.file.exists() else ""
-    _write(options.file, f"{text}{'' if not text or text.endswith(chr(10)) else chr(10)}{generate_key()}\n")
+    if text and not text.endswith("\n"):
+        text += "\n"
+    _write(options.file, f"{text}{generate_key()}\n")
     print(f"added to {options.file}; {SAME_EVERYWHERE}", file=sys.stderr)
 
 
@@ -50,7 +52,9 @@ def _create(file: Path, session: Session, arguments: argparse.Namespace) -> None
     allowed = tuple(arguments.roles_allowed)
     token, entry = make_token(arguments.name, arguments.role, arguments.ttl, roles_allowed=allowed)
     together = "".join([text, "" if not text or text.endswith("\n") else "\n", entry])
-    if len(_parse(together, str(file)).value) != (len(_parse(text, str(file)).value) if text.strip() else 0) + 1:
+    count_after = len(_parse(together, str(file)).value)
+    count_before = len(_parse(text, str(file)).value) if text.strip() else 0
+    if count_after != count_before + 1:
         raise BadUsage(f"{file}:1:1: cannot append to this list; write it as `- {{name: …}}` lines")
     _write(file, together)
     if session.json:

@@ -232,12 +232,11 @@ def _list_history(session: Session, options: Options) -> None:
         print("verwalter-ctl: older rounds were left out; `--until` shows them", file=sys.stderr)
     if session.json:
         return print_json(found.decisions)
-    rows = [
-        (decision.id, ago(decision.at), decision.reason or "-",
-         f"{decision.took_ms:.0f} ms" if decision.has_details else "-",
-         decision.error or "; ".join(decision.changes) or "-")
-        for decision in found.decisions
-    ]  # fmt: skip
+    rows = []
+    for decision in found.decisions:
+        took = f"{decision.took_ms:.0f} ms" if decision.has_details else "-"
+        outcome = decision.error or "; ".join(decision.changes) or "-"
+        rows.append((decision.id, ago(decision.at), decision.reason or "-", took, outcome))
     return print_table(("ID", "AGO", "REASON", "TOOK", "WHAT"), rows)
 
 

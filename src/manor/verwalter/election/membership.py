@@ -60,7 +60,7 @@ class Membership:
         self._heard_at: dict[NodeId, float] = {}  # of any sign of life: packet, report, cantal's word
         self._spoke_at: dict[NodeId, float] = {}  # of the peer's verwalter itself
         self._dead: set[NodeId] = set()
-        self._said: tuple[list[ListedPeer], frozenset[str]] = ([], frozenset())  # what was learnt last, and of it:
+        self._listing: tuple[list[ListedPeer], frozenset[str]] = ([], frozenset())  # what was learnt last, and of it:
         self._vouched_for: frozenset[NodeId] = frozenset()  # live members
         self._gone: set[NodeId] = set()  # members that left or are to be forgotten
         self._responsive: frozenset[NodeId] = frozenset()
@@ -76,9 +76,9 @@ class Membership:
                 self._doubted_at = now
         self._last_good_at = now
         listing = list(answer)[:PEERS_MAX], frozenset(forgotten)
-        if listing != self._said:  # nearly always the same as a second ago
-            self._said = listing
-            self._take_over(*listing, wall_ms)
+        if listing != self._listing:  # nearly always the same as a second ago
+            self._listing = listing
+            self._apply_listing(*listing, wall_ms)
         self._heard_at.update(dict.fromkeys(self._vouched_for, now))
         if not self.listed and self.members and not self._gone:
             self._doubted_at = now
@@ -86,7 +86,7 @@ class Membership:
             self._forget(self._silent_for(self._settings.forget_after, now, wall_ms))
         self._update_responsive(now)
 
-    def _take_over(self, peers: Iterable[ListedPeer], forgotten: frozenset[str], wall_ms: int) -> None:
+    def _apply_listing(self, peers: Iterable[ListedPeer], forgotten: frozenset[str], wall_ms: int) -> None:
         self.listed, self.outsiders, self._gone = {}, {}, set()
         for peer in peers:
             if peer.id == self.own_id or peer.state == "unconfirmed" or _HEXADECIMAL.fullmatch(peer.id) is None:
@@ -167,8 +167,9 @@ class Membership:
         if peer in self._dead:
             return "dead"
         doubted_at = self._doubted_at if self.fresh(now) else now
-        certain = silence_s >= self._settings.node_dead <= now - doubted_at
-        if certain and (listed is None or listed.state == "dead"):
+        is_long_silent = silence_s >= self._settings.node_dead
+        is_view_settled = now - doubted_at >= self._settings.node_dead
+        if is_long_silent and is_view_settled and (listed is None or listed.state == "dead"):
             self._dead.add(peer)
             return "dead"
         return "suspect"

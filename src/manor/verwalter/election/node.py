@@ -485,7 +485,9 @@ class Node:
 
 def _forgotten_names(envelope: Envelope) -> frozenset[str]:
     part = found_at(envelope.data, "state", "_cluster", "forgotten")
-    return frozenset(name for name in part if isinstance(name, str)) if isinstance(part, dict | list) else frozenset()
+    if not isinstance(part, dict | list):
+        return frozenset()
+    return frozenset(name for name in part if isinstance(name, str))
 
 
 def _shared_names(shared: dict[str, list[str]]) -> str:

@@ -123,7 +123,7 @@ def storm(
     at = 20.0
     end = minutes * 60 - 120.0
     while at < end:
-        events.extend(_trouble(rng, names, at))
+        events.extend(_random_fault(rng, names, at))
         at += rng.uniform(1.0, 2 * every_s)
     # Restarting has no effect on nodes that are already up.
     events.append(Event(at=end, heal=True, restart=tuple(names)))
@@ -137,7 +137,7 @@ def storm(
     )
 
 
-def _trouble(rng: random.Random, names: Sequence[str], at: float) -> list[Event]:
+def _random_fault(rng: random.Random, names: Sequence[str], at: float) -> list[Event]:
     """Return the events of one random fault, including its end if it has one."""
     node, other = rng.sample(list(names), 2) if len(names) > 1 else (names[0], names[0])
     match rng.choice(

@@ -205,7 +205,9 @@ def _clocks(snapshot: Snapshot) -> Iterator[Problem]:
     if not offsets:
         return
     usual = min(median_low(offsets.values()), median_high(offsets.values()), key=abs)  # the leader may be the odd one
-    if skewed := {host: abs(offset - usual) for host, offset in offsets.items() if abs(offset - usual) > CLOCK_SKEW_S}:
+    skews = {host: abs(offset - usual) for host, offset in offsets.items()}
+    skewed = {host: skew for host, skew in skews.items() if skew > CLOCK_SKEW_S}
+    if skewed:
         worst = max(skewed.values())
         yield snapshot.problem(
             Kind.CLOCK_SKEW,

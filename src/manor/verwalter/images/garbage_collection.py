@@ -64,7 +64,8 @@ def _write_list(path: Path, used: set[str]) -> None:
         if not path.exists():
             raise
         listed = path.read_bytes().splitlines()
-        lines = [name if name in names else b"\n" * len(name) for name in listed] + sorted(names.difference(listed))
+        lines = [name if name in names else b"\n" * len(name) for name in listed]
+        lines += sorted(names.difference(listed))
         with path.open("r+b") as file:
             file.write(b"".join(line + b"\n" for line in lines))
 

@@ -288,8 +288,14 @@ def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[
         if facts is None:
             continue
         share, error = (facts.get("incoming") or {}).get(name), report["errors"].get("delivery", "")
-        state = "ready" if name in facts["images"] else "waiting" if share is None else "receiving"
-        state = "failed" if state != "ready" and _has_failed(report, f"{sandbox}/{name}") else state
+        if name in facts["images"]:
+            state = "ready"
+        elif _has_failed(report, f"{sandbox}/{name}"):
+            state = "failed"
+        elif share is None:
+            state = "waiting"
+        else:
+            state = "receiving"
         statuses[host] = {"state": state, "id": facts["images"].get(name), "done": share, "error": error or None}
     return statuses
 

@@ -39,11 +39,8 @@ class Listener(NamedTuple):
 
 def listeners_of(route: Route) -> list[Listener]:
     addresses = ["127.0.0.1"] if route.loopback else ["0.0.0.0", "::"]
-    return [
-        Listener(address, port, route.udp)
-        for port in ((80, 443) if route.domain else (route.port,))
-        for address in addresses
-    ]
+    ports = (80, 443) if route.domain else (route.port,)
+    return [Listener(address, port, route.udp) for port in ports for address in addresses]
 
 
 def public_ports(plan: IngressPlan, available: Collection[Listener]) -> list[IngressPort]:

@@ -78,7 +78,9 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def ports(self) -> list[str]:
         """The ports that the route uses on the nodes, such as `80/tcp`."""
-        return [f"{port}/{'udp' if self.udp else 'tcp'}" for port in (HTTP_PORTS if self.domain else [self.port])]
+        protocol = "udp" if self.udp else "tcp"
+        numbers = HTTP_PORTS if self.domain else [self.port]
+        return [f"{number}/{protocol}" for number in numbers]
 
     @property
     def target_port(self) -> str:
@@ -219,12 +221,10 @@ def grant(
         if allowed.get(route.domain or "") == route.role:
             wildcards = []
         overlapping = [*map(owners.get, [route.domain or "", *wildcards]), *below[route.domain or ""].values()]
-        rivals = [
-            granted.get(str(route)),
-            *(port_holder for port_holder in overlapping if port_holder and port_holder.role != route.role),
-        ]
+        rivals = [granted.get(str(route)), *(other for other in overlapping if other and other.role != route.role)]
         if route.domain:
-            rivals += [other for port in HTTP_PORTS if (other := granted.get(f"port {port}")) and not other.is_http]
+            on_http_ports = [granted.get(f"port {port}") for port in HTTP_PORTS]
+            rivals += [other for other in on_http_ports if other and not other.is_http]
         elif route.port in HTTP_PORTS and not route.udp and not route.is_http:
             rivals.append(any_domain)
         if rival := next(filter(None, rivals), None):

@@ -123,9 +123,9 @@ class Task:
                 _kill(process)
         if status != 0:
             how = f"killed by signal {-status}" if status < 0 else f"exit status {status}"
-            raise CommandFailed(f"`{shown}`: {how}{self._last_words(before)}")
+            raise CommandFailed(f"`{shown}`: {how}{self._last_output(before)}")
 
-    def _last_words(self, before: int) -> str:
+    def _last_output(self, before: int) -> str:
         """Return the last lines that the command wrote to the log after offset `before`, for the error message."""
         try:
             begin = max(before, os.fstat(self.output).st_size - LAST_WORDS_BYTES)
@@ -277,7 +277,7 @@ class Copy(_Command, frozen=True, kw_only=True, tag="Copy"):
         if task.dry_run:
             return
         self._check_again(task)
-        with _told(f"`!Copy` to {dest}"):
+        with _as_command_failure(f"`!Copy` to {dest}"):
             content = source.read_bytes()
             if is_up_to_date(dest, content, self.mode):
                 task.say("unchanged")
@@ -320,8 +320,8 @@ class SplitText(_Command, frozen=True, kw_only=True, tag="SplitText"):
         if task.dry_run:
             return
         self._check_again(task)
-        with _told(f"`!SplitText` to {dest}"):
-            sections = dict(self._cut(Path(source).read_text()))
+        with _as_command_failure(f"`!SplitText` to {dest}"):
+            sections = dict(self._sections(Path(source).read_text()))
             folder, before, after = Path(dest).parent, *Path(dest).name.split("(*)")
             folder.mkdir(parents=True, exist_ok=True)
             wanted = {f"{before}{name}{after}": text.encode() for name, text in sections.items()}
@@ -334,7 +334,7 @@ class SplitText(_Command, frozen=True, kw_only=True, tag="SplitText"):
                     (folder / name).unlink()
             task.say(f"{len(new)} of {len(wanted)} files written")
 
-    def _cut(self, text: str) -> Iterator[tuple[str, str]]:
+    def _sections(self, text: str) -> Iterator[tuple[str, str]]:
         """Yield the name and text of each section. Raises CommandFailed with the line."""
         name, lines, seen = None, [], set()
         for number, line in enumerate(text.splitlines(keepends=True), 1):
@@ -415,7 +415,7 @@ def signature(directory: Path) -> str:
     """
     digest = hashlib.blake2b(digest_size=16)
     left = WATCHED_BYTES_MAX
-    with _told(f"`dirs-changed`: {directory}"):
+    with _as_command_failure(f"`dirs-changed`: {directory}"):
         for path in sorted(directory.rglob("*")):
             try:
                 facts = path.lstat()
@@ -435,7 +435,7 @@ def signature(directory: Path) -> str:
 
 
 @contextlib.contextmanager
-def _told(context: str) -> Iterator[None]:
+def _as_command_failure(context: str) -> Iterator[None]:
     """Turn OS errors into CommandFailed, with the file name."""
     try:
         yield

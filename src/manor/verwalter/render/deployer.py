@@ -257,7 +257,7 @@ class Deployer:
                 await self._wait()
                 self._wake.clear()
                 if self._wanted is not None:
-                    await self._look(self._wanted)
+                    await self._reconcile(self._wanted)
         finally:
             if self._busy:
                 await asyncio.wait(self._busy.values())
@@ -289,10 +289,10 @@ class Deployer:
         doublings = min(max(0, role.failures - 1), 16)
         return role.at + int(1000 * min(settings.retry * 2**doublings, settings.retry_max))
 
-    async def _look(self, envelope: Envelope) -> None:
+    async def _reconcile(self, envelope: Envelope) -> None:
         if self._is_presumed_dead():
             return
-        works = self._works(envelope)
+        works = self._wanted_work(envelope)
         self._scheduled = {work.role for work in works}
         self._note_orphans({work.role for work in works if not work.removes})
         idle = [(work, self._asked(work.role)) for work in works if work.role not in self._busy]
@@ -316,7 +316,7 @@ class Deployer:
         self._start_jobs(envelope)
         self._changed()
 
-    def _works(self, envelope: Envelope) -> list[RoleWork]:
+    def _wanted_work(self, envelope: Envelope) -> list[RoleWork]:
         """Return the roles of this node, and removed ones whose templates have a `*.remove.yaml`."""
         hostname = self._options.identity.hostname
         roles = variables_of_node(envelope.data, hostname)
@@ -339,9 +339,9 @@ class Deployer:
         known = self.deployed.get(role)
         return known.asked if known is not None else ()
 
-    def _inputs(self, work: RoleWork, envelope: Envelope, asked: tuple[str, ...]) -> str:
+    def _inputs(self, work: RoleWork, envelope: Envelope, lookups: tuple[str, ...]) -> str:
         """Return a hash of everything that the rendering can see. Blocks: it reads the template directory."""
-        results = {lookup: _answer(lookup, envelope.data) for lookup in asked}
+        results = {lookup: _answer(lookup, envelope.data) for lookup in lookups}
         depends = [work.variables, self._template_hash(work.template)[0], self.machine, results]
         text = json.dumps(depends, sort_keys=True, separators=(",", ":"))
         return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()
@@ -376,7 +376,14 @@ class Deployer:
         finally:
             del self._busy[work.role], self._rendering[work.role]
         same = done.status == 0 and known is not None and known.ok and not run_anyway and done.text == known.text
-        result = "dry-run" if self._options.dry_run else "same" if same else "done" if done.status == 0 else "failed"
+        if self._options.dry_run:
+            result = "dry-run"
+        elif same:
+            result = "same"
+        elif done.status == 0:
+            result = "done"
+        else:
+            result = "failed"
         self.noted(work.role, result)
         took_ms = round(1000 * (time.monotonic() - began), 1)
         with contextlib.suppress(OSError):  # the next state write reports a full disk

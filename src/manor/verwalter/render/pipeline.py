@@ -162,13 +162,10 @@ def _check(file: RenderFile, names: Mapping[str, str], limits: Limits, at: Any) 
 
 
 def _execute(work: Work, ready: _Ready) -> None:
-    watched = [
-        {
-            f"{ready.name} {number} {path}": path
-            for path in (expand(text, ready.names) for text in command.directories())
-        }
-        for number, command in enumerate(ready.file.commands)
-    ]
+    watched = []
+    for number, command in enumerate(ready.file.commands):
+        directories = [expand(text, ready.names) for text in command.directories()]
+        watched.append({f"{ready.name} {number} {path}": path for path in directories})
     if not work.dry_run:
         _record_baselines(work, {key: path for paths in watched for key, path in paths.items()})
     task = Task(

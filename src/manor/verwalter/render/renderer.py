@@ -240,13 +240,13 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
     if len(msgspec.json.encode(baselines)) > MESSAGE_BYTES_MAX // 4:  # a hundred directories: they do not fit
         baselines = {}
     return RenderResult(
-        number=number, status=status, error=message, text=text, asked=_questions(lookups), baselines=baselines
+        number=number, status=status, error=message, text=text, asked=_lookups_made(lookups), baselines=baselines
     )
 
 
-def _questions(asked: ScheduleLookups) -> tuple[str, ...]:
+def _lookups_made(lookups: ScheduleLookups) -> tuple[str, ...]:
     """Return the schedule lookups that templates made; `full_schedule` if they do not fit into a message."""
-    found = tuple(sorted(asked.questions))
+    found = tuple(sorted(lookups.questions))
     return found if len(msgspec.json.encode(found)) < MESSAGE_BYTES_MAX // 2 else ("full_schedule",)
 
 

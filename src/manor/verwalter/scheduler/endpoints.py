@@ -56,7 +56,7 @@ def instances_of(data: Mapping[str, Any], document: Mapping[str, Any]) -> Instan
         and found_at(data, "state", "_cluster", "modes", host, "mode") != "maintenance"
     }
     parents = document.get("parents") or []
-    before = cache(lambda: _before(parents[0]) if parents and isinstance(parents[0], Mapping) else frozenset())
+    before = cache(lambda: _ready_endpoints(parents[0]) if parents and isinstance(parents[0], Mapping) else frozenset())
     sandboxes = {role: (part or {}).get("sandbox", role) for role, part in data.get("roles", {}).items()}
     endpoints: dict[tuple[str, str], dict[tuple[str, int, str], dict[str, Any]]] = defaultdict(dict)
     for role, host, name, entry in entries(data):
@@ -105,7 +105,7 @@ def seen(node: Mapping[str, Any], sandbox: str | None, name: str) -> tuple[str |
     return (instance.get("address"), instance.get("state") == "ready") if instance is not None else (None, False)
 
 
-def _before(parent: Mapping[str, Any]) -> frozenset[tuple[str, str, str, str]]:
+def _ready_endpoints(parent: Mapping[str, Any]) -> frozenset[tuple[str, str, str, str]]:
     """Return the role, daemon, node and port of each endpoint that was ready in the parent schedule."""
     listed = parent.get("instances")
     return frozenset(

@@ -62,13 +62,16 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, Any], re
             instances.append(
                 {"name": full, "node": host, "why": why, **_reported(nodes.get(host) or {}, full, entry, sandbox)}
             )
-    shown = {
-        daemon: {key: details[key] for key in ("wanted", "why", "versions", "per_node") if key in details}
-        for daemon, details in daemons.items()
-    } or {
-        daemon: {"wanted": sum(versions.values()), "why": "as the scheduler says", "versions": versions}
-        for daemon, versions in counted.items()
-    }
+    if daemons:
+        shown = {
+            daemon: {key: details[key] for key in ("wanted", "why", "versions", "per_node") if key in details}
+            for daemon, details in daemons.items()
+        }
+    else:
+        shown = {
+            daemon: {"wanted": sum(versions.values()), "why": "as the scheduler says", "versions": versions}
+            for daemon, versions in counted.items()
+        }
     update, waits_for = part.get("update"), part.get("waits_for")
     text = f"{update['from']} -> {update['to']}, {update['step']}; waits for {update['waits_for']}" if update else None
     return {

@@ -116,7 +116,7 @@ def nodes_document(node: Node, reports: Reports) -> dict[str, Any]:
     for member in sorted(node.membership.members.values(), key=lambda member: member.id):
         entry = _node(member, node, reports)
         owner = found.get(member.hostname)
-        if owner is None or (owner["state"] == "dead" != entry["state"]):
+        if owner is None or (owner["state"] == "dead" and entry["state"] != "dead"):
             found[member.hostname] = entry
         if owner is not None:
             other = entry if found[member.hostname] is owner else owner

@@ -31,7 +31,7 @@ class Metrics:
         selected = dict(list(queries.items())[:QUERIES_MAX])
         slots = asyncio.Semaphore(PARALLEL)
 
-        async def one(name: str, text: str) -> None:
+        async def refresh(name: str, text: str) -> None:
             async with slots:
                 try:
                     samples, missing = await self._query(text)
@@ -47,7 +47,7 @@ class Metrics:
             del self._values[name]
         for name in self._errors.keys() - selected.keys():
             del self._errors[name]
-        await asyncio.gather(*(one(name, text) for name, text in selected.items()))
+        await asyncio.gather(*(refresh(name, text) for name, text in selected.items()))
 
     def clear(self) -> None:
         self._values.clear()

@@ -57,7 +57,7 @@ def load(sources: Sources) -> Run:
     try:
         scheduler = getattr(importlib.import_module("main"), "scheduler", None)
     except BaseException as error:  # user code may raise anything
-        raise SchedulerLoadFailed(f"cannot load {_told(error, sources)}") from error
+        raise SchedulerLoadFailed(f"cannot load {_format_error(error, sources)}") from error
     if not callable(scheduler):
         raise SchedulerLoadFailed(f"cannot load {sources.directory}/main.py: it defines no function `scheduler(input)`")
 
@@ -70,7 +70,7 @@ def load(sources: Sources) -> Run:
         except MemoryError:
             raise
         except BaseException as error:
-            raise SchedulerFailed(f"scheduler raised {_told(error, sources)}", str(log)) from error
+            raise SchedulerFailed(f"scheduler raised {_format_error(error, sources)}", str(log)) from error
         schedule, returned_log, answers = (
             (*returned, None, None)[:3] if isinstance(returned, tuple) else (returned, None, None)
         )
@@ -79,7 +79,7 @@ def load(sources: Sources) -> Run:
     return run
 
 
-def _told(error: BaseException, sources: Sources) -> str:
+def _format_error(error: BaseException, sources: Sources) -> str:
     """Format an error as `scheduler/v1/main.py:12: KeyError: 'site'`, followed by its traceback."""
     frames = [
         frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename.startswith(sources.directory)

@@ -265,7 +265,7 @@ class Rounds:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(None if leadership is None else min(1.0, max(0.001, pause_s))):
                         await self._woken.wait()
-                self._look_at_nodes()
+                self._check_nodes()
                 continue
             await self._run_one(leadership, runner)
 
@@ -307,7 +307,7 @@ class Rounds:
                 return max(due_at, leadership.first_at)
         return due_at
 
-    def _look_at_nodes(self) -> None:
+    def _check_nodes(self) -> None:
         """Request a round if a node's state has changed."""
         leadership = self.leadership
         if leadership is None:

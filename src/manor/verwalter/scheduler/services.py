@@ -94,14 +94,15 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     parents = _previous_maps(document.get("parents") or ())
     previous = _first_wins(parent.services for parent in parents)
     declared = {name: _with_moves(service, previous.get(name), document["now"]) for name, service in declared.items()}
-    has_overlay = any(spec.networks for spec in declared.values())
+    has_overlay = any(declaration.networks for declaration in declared.values())
     numbers = allocate(declared, {name: service.number for name, service in previous.items()}, lithos.SERVICE_NUMBERS)
-    node_ports = allocate(
-        [*[TUNNEL] * has_overlay, *(f"{name}:{port}" for name, spec in declared.items() for port in spec.ports)],
-        _first_wins({TUNNEL: parent.tunnel_port} for parent in parents if parent.tunnel_port)
-        | {f"{name}:{port}": number for name, service in previous.items() for port, number in service.ports.items()},
-        lithos.NODE_PORTS,
-    )
+    port_names = [TUNNEL] if has_overlay else []
+    port_names += [f"{name}:{port}" for name, declaration in declared.items() for port in declaration.ports]
+    previous_tunnel = _first_wins({TUNNEL: parent.tunnel_port} for parent in parents if parent.tunnel_port)
+    previous_ports = {
+        f"{name}:{port}": number for name, service in previous.items() for port, number in service.ports.items()
+    }
+    node_ports = allocate(port_names, previous_tunnel | previous_ports, lithos.NODE_PORTS)
     placed, services, hosts = _placed(data), {}, _living_hosts(data, document)
     dead = (document.get("nodes") or {}).keys() - hosts.keys()
     for name, declaration in declared.items():

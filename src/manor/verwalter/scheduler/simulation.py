@@ -299,14 +299,8 @@ class ClusterSimulation:
             elif declared is not None:
                 value = [level for at, level in _over_time(declared) if at <= seconds][-1]
             elif name.endswith(".health"):
-                value = max(
-                    (
-                        instance.failures
-                        for machine in self.machines.values()
-                        for instance in machine.instances.values()
-                    ),
-                    default=0.0,
-                )
+                instances = (instance for machine in self.machines.values() for instance in machine.instances.values())
+                value = max((instance.failures for instance in instances), default=0.0)
             else:
                 continue
             found[name] = [{"labels": {}, "value": float(value)}]

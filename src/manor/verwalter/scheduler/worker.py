@@ -92,7 +92,7 @@ def main() -> int:
     try:
         engine, warnings = engine_of(order.sources)
         importlib.import_module(engine.module)  # a checkout may be unreadable for other users
-        _give_up_rights(order)
+        _drop_privileges(order)
         run = load(order.sources)
     except (ManorError, OSError, KeyError) as error:
         channel.sendall(pack(RunFailed(error=str(error))))
@@ -232,7 +232,7 @@ def _address_space_bytes() -> int:
         return int(file.read().split()[0]) * _PAGE
 
 
-def _give_up_rights(order: Load) -> None:
+def _drop_privileges(order: Load) -> None:
     """Drop privileges and set the resource limits.
 
     Raises KeyError for a user that does not exist, OSError where the kernel refuses.
