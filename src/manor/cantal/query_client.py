@@ -214,7 +214,7 @@ class Client:
         except aiohttp.ClientConnectorError as error:
             raise AgentUnreachable(f"no agent at {self.url}: {error.os_error.strerror or error}") from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise AgentUnreachable(f"no agent at {self.url}: {error or type(error).__name__}") from error
+            raise AgentUnreachable(f"no agent at {self.url}: {str(error) or type(error).__name__}") from error
         if status >= 400:
             raise _refusal(status, content)
         return status, told, content

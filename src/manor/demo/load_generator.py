@@ -53,7 +53,7 @@ def ask(host: str, path: str, *, body: dict[str, str] | None = None, cookie: str
         text = response.read(PAGE_BYTES_MAX).decode(errors="replace")
         return Answer(response.status, response.headers, text)
     except (OSError, http.client.HTTPException) as error:
-        raise SiteFailed(f"http://{host}:{BALANCER_PORT}{path}: {error or type(error).__name__}") from error
+        raise SiteFailed(f"http://{host}:{BALANCER_PORT}{path}: {str(error) or type(error).__name__}") from error
     finally:
         connection.close()
 

@@ -156,7 +156,7 @@ class DemoProxy:
                         self._ui_node = node
                     return response
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                last = f"{node}: {error or type(error).__name__}"
+                last = f"{node}: {str(error) or type(error).__name__}"
                 if not is_safe and not isinstance(error, aiohttp.ClientConnectorError | ConnectionRefusedError):
                     break  # the request may have taken effect
         return refusal or _answer({"error": f"no node answers ({last})", "code": "unavailable"}, 502)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import ipaddress
+import json
 import logging
 import os
 import socket
@@ -182,10 +183,21 @@ def _only_this_machine(host: str) -> bool:
         return host == "localhost"
 
 
+class _JsonFormatter(logging.Formatter):
+    """Formats a record as one line of JSON. A traceback becomes part of the message."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        message = super().format(record)
+        fields = {"at": self.formatTime(record), "level": record.levelname, "module": record.name, "message": message}
+        return json.dumps(fields, ensure_ascii=False)
+
+
 def configure_logging(arguments: argparse.Namespace) -> None:
     """Set up logging. The level comes from the flag, else from MANOR_LOG, else it is `warn`."""
     name = arguments.log_level or os.environ.get("MANOR_LOG", "")
-    text = "%(asctime)s %(levelname)s %(name)s %(message)s"
+    handler = logging.StreamHandler(sys.stderr)
     if arguments.log_format == "json":
-        text = '{"at": "%(asctime)s", "level": "%(levelname)s", "module": "%(name)s", "message": "%(message)s"}'
-    logging.basicConfig(level=LOG_LEVELS.get(name.lower(), logging.WARNING), format=text, stream=sys.stderr)
+        handler.setFormatter(_JsonFormatter())
+    else:
+        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s %(message)s"))
+    logging.basicConfig(level=LOG_LEVELS.get(name.lower(), logging.WARNING), handlers=[handler])

@@ -132,7 +132,7 @@ class Forwarding:
             async with asyncio.timeout(WITHIN_S):
                 return await self._unless_lost(asyncio.ensure_future(ask()), to, is_query=request.method == "GET")
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise HttpProblem(503, f"{address} does not respond: {error or type(error).__name__}") from error
+            raise HttpProblem(503, f"{address} does not respond: {str(error) or type(error).__name__}") from error
 
     async def _unless_lost(self, answer: asyncio.Future[Response], to: str, *, is_query: bool) -> Response:
         """Wait for a response, but give up when the peer is presumed dead: a machine without power closes no socket.
@@ -178,7 +178,7 @@ class CantalProxy:
             ):  # fmt: skip
                 return await _relay(answer)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise HttpProblem(503, f"cantal does not respond: {error or type(error).__name__}") from error
+            raise HttpProblem(503, f"cantal does not respond: {str(error) or type(error).__name__}") from error
 
 
 async def _relay(answer: aiohttp.ClientResponse) -> Response:

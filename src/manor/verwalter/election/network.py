@@ -249,7 +249,7 @@ class Network(asyncio.DatagramProtocol):
                 raise DownloadFailed(str(error)) from error
             return await self.get_schedule(order, address, None)  # the patch does not apply: fetch the full schedule
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise DownloadFailed(f"{label}: {error or type(error).__name__}") from error
+            raise DownloadFailed(f"{label}: {str(error) or type(error).__name__}") from error
         if envelope.hash != order.hash:
             raise DownloadFailed(f"{label}: it sent {envelope.hash[:8]}")
         return envelope

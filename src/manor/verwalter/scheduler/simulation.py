@@ -303,7 +303,7 @@ class ClusterSimulation:
                 value = max((instance.failures for instance in instances), default=0.0)
             else:
                 continue
-            found[name] = [{"labels": {}, "value": float(value)}]
+            found[name] = [{"labels": {}, "value": float(value)}] if math.isfinite(value) else []
         return found
 
     # Simulated cluster behaviour.
@@ -358,8 +358,13 @@ def _over_time(values: Mapping[str, float]) -> list[tuple[float, float]]:
     return sorted((parse_duration(at), value) for at, value in values.items())
 
 
+def _divide(dividend: float, divisor: float) -> float:
+    """Return the quotient, or NaN for a division by zero. As in a real cluster, that gives no sample."""
+    return dividend / divisor if divisor else math.nan
+
+
 _OPERATORS: Final[Mapping[type[ast.AST], Callable[..., float]]] = {
-    ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.Div: operator.truediv,
+    ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.Div: _divide,
     ast.USub: operator.neg,
 }  # fmt: skip
 
