@@ -99,7 +99,7 @@ def _depends(path: Path) -> str:
 
 
 def _can_download_for(package: Package) -> bool:
-    """Whether this computer's apt has the packages of the system that `package` is for."""
+    """Return whether this computer's apt has the packages of the system that `package` is for."""
     return shutil.which("apt-get") is not None and package.fits(*local_target())
 
 
@@ -146,7 +146,7 @@ def install_restic(remote: Remote, display: Display) -> bool:
 
 
 def install_ceph(remote: Remote, display: Display, *, with_daemons: bool) -> None:
-    """Raises RemoteFailed."""
+    """Install the Ceph packages that a node lacks. Raises RemoteFailed."""
     wanted = (*CEPH_CLIENT_PACKAGES, *(CEPH_DAEMON_PACKAGES if with_daemons else ()))
     if missing := _run_step(remote, PREPARE_MISSING, *wanted).split():
         display.node(remote.login, "installing Ceph")

@@ -117,7 +117,7 @@ def connect_all(remotes: Sequence[Remote]) -> list[str]:
 
 
 def connection_errors(remotes: Sequence[Remote]) -> list[str | None]:
-    """Like `connect_all`, with a result for each machine."""
+    """Connect like `connect_all`, and return each machine's error or None."""
     from concurrent.futures import ThreadPoolExecutor
 
     with ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
