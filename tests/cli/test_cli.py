@@ -23,8 +23,17 @@ def test_an_unknown_subcommand_is_usage_and_help_lists_all(capsys: pytest.Captur
     assert "did you mean `deploy`?" in capsys.readouterr().err
     assert cli.main([]) == 2
     assert cli.main(["--help"]) == 0
-    said = capsys.readouterr().out
-    assert all(f"  {name} " in said for name in cli.SUBCOMMANDS)
+    output = capsys.readouterr().out
+    assert [name for name in cli.SUBCOMMANDS if f"\n  {name} " not in output] == ["remove"]
+
+
+def test_older_spellings_are_accepted_but_not_shown():
+    parser = cli._load("deploy").parser()
+    assert "--rollback" not in parser.format_help()
+    assert parser.parse_args(["--rollback"]).rollback
+    parser = cli._load("setup").parser()
+    assert "--remove" not in parser.format_help()
+    assert parser.parse_args(["--remove", "node2"]).remove == ["node2"]
 
 
 @pytest.mark.parametrize("name", cli.SUBCOMMANDS)

@@ -5,6 +5,7 @@ The steps: compile a Compose file, build, and assemble the release. `deployment/
 
 from __future__ import annotations
 
+import argparse
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -55,7 +56,7 @@ def _arguments(parser: Parser) -> None:
     until = parser.add_mutually_exclusive_group().add_argument
     until("--no-follow", action="store_true", help="exit once the updates have started")
     until("--wait-for-verdict", action="store_true", help="wait until the release is judged, and fail if it is worse")
-    add("--rollback", action="store_true", help="as `manor rollback`, to --version or the one that served before")
+    add("--rollback", action="store_true", help=argparse.SUPPRESS)  # a released spelling of `manor rollback`
     add("--pull", action="store_true", help="fetch base images and downloads again")
     add_builder_option(parser)
     add("--backup", action="store_true", help="back up the volumes first, and stop if that fails; needs root on nodes")

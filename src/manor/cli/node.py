@@ -92,7 +92,7 @@ def _drain(context: Context) -> None:
                 f"make room on another node, or end the drain with `manor node activate {name}`"
             )
     if volumes := read_view(agent).volumes_on(name):
-        print(f"{name} is draining, but the users of {', '.join(volumes)} stay; `manor volumes move` moves them")
+        print(f"{name} is draining, but the services of {', '.join(volumes)} stay; `manor volumes move` moves them")
     elif context.options.no_wait:
         print(f"{name} is draining")
     else:

@@ -220,7 +220,7 @@ class ProjectSelection:
         return list(manifest[1].roles) if manifest else []
 
     def local_services(self) -> tuple[str, list[str]] | None:
-        """The only selected project and the services of its Compose file, or None if there is no such project."""
+        """Return the selected project and its Compose file's services, or None unless exactly one is selected."""
         try:
             return self.name, list(self.compose.data["services"]) if self.compose else []
         except (ManorError, OSError):

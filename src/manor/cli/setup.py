@@ -52,7 +52,7 @@ def _arguments(parser: Parser) -> None:
         help="proxies in front of the ingress: address ranges, `cloudflare`, `proxy-protocol`; or `none` (remembered)",
     )  # fmt: skip
     add("--allow-downgrade", action="store_true", help="install even on nodes that have a newer version")
-    add("--remove", metavar="HOST", action="append", default=[], help="remove a node, like `manor node remove`")
+    add("--remove", action="append", default=[], help=argparse.SUPPRESS)  # a released spelling of `manor node remove`
     add("--dry-run", action="store_true", help="check the machines and show what would be done")
     add("--cluster", metavar="NAME", default=DEFAULT, help="cluster to create or update (default: %(default)s)")
 

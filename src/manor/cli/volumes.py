@@ -231,7 +231,7 @@ main = Command(
     subcommands=[
         Command(
             "save",
-            "write a consistent copy: by its backup command, or else while its users stop",
+            "write a consistent copy: by its backup command, or else while its services stop",
             _with_volumes(Volumes.save),
             _save_arguments,
         ),
@@ -241,7 +241,7 @@ main = Command(
             _with_volumes(Volumes.load),
             _load_arguments,
         ),
-        Command("move", "copy it live, stop its users, copy the rest", _with_volumes(Volumes.move), _move_arguments),
+        Command("move", "copy it live, stop its services, copy the rest", _with_volumes(Volumes.move), _move_arguments),
         Command(
             "promote",
             "use a stale copy, because the live one is lost",

@@ -47,7 +47,7 @@ def stale_checkout(name: str, ours: Origin, theirs: Origin, distance: Distance) 
     undone = "the newer changes" if not only_theirs else f"{only_theirs} commit{'s' * (only_theirs > 1)}"
     return (
         f"`{name}` runs the commit {_commit(theirs)}, deployed {_deployed(theirs)}, and this checkout is older: "
-        f"{_commit(ours)}. Deploying it would undo {undone}. Run `git pull` first, or use `--rollback` to go back"
+        f"{_commit(ours)}. Deploying it would undo {undone}. Run `git pull` first, or use `manor rollback`"
     )
 
 

@@ -54,7 +54,7 @@ def logins_to_set_up(survey: Survey) -> list[str]:
     if missing:
         raise SetupFailed(
             "\n".join(missing) + "\nnothing was changed; start each such node, name it as USER@HOST if this computer "
-            "reaches it differently, or remove it with `manor setup --remove HOST`"
+            "reaches it differently, or remove it with `manor node remove HOST`"
         )
     if survey.unreachable and not survey.has_majority and (survey.joining or survey.reached != survey.configured):
         lost = " ".join(name for name in survey.logins if name not in survey.configured)

@@ -5,7 +5,7 @@ from typing import Final
 NODES_MAX: Final = 1_000
 TOO_MANY_NODES: Final = (
     f"a cluster has at most {NODES_MAX:,} nodes, and further ones get no instances; "
-    "remove nodes with `manor setup --remove`, or start a second cluster"
+    "remove nodes with `manor node remove`, or start a second cluster"
 )
 # A follower may download a schedule, report and compare releases at once, and keeps those connections open.
 INCOMING_CONNECTIONS_MAX: Final = 3 * NODES_MAX + 500

@@ -82,7 +82,7 @@ def require_unused(access: VolumeAccess, plan: RemovalPlan) -> None:
     volume = plan.volume
     if volume.users and plan.node in (None, volume.node) and not plan.is_stale:
         raise ManorError(
-            f"{volume.name} is used by {', '.join(volume.users)}; deploy without it, or `manor remove` the project"
+            f"{volume.name} is used by {', '.join(volume.users)}; deploy without it, or `manor down` its project"
         )
     access.operations.require_idle([volume.name])
 
