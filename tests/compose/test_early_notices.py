@@ -91,6 +91,18 @@ def test_remove_orphans_allows_that_rename_once_the_nodes_order_it(cluster, monk
         prepare(cluster, running, remove_orphans=True)
 
 
+def test_a_volume_stays_external_until_a_service_mounts_it_as_an_ordinary_one(cluster, tmp_path):
+    prepare(cluster, {"external_volumes": ["archive", "named"]})
+    assert read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")["external_volumes"] == ["archive"]
+
+
+@pytest.mark.parametrize(("remove_orphans", "networks"), [(False, ["data"]), (True, None)])
+def test_a_kept_orphan_stays_in_its_shared_networks(cluster, tmp_path, remove_orphans, networks):
+    role = {"networks": ["data", "other"], "daemons": {"db": {"networks": ["data", "shop_default"]}}}
+    prepare(cluster, {"daemons": {"db": {}}, "role": role}, remove_orphans=remove_orphans)
+    assert read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")["role"].get("networks") == networks
+
+
 def test_the_release_names_its_project_and_that_alone_is_no_change(cluster, tmp_path):
     prepare(cluster, {})
     document = read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")

@@ -27,6 +27,9 @@ def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:
     for name, kind in orphans.items():
         release[kind][name] = current[kind][name]
         release["role"][kind][name] = (declared.get(kind) or {}).get(name) or {}
+        shared = set(declared.get("networks") or ()).intersection(release["role"][kind][name].get("networks") or ())
+        if shared:
+            release["role"]["networks"] = sorted(shared.union(release["role"].get("networks", ())))
         for volume in current[kind][name].get("named_volumes", ()):
             backup = (declared.get("backups") or {}).get(volume)
             if backup:

@@ -21,7 +21,6 @@ from manor.compose.encryption import Encryptor
 from manor.compose.image_choice import choose_images
 from manor.compose.images import project_root
 from manor.compose.mount_notices import describe_guesses
-from manor.compose.mounts import external_volumes
 from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
 from manor.compose.parser.config_json import format_config
 from manor.compose.parser.loader import Selection, load_project
@@ -34,6 +33,7 @@ from manor.deployment import architectures
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.databases import record_databases, review_databases, review_dumps
 from manor.deployment.directory_lock import make_directories
+from manor.deployment.external_volumes import external_volumes_after
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import describe_new_behavior, require_current_nodes
 from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, hostname_record
@@ -181,7 +181,7 @@ class ComposeDeployment:
             project=ProjectSection(name=str(self.name), kind="compose", mounts=native.sources.records()),
             container_format=CONTAINER_FORMAT,
             encrypted=facts.encryptor.used,
-            external_volumes=[str(volume) for volume in external_volumes(self.project)],
+            external_volumes=external_volumes_after(self.project, facts.current or self._removed),
             daemons={str(name): record(name) for name in native.release["daemons"]},
             commands={str(name): record(name) for name in native.release["commands"]},
         )

@@ -5,12 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from manor.compose.mounts import external_volumes
+from manor.compose.mounts import external_volumes, volume_name
 from manor.compose.parser.model import Project
 from manor.deployment.stored_release import fetch_release
 from manor.http.client import Client
 
 EXTERNAL_KEY: Final = "external_volumes"  # in a release
+
+
+def external_volumes_after(project: Project, earlier: Mapping[str, Any]) -> list[str]:
+    """Return the project's external volumes, with those of its `earlier` release that no active service mounts."""
+    mounted = {volume_name(project, key) for key in project.spec.volumes}
+    unmounted = set(earlier.get(EXTERNAL_KEY) or ()) - mounted
+    return sorted(str(name) for name in unmounted.union(external_volumes(project)))
 
 
 def record_external_volumes(release: dict[str, Any], project: Project) -> None:
