@@ -1,7 +1,9 @@
 """The daily commands against a scripted cluster, and those that need none."""
 
 import json
+import signal
 import subprocess
+from enum import IntEnum
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,9 +20,11 @@ from manor.deployment.external_volumes import record_external_volumes
 from manor.deployment.one_off import OneOff, deployed_setup, plan_one_off
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import ClusterView
+from manor.deployment.updates import restart_service
+from manor.kernel.signal_numbers import LinuxSignal
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.verwalter.ingress.routes import declared_routes
-from manor.verwalter.models import NodeInfo
+from manor.verwalter.models import NodeInfo, RoleInfo
 from manor.verwalter.projects.releases import ReleaseInfo
 from manor.verwalter.scheduler.reports import CommandContainer
 from manor.verwalter.scheduler.roles.state import Setup
@@ -189,6 +193,35 @@ def test_down_deletes_volumes_only_for_the_typed_name_and_never_an_external_one(
     record_external_volumes(manor.responses["/v1/delivery/base/shop/v3"]["release"], ProjectSelection().compose)
     monkeypatch.chdir("/")
     assert manor("down -p shop -v --dry-run") == (0, "would stop all of shop on the cluster `live`\n")
+
+
+@pytest.mark.parametrize(("text", "number"), [("usr1", "10"), ("SIGCONT", "18"), ("PWR", "30"), ("12", "12")])
+def test_kill_sends_the_signal_numbers_of_linux_from_any_system(manor, monkeypatch, text, number):
+    sent = []
+
+    def run_on_nodes(_context, _script, arguments):
+        sent.append(arguments)
+        return {"a": "shop/web-a.0"}
+
+    monkeypatch.setattr("manor.cli.kill.run_on_nodes", run_on_nodes)
+    with monkeypatch.context() as macos:
+        macos.setattr("signal.Signals", IntEnum("Signals", {"SIGUSR1": 30, "SIGCONT": 19, "SIGSYS": 12}))
+        assert manor(f"kill -s {text} web")[0] == 0
+    assert sent == [{"a": [number, "shop/web-a.0"]}]
+
+
+def test_the_table_of_signals_is_that_of_linux():
+    assert {number.name: number for number in LinuxSignal} == {number.name: number for number in signal.Signals}
+
+
+def test_a_restart_waits_for_a_node_that_lists_no_project(monkeypatch):
+    listings = [{}, {"shop": RoleInfo(restart_error="it crashed")}]
+    agent = SimpleNamespace(send_action=lambda _: {}, get=lambda *_: listings.pop(0) if listings else {})
+    with pytest.raises(ManorError, match="rolled back: it crashed"):
+        restart_service(agent, "shop", "web", print)
+    monkeypatch.setattr("manor.deployment.updates._LISTED_WITHIN_S", 0)
+    with pytest.raises(ManorError, match="no longer lists `shop`"):
+        restart_service(agent, "shop", "web", print)
 
 
 def test_down_keeps_the_volumes_of_a_removed_role_in_the_same_sandbox(manor):

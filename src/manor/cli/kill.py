@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import signal
 from collections.abc import Mapping, Sequence
 
 from manor.cli.changes import add_dry_run, change_services
@@ -15,12 +14,13 @@ from manor.deployment.change import Change
 from manor.deployment.plan import Wanted
 from manor.deployment.project_state import read_state
 from manor.deployment.services import ClusterView, long_running
+from manor.kernel.signal_numbers import LinuxSignal
 from manor.shell import shell_script
 from manor.verwalter.projects.runs import RunInfo
 
 
-def _parse_signal(text: str) -> signal.Signals:
-    for number in signal.Signals:
+def _parse_signal(text: str) -> LinuxSignal:
+    for number in LinuxSignal:
         if text.upper().removeprefix("SIG") in (number.name.removeprefix("SIG"), str(number.value)):
             return number
     raise argparse.ArgumentTypeError(f"`{text}` is not a signal; use a name such as HUP, or its number")
@@ -30,7 +30,7 @@ def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     add("names", metavar="SERVICE", nargs="*", help="services, jobs or one-off containers (default: all services)")
     text = "the signal, by name or number (default: KILL); with another, the service is not marked as stopped"
-    add("-s", "--signal", type=_parse_signal, default=signal.SIGKILL, help=text)
+    add("-s", "--signal", type=_parse_signal, default=LinuxSignal.SIGKILL, help=text)
     add_dry_run(parser)
 
 
@@ -40,7 +40,7 @@ def _run(context: Context) -> None:
     number = context.options.signal
     runs, others = select_runs(view, project, names)
     names = [service.service for service in long_running(view, project, others)] if others or not names else []
-    if number == signal.SIGKILL:
+    if number == LinuxSignal.SIGKILL:
         _kill(context, view, project, names, runs)
         return
     if context.options.dry_run:
@@ -62,11 +62,11 @@ def _kill(context: Context, view: ClusterView, project: str, names: Sequence[str
     """Kill the services, which then stay stopped, as in Docker. A node restarts one until it has the new count."""
 
     def kill(latest: ClusterView, service: str) -> None:
-        _send(context, signal.SIGKILL, latest.reported_instances(project, service))
+        _send(context, LinuxSignal.SIGKILL, latest.reported_instances(project, service))
 
     wanted = Wanted(counts=dict.fromkeys(names, 0), stopped_runs=tuple(run.name for run in runs))
     change = Change(read_state(view, project), wanted, kill=kill)
-    change_services(context, change, lambda: stop_runs(context, project, runs, signal.SIGKILL))
+    change_services(context, change, lambda: stop_runs(context, project, runs, LinuxSignal.SIGKILL))
 
 
 def _send(context: Context, number: int, instances: Mapping[str, Sequence[str]]) -> int:

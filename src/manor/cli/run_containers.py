@@ -14,6 +14,7 @@ from manor.config.errors import ManorError
 from manor.deployment.one_off import per_node_volumes
 from manor.deployment.scaling import POLL_S
 from manor.deployment.services import ClusterView
+from manor.kernel.signal_numbers import LinuxSignal
 from manor.verwalter.projects.runs import RunInfo
 from manor.verwalter.scheduler.roles.state import Setup
 
@@ -88,7 +89,7 @@ def select_runs(view: ClusterView, project: str, names: Sequence[str]) -> tuple[
     return runs, [name for name in names if name not in used]
 
 
-def stop_runs(context: Context, project: str, runs: Sequence[RunInfo], number: signal.Signals | None = None) -> None:
+def stop_runs(context: Context, project: str, runs: Sequence[RunInfo], number: LinuxSignal | None = None) -> None:
     """Stop the containers, or send them a signal."""
     if not runs:
         return
@@ -97,7 +98,7 @@ def stop_runs(context: Context, project: str, runs: Sequence[RunInfo], number: s
     for run in runs:
         arguments.setdefault(run.node, [*options]).append(run.instance)
     outputs = run_on_nodes(context, _LITHOS_CMD, arguments)
-    if number is None or number == signal.SIGKILL:
+    if number is None or number == LinuxSignal.SIGKILL:
         wait_until_listed(context, project, [run.name for run in runs], is_listed=False)
         effect = "stopped" if number is None else "killed"
     else:

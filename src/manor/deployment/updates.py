@@ -23,6 +23,7 @@ ROLLBACK_WITHIN_S: Final = 180.0
 UPDATE_WITHIN_S: Final = 1800.0  # of another deployment
 UPDATE_POLL_S: Final = 1.0
 RESTART_POLL_S: Final = 0.5
+_LISTED_WITHIN_S: Final = 60.0
 
 
 class ScheduleWatch:
@@ -136,7 +137,7 @@ def restart_service(agent: Client, project: str, service: str, say: Callable[[st
     send_action(agent, project, action="restart", daemon=service)
     shown = None
     while True:
-        role = retrying(lambda: agent.get("/v1/roles", dict[str, RoleInfo]))[project]
+        role = _wait_until_listed(agent, project)
         if role.update is None:
             break
         if role.update.direction == "backward" or role.update.paused:
@@ -149,6 +150,18 @@ def restart_service(agent: Client, project: str, service: str, say: Callable[[st
         time.sleep(RESTART_POLL_S)
     if role.restart_error:
         raise DeployFailed(f"the restart was rolled back: {role.restart_error}")
+
+
+def _wait_until_listed(agent: Client, project: str) -> RoleInfo:
+    """Return a project's role, waiting for a node that has just restarted and lists none. Raises DeployFailed."""
+    deadline = time.monotonic() + _LISTED_WITHIN_S
+    while True:
+        roles: dict[str, RoleInfo] = retrying(lambda: agent.get("/v1/roles", dict[str, RoleInfo]))
+        if project in roles:
+            return roles[project]
+        if time.monotonic() >= deadline:
+            raise DeployFailed(f"the cluster no longer lists `{project}`; see `manor status`")
+        time.sleep(RESTART_POLL_S)
 
 
 def send_action(agent: Client, role: str, **action: object) -> None:
