@@ -10,7 +10,7 @@ import pytest
 from manor.compose import keys, support
 from manor.compose.compiler import compile_project, explain_finding
 from manor.compose.encryption import Encryptor
-from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
+from manor.compose.orphans import describe_orphans, find_orphans, keep_orphans, volume_conflicts
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
@@ -329,3 +329,11 @@ def test_a_dependency_with_a_hook_is_awaited_until_it_is_ready(directory):
     hooked = "{build: ., post_start: [{command: seed}]}"
     text = f"services: {{db: {hooked}, cache: {{build: .}}, web: {{build: ., depends_on: [db, cache]}}}}"
     assert Compiled(directory, text).native.release["daemons"]["web"]["after_started"] == ["cache"]
+
+
+def test_a_service_of_another_profile_is_still_in_the_file(directory):
+    project = Compiled(directory, "services: {web: {image: web}, extra: {image: web, profiles: [extra]}}").project
+    assert list(describe_orphans(project, ["extra", "old"])) == [
+        "no longer in compose.yaml: old",
+        "in no profile that --profile selects: extra",
+    ]

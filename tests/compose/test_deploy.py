@@ -186,7 +186,7 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     serves("web/secret", PASSWORD)
     assert user.get_through_tunnel("wiki/db:5432", "/starts") == PASSWORD
     output = manor("deploy")
-    assert "no longer in compose.yaml: extra" in output and "nothing has changed" in output
+    assert "in no profile that --profile selects: extra" in output and "nothing has changed" in output
     (project / "app/page").write_text("second")
     assert re.findall(r"would replace (\S+)", manor("deploy", "--dry-run")) == ["web"]
 

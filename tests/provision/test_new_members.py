@@ -29,8 +29,10 @@ def test_volumes_reach_it(cluster):
     transfer = VolumeAccess(cluster, AGENT, print)
     assert transfer.remote("b").login == "b"
     assert "login: b" in (cluster.directory / "cluster.yaml").read_text()
-    with pytest.raises(ManorError, match="no SSH login is known for `c`"):
+    with pytest.raises(ManorError, match="`c` is not in the cluster"):
         transfer.remote("c")
+    with pytest.raises(ManorError, match="no SSH login is known for `c`"):
+        VolumeAccess(cluster, SimpleNamespace(get=lambda path: {"c": {}}), print).remote("c")
 
 
 def test_exec_reaches_it(cluster):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from manor.compose.parser.model import Data
+from manor.compose.parser.model import Data, Project
 
 SETUP_KEY: Final = "setup_services"  # in a release that `manor run` made: the services that it starts
 
@@ -19,6 +19,16 @@ def find_orphans(release: Data, current: Data) -> dict[str, str]:
     if SETUP_KEY in current:  # the others have never run
         kinds = {name: kind for name, kind in kinds.items() if name in current[SETUP_KEY]}
     return {name: kind for name, kind in kinds.items() if name not in names}
+
+
+def describe_orphans(project: Project, orphans: Collection[str]) -> Iterator[str]:
+    """Yield why the services are not part of this deployment."""
+    removed = [name for name in orphans if name not in project.inactive]
+    if removed:
+        yield f"no longer in {project.file}: {', '.join(removed)}"
+    inactive = [name for name in orphans if name in project.inactive]
+    if inactive:
+        yield f"in no profile that --profile selects: {', '.join(inactive)}"
 
 
 def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:

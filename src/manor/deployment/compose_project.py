@@ -21,7 +21,7 @@ from manor.compose.encryption import Encryptor
 from manor.compose.image_choice import choose_images
 from manor.compose.images import project_root
 from manor.compose.mount_notices import describe_guesses
-from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
+from manor.compose.orphans import describe_orphans, find_orphans, keep_orphans, volume_conflicts
 from manor.compose.parser.config_json import format_config
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
@@ -202,7 +202,8 @@ class ComposeDeployment:
         if self._orphans:
             self._nodes_without_lock = nodes_without(agent, Feature.ONE_WRITER)
             fate = "will be stopped; volumes are kept" if self._remove_orphans else "stop them with --remove-orphans"
-            display.say(f"{self.name}: no longer in {self.project.file}: {', '.join(self._orphans)} ({fate})")
+            for line in describe_orphans(self.project, self._orphans):
+                display.say(f"{self.name}: {line} ({fate})")
         make_directories(self._generated.parent.parent, self._generated.parent, self._generated)
         stored = msgspec.structs.replace(self._facts, current={}) if self._remove_orphans else self._facts
         for name, content in {

@@ -11,6 +11,7 @@ from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, holds
 from manor.verwalter.scheduler.roles.nodes import machine_labels
 from manor.verwalter.scheduler.roles.releases import declared_role
 from manor.verwalter.scheduler.roles.state import Setup
+from manor.volumes.mounts import unpinned_volumes
 
 
 @dataclass(frozen=True)
@@ -79,14 +80,10 @@ def runs_on_volumes(view: ClusterView, volumes: Collection[str], *, with_jobs: b
 
 def per_node_volumes(view: ClusterView, project: str) -> set[str]:
     """Return the volumes that only services on every node mount. They are never pinned."""
-    per_node = set[str]()
-    counted = set[str]()
-    for name, daemon in declared_daemons(view, project).items():
-        setup = deployed_setup(view, project, name)
-        if setup is not None:
-            volumes = per_node if isinstance(daemon.instances, PerNode) else counted
-            volumes.update(setup.volumes, setup.shipped_volumes)
-    return per_node - counted
+    daemons = declared_daemons(view, project)
+    setups = {name: deployed_setup(view, project, name) for name in daemons}
+    mounts = [(name, [*setup.volumes, *setup.shipped_volumes]) for name, setup in setups.items() if setup]
+    return unpinned_volumes(mounts, [name for name in daemons if isinstance(daemons[name].instances, PerNode)])
 
 
 def declared_daemons(view: ClusterView, project: str) -> dict[str, Daemon]:

@@ -81,6 +81,8 @@ class VolumeAccess:
         for host in self.cluster.file.hosts:
             if node == (host.name if host.address else self.agent.get("/v1/status")["hostname"]):
                 return self.cluster.remote(host)
+        if node not in self.agent.get("/v1/nodes?brief=1"):
+            raise ManorError(f"`{node}` is not in the cluster; if volumes were lost with it, see `manor volumes`")
         raise ManorError(f"no SSH login is known for `{node}`; run this where `manor setup` was run")
 
     def node_command(self, operation: FileOperation, key: str) -> list[str]:

@@ -74,8 +74,15 @@ class Coordinator:
                 self._unlock(id, operation)
         ended = [(operation.phase_ts, id) for id, operation in self.operations.items() if operation.has_ended]
         for place, (ended_at, id) in enumerate(sorted(ended, reverse=True)):
-            if place >= REMEMBERED_MAX or self.now - ended_at > REMEMBERED_MS:
+            if place >= REMEMBERED_MAX or self.now - ended_at > REMEMBERED_MS or self._is_obsolete(id):
                 del self.operations[id]
+
+    def _is_obsolete(self, id: str) -> bool:
+        """Return whether an operation has failed, and its volumes have since been deleted."""
+        operation = self.operations[id]
+        if not operation.error or self._pins_of(operation):
+            return False
+        return any(self.deleted.get(key, 0) > operation.phase_ts for key in operation.volumes)
 
     def _advance(self, id: str, operation: Operation) -> Operation:
         if operation.phase < Phase.COMMITTING:

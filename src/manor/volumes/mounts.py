@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Any, Final
@@ -78,19 +78,29 @@ def _parse_mounts(volume_mounts: object) -> dict[str, VolumeMount]:
         return {}
 
 
-def per_node_volumes(release: Mapping[str, Any]) -> set[str]:
-    """Return the volumes of which each node has its own, because all their daemons run on every node."""
-    role = release.get("role")
-    declared = (role.get("daemons") if isinstance(role, Mapping) else None) or {}
+def unpinned_volumes(mounts: Iterable[tuple[str, Iterable[str]]], per_node_daemons: Container[str]) -> set[str]:
+    """Return the volumes of which each node has its own, because all their daemons run on every node.
+
+    `mounts` pairs each daemon with its volumes.
+    """
     everywhere: set[str] = set()
     pinned: set[str] = set()
-    for name, mounts in read_mounts({"daemons": release.get("daemons")}).items():
-        instances = (declared.get(name) or {}).get("instances")
-        if isinstance(instances, Mapping) and "per-node" in instances:
-            everywhere |= mounts.volumes
+    for daemon, volumes in mounts:
+        if daemon in per_node_daemons:
+            everywhere.update(volumes)
         else:
-            pinned |= mounts.volumes
+            pinned.update(volumes)
     return everywhere - pinned
+
+
+def per_node_volumes(release: Mapping[str, Any]) -> set[str]:
+    """Return the `unpinned_volumes` of a release file."""
+    role = release.get("role")
+    declared = (role.get("daemons") if isinstance(role, Mapping) else None) or {}
+    daemons = read_mounts({"daemons": release.get("daemons")})
+    counts = {name: (declared.get(name) or {}).get("instances") for name in daemons}
+    per_node = [name for name, count in counts.items() if isinstance(count, Mapping) and "per-node" in count]
+    return unpinned_volumes(((name, mounts.volumes) for name, mounts in daemons.items()), per_node)
 
 
 def _service_mounts(process: Mapping[str, Any]) -> ServiceMounts:

@@ -4,6 +4,7 @@ import pytest
 
 from manor.verwalter.projects.compose import is_compose_project
 from manor.verwalter.scheduler.simulation import NewVersion
+from manor.volumes.operation import Phase, read_operations
 from tests.verwalter.scheduler.simulated_cluster import (
     after,
     answer_to,
@@ -340,6 +341,37 @@ def test_a_lock_stops_the_users_until_its_lease_expires(play):
     assert after(play, 1).ready["site/db"] == 1
     assert "has expired" in volume_action(play, "renew_volume_lock")["error"]
     assert "is used by site/db" in volume_action(play, "forget_volume")["error"]
+
+
+def test_a_lock_stops_the_daemons_only_after_a_job_on_the_volume(play):
+    play.runtime["site"]["v1"]["commands"]["migrate"]["named_volumes"] = ["data"]
+    settle(play)
+    forced = {"status": "running"}
+
+    def prolong(document):
+        for job in document["nodes"]["n2"]["report"]["jobs"].values():
+            job.update(forced)
+
+    edit_input(play, prolong)
+    assert answer_to(play, role="site", action="run", command="migrate")["ok"]
+    volume_action(play, "lock_volume")
+    assert after(play, 0.5).ready["site/db"] == 1 and not pin(play)["lock"].get("stopped")
+    assert "is locked" in answer_to(play, role="site", action="run", command="migrate")["error"]
+    forced.clear()
+    assert after(play, 0.5).ready == {"site/web": 3} and pin(play)["lock"]["stopped"]
+
+
+def test_a_failed_operation_is_forgotten_with_its_volume(play, disks):
+    settle(play)
+    move = {"reason": "a move", "steps": [{"volume": "site/data", "source": "n2", "target": "n1"}]}
+    volume_action(play, "start_volume_operation", id="0" * 16, operation=move)
+    answer_to(play, role="site", action="remove")
+    after(play, 1)
+    assert read_operations(play.schedule)["0" * 16].phase == Phase.FAILED
+    assert volume_action(play, "forget_volume")["ok"]
+    disks["n2"].clear()
+    after(play, 0.5)
+    assert read_operations(play.schedule) == {}
 
 
 def test_a_dead_node_that_returns_does_not_take_a_restored_volume_back(play, disks):

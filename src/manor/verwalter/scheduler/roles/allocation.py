@@ -209,7 +209,7 @@ class Allocator:
             },
             most=self.ports.room(this, key, daemon) if daemon.ports else {},
             avoid=self._avoided(this.name, key),
-            locations={slot: volumes.locate(this, setup) for slot, setup in setups.items()},
+            locations={slot: volumes.locate(this, setup, is_daemon=True) for slot, setup in setups.items()},
             outgoing=this.state.update.shrinking if this.from_release and this.state.update is not None else None,
             in_place=pacing.stops_first(this, key),
             container_formats={slot: this.container_format(slot) for slot in wanted},

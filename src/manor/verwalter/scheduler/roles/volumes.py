@@ -10,6 +10,8 @@ from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.verwalter.scheduler.roles.declaration import PerNode
 from manor.verwalter.scheduler.roles.nodes import Node, amounts
 from manor.verwalter.scheduler.roles.placement import Location, NodeUsage, tie_value
@@ -22,6 +24,7 @@ from manor.verwalter.scheduler.roles.shipped_volumes import (
 )
 from manor.verwalter.scheduler.roles.state import Setup
 from manor.verwalter.scheduler.volume_wait import VolumeWait
+from manor.volumes.mounts import unpinned_volumes
 from manor.volumes.pin import State, VolumePin
 from manor.volumes.policy import placement
 from manor.volumes.policy.copies import holders_of
@@ -29,14 +32,15 @@ from manor.volumes.policy.copies import holders_of
 CONFIRM_EVERY_MS: Final = 500
 
 
-def locate(this: RoleRound, setup: Setup | None) -> Location | None:
+def locate(this: RoleRound, setup: Setup | None, *, is_daemon: bool = False) -> Location | None:
     """Where a daemon or command must run because of its volumes; None if it may run anywhere."""
     names = [] if setup is None else binding_volumes(this, setup)
     names = names and sorted(set(names) - _per_node_volumes(this))
     if not names:
         return None
     for name in names:
-        if (unavailable := _unavailable(this, name)) is not None:
+        unavailable = _unavailable(this, name, is_daemon=is_daemon)
+        if unavailable is not None:
             return unavailable
     hosts = {name: this.pins[f"{this.sandbox}/{name}"].host for name in names}
     where = ", ".join(f"volume `{name}` is on {host}" for name, host in hosts.items())
@@ -46,9 +50,11 @@ def locate(this: RoleRound, setup: Setup | None) -> Location | None:
     return Location(hosts[names[0]], where)
 
 
-def _unavailable(this: RoleRound, name: str) -> Location | None:
+def _unavailable(this: RoleRound, name: str, *, is_daemon: bool) -> Location | None:
     key = f"{this.sandbox}/{name}"
     pin = this.pins.get(key)
+    if is_daemon and pin is not None and _lock_awaits_job(this, pin):
+        pin = replace(pin, lock=None)
     wait = placement.why_unavailable(key, pin, this.nodes, this.unpinned.get(name))
     if wait is None:
         return None
@@ -57,6 +63,16 @@ def _unavailable(this: RoleRound, name: str) -> Location | None:
     return Location(
         None, f"volume `{name}` {wait.text}", VolumeWait(cause=wait.cause, volume=key, node=host, stale=stale)
     )
+
+
+def _lock_awaits_job(role: RoleRound, pin: VolumePin) -> bool:
+    """Return whether a job still uses a volume under the pin's lock. Daemons serve meanwhile, but no job starts."""
+    if pin.lock is None or pin.lock.stopped:
+        return False
+    locked = {key for key, other in role.pins.items() if other.lock is not None and other.lock.id == pin.lock.id}
+    running = {run.command for run in role.state.runs.values() if not run.abandoned}
+    in_use = (volume for name, setup in setups_of(role) if name in running for volume in binding_volumes(role, setup))
+    return any(f"{role.sandbox}/{volume}" in locked for volume in in_use)
 
 
 def why_cannot_run(this: RoleRound, user: str, setup: Setup, node: Node) -> str | None:
@@ -133,7 +149,5 @@ def setups_of(this: RoleRound) -> Iterator[tuple[str, Setup]]:
 
 def _per_node_volumes(this: RoleRound) -> set[str]:
     per_node = {name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)}
-    mounts = [
-        (name, volume) for name, setup in setups_of(this) if name in this.role.daemons for volume in setup.volumes
-    ]
-    return {volume for _, volume in mounts} - {volume for name, volume in mounts if name not in per_node}
+    mounts = [(name, setup.volumes) for name, setup in setups_of(this) if name in this.role.daemons]
+    return unpinned_volumes(mounts, per_node)
