@@ -21,6 +21,7 @@ class PlannedCluster:
         self.has_overlapped = False  # old and new instances have run at the same time
         self.is_crashing = False
         self.broken_image = None
+        self.broken_state = "failed"
         self.idle_nodes = []
         self.other_roles = {}
         self._is_written = is_written
@@ -39,7 +40,7 @@ class PlannedCluster:
             daemon = by_image[instance["image"]]
             self._volumes.update(daemon.get("named_volumes", ()))
             if instance["image"] == self.broken_image:
-                instance.update(state="failed", error="exit status 1")
+                instance.update(state=self.broken_state, error="exit status 1")
             if self._is_written:
                 self._volumes.update(daemon.get("shipped_volumes", ()))
             if self._is_database:

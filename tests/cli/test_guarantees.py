@@ -67,6 +67,12 @@ def test_a_worker_that_fails_beside_its_predecessor_gets_advice(shop, options, i
         shop.deploy("v2", options, follow=True)
     assert (STOP_FIRST in str(failure.value)) == is_advised
 
+    shop.cluster.broken_image = "web.v3"
+    shop.cluster.broken_state = "broken"
+    with pytest.raises(DeployFailed, match="web cannot start on node1") as failure:
+        shop.deploy("v3", options, follow=True)
+    assert STOP_FIRST not in str(failure.value)
+
 
 def test_a_project_counts_its_own_versions(shop):
     shop.deploy("v1")

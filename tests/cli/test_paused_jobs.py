@@ -48,7 +48,8 @@ def test_a_pause_outlasts_a_release_and_its_runs_are_not_made_up_for(cluster):
     release(cluster.play, "v2")
     assert count_runs(cluster) == 0
     assert "1/1" in cluster.manor("ps web")
-    [warning] = describe_manual_counts(cluster.play.schedule, "site", {"web"})
+    [warning] = describe_manual_counts(cluster.play.schedule, "site", {"web"}, {"migrate"})
+    assert not list(describe_manual_counts(cluster.play.schedule, "site", {"web"}, jobs=set()))
     cluster.follow(warning)
     assert cluster.play.schedule["state"]["site"]["cron"]["migrate"].get("run") is None
     assert count_runs(cluster) == 2

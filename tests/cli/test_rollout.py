@@ -309,3 +309,13 @@ def test_a_wait_is_not_shown_after_its_end():
     assert quiet(observe(rollout, 16, waiting, ready)) == ["web: 1 of 1 ready"]
     assert quiet(observe(rollout, 40, waiting, ready)) == ["shop: waits for web"]
     assert quiet(observe(rollout, 41, waiting | {"update": UPDATE}, ready)) == ["shop: continuing with v2"]
+
+
+def test_a_rollback_is_not_awaited_if_the_old_release_cannot_start_either():
+    rollout = Rollout({"shop": "v2"}, 0)
+    role = {"version": "v1", "update": UPDATE | {"direction": "backward", "waits_for": "db of v1 to become ready"}}
+    old = instance("db-a", "v1", "starting")
+    assert quiet(observe(rollout, 1, role, [old])) == ["shop: rolling back to v1"]
+    old.cannot_start = True
+    failure = observe(rollout, 2, role, [old])[-1]
+    assert failure.is_final and "still waits for db of v1" in failure.remedy

@@ -50,7 +50,7 @@ def test_an_older_lithos_and_an_older_leader_accept_the_new_fields(tmp_path):
     def report(document):
         for instance in document["nodes"]["n1"]["report"]["instances"].values():
             if instance["image"] == "app9000":
-                instance.update(state="starting", restarts=1, crashed_after_ms=5)
+                instance.update(state="starting", restarts=1, crashed_after_ms=5, failed_starts=1)
             else:
                 instance.update(open_ports={"reachable": [8000]}, start_ms=5)
         documents.append(msgspec.json.encode(document).decode())

@@ -13,6 +13,7 @@ from manor.deployment.build_images import build as build_images
 from manor.deployment.file_times import image_times, mounted_paths
 from manor.deployment.lacking_files import find_lacking_files
 from manor.deployment.manifest import ProjectRole
+from manor.deployment.programs import require_programs
 from manor.deployment.release import DeployFailed, release_of
 from manor.deployment.shipped_notices import record_file_counts, review_shipped_files
 from manor.deployment.start_times import record_base_images
@@ -119,3 +120,29 @@ def test_a_failed_build_ends_with_its_own_output(tiny, monkeypatch):  # noqa: F8
     with pytest.raises(DeployFailed) as raised:
         build_images(folder.root, ["broken", "fine"], QuietDisplay(Mock()), ["_build", "-j", "2"])
     assert "reason-42" in str(raised.value) and "noise" not in str(raised.value)
+
+
+@pytest.mark.system
+def test_a_program_that_the_image_lacks_is_refused_at_its_line(project, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    files = layer("usr/bin/app", "bin -> usr/bin", ("start.sh", b"", 0o644, 0))
+    write_layout(project.root / "image", [files], Cmd=["/bin/app"])
+
+    def check(*options):
+        (project.root / "vagga.yaml").unlink(missing_ok=True)
+        compiled = Compiled(project.root, "\n    ".join(["services:\n  web:", "image: oci:image", *options]))
+        for name, text in compiled.files.items():
+            (project.root / name).write_text(text)
+        project.out("_build", "--layered", "shop-web")
+        require_programs(compiled.project, release_of(project.root, "shop", ProjectRole(**compiled.native.role)))
+
+    check()
+    check("command: /data/app", "volumes: [/data]")
+    check("command: apq", "scale: 0")
+    for option, expected in {
+        "command: apq": "4:5: web: the image has no program `apq`",
+        "entrypoint: /start.sh": "4:5: web: `/start.sh` is not an executable file",
+        "x-manor: {before-deploy: apq}": "4:15: web-before-deploy: the image has no program `apq`",
+    }.items():
+        with pytest.raises(DeployFailed, match=f"^compose.yaml:{expected}"):
+            check(option)

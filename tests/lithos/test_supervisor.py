@@ -184,6 +184,21 @@ def test_a_refused_start_is_tried_again_and_counts_as_a_failure_only() -> None:
     assert counts(actions) == {"starts": 1, "deaths": 1, "failures": 1}
 
 
+def test_failed_starts_are_counted_until_one_succeeds_or_only_has_to_wait() -> None:
+    world = World(wanted(instance()))
+    seen = []
+    for refused, is_delayed in ((True, False), (False, False), (True, True), (True, False)):
+        world.tick(2)
+        failed = world.id()
+        world.tell(e.NotLaunched(failed, "no", refused=refused, is_delayed=is_delayed))
+        world.tell(e.Removed(failed))
+        seen.append(world.status().failed_starts or 0)
+    assert seen == [1, 2, 0, 1]
+    launch = [action for action in world.tick(2) if isinstance(action, e.Launch)][-1]
+    world.tell(e.Launched(launch.record))
+    assert not world.status().failed_starts
+
+
 def test_what_is_refused_is_not_tried_without_pause() -> None:
     world = World(wanted(instance(restart_timeout=0.0)))
     world.tick()

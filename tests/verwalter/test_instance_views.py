@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from manor.deployment.scaling import is_stuck
 from manor.verwalter.cutover import find_cutovers
 from manor.verwalter.health.instance_history import mark_crash_loops
 from manor.verwalter.models import Cutover, NodeInfo
@@ -73,6 +74,13 @@ def test_a_crash_loop_is_failing_until_it_is_over(state, after_s, shown):
     assert service.state == shown
     assert cluster.projects["shop"].ready == service.ready == (shown in ("running", "completed"))
     assert (service.error == "crash loop: exit status 1") == (shown == "failing")
+
+
+@pytest.mark.parametrize(("failed_starts", "is_final"), [(2, False), (3, True)])
+def test_no_command_waits_for_an_instance_that_cannot_start(failed_starts, is_final):
+    cluster = view({"state": "waiting", "since": 1, "failed_starts": failed_starts, "error": "no such file"})
+    assert cluster.projects["shop"].given_up.get("web", "").endswith(": no such file") == is_final
+    assert is_stuck(cluster.services("shop")["web"], waited_s=0) == is_final
 
 
 def test_a_health_check_that_cannot_run_is_final():

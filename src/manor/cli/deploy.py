@@ -35,6 +35,7 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan import Plan
 from manor.deployment.preflight import check_native_roles, check_project, require_right_to_deploy
+from manor.deployment.programs import require_programs
 from manor.deployment.published_routes import check_routes
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
 from manor.deployment.safeguard import Safeguard, choose_reaction, confirm_hazards
@@ -227,6 +228,7 @@ def deploy_compose(
 
     releases = [compose.build_release(build_here, display)]
     adjust(releases[0])
+    require_programs(compose.project, releases[0])
     safeguard.check_releases(releases)
     return _roll_out(options, session, releases, compose, lock.close)
 
@@ -249,7 +251,9 @@ def _roll_out(
     for release in releases:
         if release.name in roles:
             schedule = schedule_of(reads.get("/v1/schedule"))
-            for warning in describe_manual_counts(schedule, release.name, set(release.metadata.get("daemons") or ())):
+            daemons = set(release.metadata.get("daemons") or ())
+            jobs = set(release.metadata.get("commands") or ())
+            for warning in describe_manual_counts(schedule, release.name, daemons, jobs):
                 session.display.say(warning)
 
     def back_up(plans: Sequence[Plan]) -> None:

@@ -84,12 +84,14 @@ def missing_layers(image: Path) -> list[Path]:
     return [layer for layer in lower_layers(image) if not os.path.isdir(layer)]
 
 
-def locate(image: Path, path: str) -> tuple[Path, str]:
+def locate(image: Path, path: str, *, lower: list[Path] | None = None) -> tuple[Path, str]:
     """Return the layer that has a path of a delivered image, and the path there. Open it with `rooted_paths`.
 
-    Symlinks are followed across layers, as the overlay would. Raises OSError.
+    Symlinks are followed across layers, as the overlay would. An image that is not delivered needs its `lower` layers,
+    topmost first. Raises OSError.
     """
-    if not (lower := lower_layers(image)):
+    lower = lower or lower_layers(image)
+    if not lower:
         return image, path
     try:
         stacks = [[(layer, read_layer_file(layer)) for layer in (image, *lower)]]  # one for `/` and each of `names`

@@ -73,6 +73,8 @@ def describe_guarantees(project: str, guarantees: Sequence[Guarantee]) -> Iterat
 
 def advise_on_overlap(state: ProjectState, release: Mapping[str, Any], failure: FailedVersion) -> Iterator[str]:
     """Yield a line for each worker that failed beside its predecessor, which Docker Compose would have stopped."""
+    if failure.cannot_start:
+        return
     failed = {entry.rpartition("-")[0] for entry in failure.entries}
     for worker in find_doubled_workers(release, facts_of(state)):
         if worker in failed and state.instances.get(worker):

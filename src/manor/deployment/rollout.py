@@ -149,7 +149,8 @@ class Rollout:
         if overtaken and followed.was_overtaken:  # one response may come from a node that is just rejoining
             state = overtaken
         followed.was_overtaken = overtaken is not None
-        if state.failure is not None and _awaits_rollback(role, followed, seen.now):
+        is_way_back_blocked = any(old.cannot_start for old in instances if old.version != followed.version)
+        if state.failure is not None and not is_way_back_blocked and _awaits_rollback(role, followed, seen.now):
             self._progressed_at = seen.now
             yield from self._if_new(Row(name, f"rolling back to {_destination(role)}"))
             return

@@ -69,6 +69,8 @@ def send_counts(agent: Client, project: str, counts: Mapping[str, int | None]) -
 
 
 def is_stuck(service: ServiceStatus, waited_s: float) -> bool:
+    if any(instance.cannot_start for instance in service.instances):
+        return True
     is_crashing = any(
         instance.state == "failing" and not instance.is_up and (instance.exited or instance.restarts >= RESTARTS_MAX)
         for instance in service.instances
@@ -76,7 +78,9 @@ def is_stuck(service: ServiceStatus, waited_s: float) -> bool:
     return is_crashing or waited_s > (PLACED_WITHIN_S if service.state == "unplaced" else SETTLES_WITHIN_S)
 
 
-def describe_manual_counts(schedule: Mapping[str, Any], project: str, services: set[str]) -> Iterator[str]:
+def describe_manual_counts(
+    schedule: Mapping[str, Any], project: str, services: set[str], jobs: set[str] | None = None
+) -> Iterator[str]:
     """Yield a warning for each count that was set by hand, and so overrides the file, and for each paused schedule."""
     for service, override in manual_counts(schedule, project).items():
         if service in services:
@@ -88,5 +92,7 @@ def describe_manual_counts(schedule: Mapping[str, Any], project: str, services: 
     if state is None:
         return
     for job in state.cron:
+        if jobs is not None and job not in jobs:  # the deployment removes it
+            continue
         if state.pause_of(job) and found_at(schedule, "roles", project, "jobs", job, "schedule"):
             yield f"warning: the schedule of {job} stays paused; `manor start {project}/{job}` resumes it"

@@ -4,6 +4,7 @@ LithosError        exit status 1
   Fatal            the command cannot continue
     NotFound       exit status 127: bubblewrap or manor-init is missing
   StartRefused     one instance cannot start; retried after `restart-timeout`
+    StartDelayed   what it needs is on its way
     DatabaseInUse  it has to wait for another container
   RecordError      a corrupt container record
   UsageError       exit status 2
@@ -28,6 +29,10 @@ class NotFound(Fatal):
 
 class StartRefused(LithosError):
     """An instance cannot start. The message names file and option; the caller adds the instance's name."""
+
+
+class StartDelayed(StartRefused):
+    """An instance needs something that arrives by itself, such as a replicated volume."""
 
 
 class DatabaseInUse(StartRefused):

@@ -48,6 +48,7 @@ class NotLaunched:
     id: str
     reason: str
     refused: bool
+    is_delayed: bool = False  # see `StartDelayed`
 
 
 @dataclass(frozen=True, slots=True)

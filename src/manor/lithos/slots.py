@@ -101,6 +101,7 @@ class Slot:
     awaited_database: str | None = None  # the volume on which another container runs the server
     crashed_after_ms: int = 0  # its longest run that ended in a crash
     has_opened_ports: bool = False  # those of its predecessor, while it is starting
+    failed_starts: int = 0  # in a row, before its program ran
 
     @property
     def alive(self) -> bool:
@@ -191,6 +192,7 @@ class Slot:
             writes_to_host=(instance is not None and instance.writes_to_host) or UNSET,
             database=self.awaited_database or (record.database if record else None) or UNSET,
             crashed_after_ms=self.crashed_after_ms or UNSET,
+            failed_starts=self.failed_starts or UNSET,
             drained=self.phase in (Phase.STOPPING, Phase.KILLED) or UNSET,
         )
 

@@ -230,6 +230,7 @@ class FailedVersion(Struct, kw_only=True):
     reason: str = ""
     entries: list[str] = []
     manual: bool | UnsetType = UNSET
+    cannot_start: bool | UnsetType = UNSET  # a program of it could not be run
 
 
 class JobRun(Struct, kw_only=True):
@@ -322,6 +323,7 @@ class InstanceInfo(Struct, kw_only=True):
     exited: bool = False  # it stays stopped: completed if it counts as `ready`, else failed
     crash_loop: bool = False  # its state is then `failing`
     between_crashes: bool = False  # it is in a crash loop, but serves at this moment
+    cannot_start: bool | UnsetType = UNSET  # its starts keep failing before the program runs
 
     @property
     def is_up(self) -> bool:

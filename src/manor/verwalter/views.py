@@ -14,7 +14,7 @@ import msgspec
 from manor.verwalter.cutover import find_cutovers
 from manor.verwalter.models import CrashLoop, InstanceInfo, InstanceState, JobInfo, JobRun, NodeInfo, NodeMode, RoleInfo
 from manor.verwalter.schedule import count_of, entries, found_at
-from manor.verwalter.scheduler.reports import Instance
+from manor.verwalter.scheduler.reports import Instance, cannot_start
 
 S = TypeVar("S", bound=msgspec.Struct)
 ScheduleData = Mapping[str, Any]
@@ -81,6 +81,9 @@ def apply_report(instance: InstanceInfo, reported: Instance) -> None:
     instance.restarts = reported.restarts
     instance.error = reported.error
     instance.exited = reported.state in ("completed", "failed")
+    if cannot_start(reported.state, reported.failed_starts):
+        instance.state = "failing"
+        instance.cannot_start = True
 
 
 def _state(reported: Instance) -> InstanceState:
@@ -154,6 +157,8 @@ def _count_instance(
     reported = (report.instances or {}).get(instance.name) if report is not None else None
     if instance.exited and instance.state == "ready":
         role.completed += 1
+    elif instance.cannot_start:
+        role.given_up[instance.daemon] = f"cannot start on {instance.node}: {instance.error}"
     elif instance.exited or (reported and reported.hook_failed is True):
         role.given_up[instance.daemon] = instance.error or "has failed"
     elif reported and reported.check_cannot_run is True:

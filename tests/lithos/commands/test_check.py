@@ -252,3 +252,27 @@ def test_a_missing_master_config_and_an_unknown_sandbox(machine: Machine) -> Non
     assert refused.returncode == 1 and "there is no sandbox `nobody`" in refused.stderr
     assert machine.run("lithos_check", "--alternate-config", "/dev/null").returncode == 1
     assert machine.run("lithos_check", "--nonsense").returncode == 2
+
+
+def test_with_keep_going_each_entry_reports_why_it_cannot_start(machine: Machine) -> None:
+    configs = {"web": SLEEPER, "typo": {**SLEEPER, "executable": "/bin/typo"}, "invalid": "executable: relative"}
+    configs["script"] = {**SLEEPER, "executable": "/script"}
+    script = machine.image("first", configs) / "script"
+    script.write_bytes(b"#!/bin/sh\r\n")
+    script.chmod(0o755)
+    entries = {name: {**WEB, "config": f"/config/{name}.yaml"} for name in configs}
+    switch = ("lithos_switch", "--keep-going", "--master", machine.config, "shop")
+    assert machine.switch(entries).returncode == 1
+    assert machine.run(*switch, machine.new_processes({"web": {**WEB, "image": "absent"}})).returncode == 1
+    assert machine.run(*switch, machine.new_processes(entries)).returncode == 0
+    machine.start()
+
+    def has_settled() -> bool:
+        instances = machine.instances().values()
+        failing = [instance for instance in instances if (instance.failed_starts or 0) >= 2]
+        return len(failing) == 2 and any(instance.state == "ready" for instance in instances)
+
+    wait_until(has_settled, machine.describe)
+    assert "`/bin/typo`: No such file" in machine.error("shop/typo.0")
+    assert "line endings" in machine.error("shop/script.0")
+    assert machine.instances()["shop/invalid.0"].state == "broken"

@@ -12,6 +12,8 @@ WITHDRAWN = ("", node(a="ready"))
 STARTING = ("a", node(a="starting"))
 CRASHED = node(b="starting")
 CRASHED["report"]["instances"]["shop/db-b.0"]["restarts"] = 1
+REFUSED = node(b="waiting")
+REFUSED["report"]["instances"]["shop/db-b.0"].update(restarts=1, failed_starts=2)
 OLD_ORIGIN = {"deployer": "ann", "deployed_at": 1}
 ORIGIN = OLD_ORIGIN | {"holds_connections": True}
 
@@ -24,6 +26,7 @@ ORIGIN = OLD_ORIGIN | {"holds_connections": True}
         pytest.param([WITHDRAWN, ("", node() | {"report": None})], "PP", id="new leader"),
         pytest.param([WITHDRAWN, *[("b", node(b="starting"))] * 4], "PPP--", id="limit"),
         pytest.param([WITHDRAWN, ("b", CRASHED), ("", CRASHED)], "P--", id="successor crashes"),
+        pytest.param([WITHDRAWN, ("b", REFUSED), STARTING, READY], "PPP-", id="successor cannot start"),
         pytest.param([WITHDRAWN, ("b", CRASHED), ("", CRASHED), STARTING, STARTING, READY], "P--PP-", id="rollback"),
         pytest.param([WITHDRAWN, *[("b", node(b="starting"))] * 3, *[STARTING] * 4], "PPP-PP--", id="slow rollback"),
         pytest.param([WITHDRAWN, ("b", CRASHED), READY, STARTING, ("b", node())], "P----", id="later crash"),

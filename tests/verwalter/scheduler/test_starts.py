@@ -352,3 +352,36 @@ def test_an_instance_that_has_crashed_must_outlast_its_earlier_runs(play):
     assert role(after(play, 0.5))["update"]["waits_for"] == "web of v2 to stay up"
     assert "web" in images(play)
     assert role(after(play, 0.4))["version"] == "v2"
+
+
+@pytest.mark.parametrize("change", ["stateless", "volume", "restart", "rollback"])
+@pytest.mark.parametrize("final", [{"failed_starts": 3}, {"state": "broken"}])
+def test_an_instance_that_cannot_start_undoes_the_change_at_once(play, change, final):
+    first = {"image": "db1"} if change == "stateless" else DATABASE
+    second = first | {"image": "db2", "base_image": "17"}
+    update(play, "v2", db=first)
+    settle(play)
+    update(play, "v3", db=second)
+    settle(play)
+    old = {name for node in play._input()["nodes"].values() for name in node["report"]["instances"]}
+    reported = {"state": "starting", "failed_starts": 2, "error": "/app: Permission denied"}
+
+    def refuse(document):
+        for node in document["nodes"].values():
+            for name, instance in node["report"]["instances"].items():
+                if name not in old:
+                    instance.update(reported)
+
+    edit_input(play, refuse)
+    if change == "restart":
+        answer_to(play, role="site", action="restart", daemon="db")
+    elif change == "rollback":
+        answer_to(play, role="site", action="rollback", version="v2")
+    else:
+        update(play, "v4", db=first)
+    assert role(after(play, 0.3))["update"]["direction"] == "forward"
+    reported.update(final)
+    undone = role(play.round())
+    reason = undone.get("restart_error") or undone["failed_versions"]["v2" if change == "rollback" else "v4"]["reason"]
+    assert reason.startswith("db cannot start on n") and reason.endswith(": /app: Permission denied")
+    assert role(settle(play))["version"] == "v3" and "db2" in images(play)

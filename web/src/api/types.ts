@@ -309,6 +309,7 @@ export type FailedVersion = {
   reason: string
   entries: Array<string>
   manual?: boolean
+  cannot_start?: boolean
 }
 
 export type Guarantee = {
@@ -376,6 +377,7 @@ export type Instance = {
   start_ms?: number
   crashed_after_ms?: number
   crash_loop?: boolean
+  failed_starts?: number
 }
 
 export type InstanceInfo = {
@@ -392,6 +394,7 @@ export type InstanceInfo = {
   exited: boolean
   crash_loop: boolean
   between_crashes: boolean
+  cannot_start?: boolean
 }
 
 export type Job = {

@@ -40,6 +40,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         help="master config (default: %(default)s)",
     )
     made.add_argument("-v", "--verbose", action="store_true", help="print each step")
+    made.add_argument("--keep-going", action="store_true", help="install it even if some entries cannot start")
     made.add_argument("sandbox", metavar="SANDBOX", help="the sandbox whose processes file to replace")
     made.add_argument("new_config", type=Path, metavar="NEW_CONFIG", help="the new processes file")
     return made.parse_args(argv)
@@ -52,7 +53,8 @@ def run(options: argparse.Namespace) -> int:
     sandbox = options.sandbox
     require_sandbox(places, sandbox)
     text = read_bounded(options.new_config, str(options.new_config), LITHOS)
-    report = check(places, Alternate(sandbox, str(options.new_config), text), say)
+    keep_going = getattr(options, "keep_going", False)  # released callers do not set it
+    report = check(places, Alternate(sandbox, str(options.new_config), text), say, keep_going=keep_going)
     others = (line for name, lines in report.sandboxes.items() if name != sandbox for line in lines)
     for line in (*report.warnings, *others):
         print(f"warning: {line}", file=sys.stderr)

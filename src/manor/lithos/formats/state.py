@@ -297,6 +297,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         open_ports: present while a container with `networks` and sockets of its own listens.
         start_ms: how long that container took to become ready.
         crashed_after_ms: present after a crash: the longest run that ended in one.
+        failed_starts: present while its starts fail before the program runs: how many did in a row.
     """
 
     name: str
@@ -325,6 +326,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     open_ports: ListeningPorts | msgspec.UnsetType = msgspec.UNSET
     start_ms: int | msgspec.UnsetType = msgspec.UNSET
     crashed_after_ms: int | msgspec.UnsetType = msgspec.UNSET
+    failed_starts: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -356,7 +356,9 @@ def _refuse_if_impossible(instance: Instance) -> None:
     most, wanted = resource.getrlimit(resource.RLIMIT_NOFILE)[1], instance.container.fileno_limit
     if wanted > most and not instance.limits.own_ids:  # a published image takes what there is
         raise StartRefused(f"{instance.entry.config}: `fileno-limit` {wanted} is above the {most} of lithos itself")
-    if reasons := [f"{instance.entry.config}: {f.text}" for f in findings if not f.warning]:
+    source = "" if instance.limits.own_ids else f"{instance.entry.config}: "  # that file is usually generated
+    reasons = [source + finding.text for finding in findings if not finding.warning]
+    if reasons:
         raise StartRefused("; ".join(reasons))
 
 

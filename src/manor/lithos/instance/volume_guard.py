@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from manor.lithos.errors import StartRefused
+from manor.lithos.errors import StartDelayed, StartRefused
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.instance.data_volumes import make_volumes_dir
 from manor.lithos.instance.host import Host
@@ -45,7 +45,9 @@ def _require(planned: PlannedVolume, instance: Instance, host: Host) -> PlannedV
         require_disk(path, host.places.volume_disks)
         if name is not None:
             _require_copy(path, key, own)
-    except (DiskNotMounted, NotAttached, OutdatedCopy) as error:
+    except NotAttached as error:
+        raise StartDelayed(f"volume `{name}`: {error}") from error
+    except (DiskNotMounted, OutdatedCopy) as error:
         raise StartRefused(f"volume `{name or planned.mount_point}`: {error}") from error
     return planned
 

@@ -26,7 +26,7 @@ from manor.kernel.files import remove_tree
 from manor.kernel.sd_notify import notify, watchdog_interval_s
 from manor.lithos import events as e
 from manor.lithos.dependencies import unready_dependency
-from manor.lithos.errors import DatabaseInUse, StartRefused
+from manor.lithos.errors import DatabaseInUse, StartDelayed, StartRefused
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.final_exits import FinalExit, read_final_exits, write_final_exits
 from manor.lithos.formats.output import JOURNAL
@@ -515,10 +515,13 @@ class Master:
             if not expected:
                 log.error("%s: %s", record.id, type(error).__name__, exc_info=error)
             text = str(error) or type(error).__name__
+            if isinstance(error, LaunchFailed) and error.subject == instance.container.executable:
+                text += "; check its mode, and a script's `#!` line and line endings"
             with contextlib.suppress(OSError):  # create the log, which gets the reason too
                 if record.output not in (None, JOURNAL) and not os.path.exists(str(record.output)):
                     os.close(open_log(str(record.output), record.name, instance.limits))
-            self._feed(e.NotLaunched(record.id, text, refused=not isinstance(error, LaunchFailed)))
+            is_refused = not isinstance(error, LaunchFailed)
+            self._feed(e.NotLaunched(record.id, text, refused=is_refused, is_delayed=isinstance(error, StartDelayed)))
         else:
             for name in sorted(set(result.lacking) - self._reported_lacking):
                 self._reported_lacking.add(name)

@@ -26,7 +26,7 @@ from manor.config.loader import ConfigError, load_file
 from manor.kernel import conntrack, netlink, process
 from manor.kernel.files import locked_transient_directory, write_whole
 from manor.kernel.rtnetlink import SCOPE_LINK, Change, change_route
-from manor.lithos.errors import StartRefused
+from manor.lithos.errors import StartDelayed, StartRefused
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.ingress_ports import read_ingress_ports
 from manor.lithos.formats.master_config import MasterConfig, Places
@@ -123,7 +123,7 @@ class Router:
                 return self._connect(record, hostname, node_dns=node_dns)
             except MemberIsStarting as member:
                 if time.monotonic() > deadline:
-                    raise StartRefused(f"it shares the network of {member}, which is still starting") from None
+                    raise StartDelayed(f"it shares the network of {member}, which is still starting") from None
             time.sleep(JOIN_POLL_S)
 
     def _connect(self, record: Record, hostname: str | None, *, node_dns: bool) -> tuple[int, Record]:

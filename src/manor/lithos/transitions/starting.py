@@ -83,6 +83,7 @@ def new_record(instance: Instance, now: float, *, boot_id: str, cgroup: str, out
 def launched(slot: Slot, record: Record, now: float) -> Actions:
     slot.step(Step.RUNS, now)
     slot.record = changed(record, state="running")
+    slot.failed_starts = 0
     if slot.awaited_database is not None:
         slot.awaited_database = slot.error = None
     _count_start(slot)
@@ -104,6 +105,7 @@ def not_launched(slot: Slot, event: e.NotLaunched, now: float, remove: Callable[
     slot.step(Step.ENDED, now)
     slot.record, slot.error = None, event.reason
     slot.awaited_database = None
+    slot.failed_starts = 0 if event.is_delayed else slot.failed_starts + 1
     text = f'Cannot start "{slot.name}": {event.reason}'
     actions: Actions = [e.Log("error", text), e.WriteOutput(record, text)]
     if event.refused:
@@ -125,6 +127,7 @@ def deferred(slot: Slot, event: e.LaunchDeferred, now: float, remove: Callable[[
     slot.record = None
     slot.error = event.reason
     slot.awaited_database = event.volume
+    slot.failed_starts = 0
     slot.not_before = now + REFUSED_AGAIN_S
     return [*actions, remove(record)]
 

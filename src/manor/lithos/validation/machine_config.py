@@ -30,6 +30,7 @@ class ConfiguredEntry:
     instances: list[Instance] = field(default_factory=list)
     errors: list[Problem] = field(default_factory=list)
     warnings: list[Problem] = field(default_factory=list)
+    has_image: bool = True
 
 
 @dataclass(slots=True)
@@ -144,6 +145,7 @@ def _read_entry(sandbox: ConfiguredSandbox, process: str, entry: ProcessEntry) -
         problem = f"image `{entry.image}` does not exist in {limits.image_dir}; deliver it, or name one that is there"
     if problem is not None:
         configured.errors.append(sandbox.processes.problem((process, "image"), problem))
+        configured.has_image = False
         return configured
     try:
         configured.container = process_config.read_container(image, entry.config, warn=configured.warnings.append)

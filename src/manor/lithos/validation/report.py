@@ -52,8 +52,13 @@ def find_programs() -> None:
             raise NotFound(f"{program} is missing; {advice}")
 
 
-def check(places: Places, alternate: Alternate | None, say: Callable[[str], None]) -> Report:
-    """Check everything that `lithos_tree` would use. `say` receives verbose progress."""
+def check(
+    places: Places, alternate: Alternate | None, say: Callable[[str], None], *, keep_going: bool = False
+) -> Report:
+    """Check everything that `lithos_tree` would use. `say` receives verbose progress.
+
+    With `keep_going`, an entry that cannot start is only a warning, because its instances report that themselves.
+    """
     report = Report()
     try:
         find_programs()
@@ -67,7 +72,7 @@ def check(places: Places, alternate: Alternate | None, say: Callable[[str], None
         report.errors.append(f"there is no sandbox `{alternate.sandbox}`; make {file}")
     for one in configured.sandboxes.values():
         say(f"sandbox {one.name}: {places.effective_sandbox_file(one.name)}")
-        errors, warnings = _check_sandbox(one, say)
+        errors, warnings = _check_sandbox(one, say, keep_going=keep_going)
         report.sandboxes[one.name] = list(dict.fromkeys(map(str, errors)))
         report.warnings += dict.fromkeys(map(str, warnings))
     if alternate is None and places.default_sandbox.exists():  # even while no role uses it
@@ -78,8 +83,11 @@ def check(places: Places, alternate: Alternate | None, say: Callable[[str], None
     return report
 
 
-def _check_sandbox(one: ConfiguredSandbox, say: Callable[[str], None]) -> tuple[list[Problem], list[Problem]]:
-    errors, warnings = [*one.all_errors], [*one.all_warnings]
+def _check_sandbox(
+    one: ConfiguredSandbox, say: Callable[[str], None], *, keep_going: bool
+) -> tuple[list[Problem], list[Problem]]:
+    errors = [*one.errors, *one.objections]
+    warnings = [*one.all_warnings]
     if one.document is not None:
         limits = one.document.value
         for name in RELAXATIONS:
@@ -90,8 +98,11 @@ def _check_sandbox(one: ConfiguredSandbox, say: Callable[[str], None]) -> tuple[
     for entry in one.entries.values():
         if entry.container is not None:
             say(f"container config of {entry.name.entry}: {entry.entry.config} in {entry.entry.image}")
+        # The caller has to try again for a missing image: its arrival does not reload the master.
+        failures = warnings if keep_going and entry.has_image else errors
+        failures.extend(entry.errors)
         for problem, is_warning in _host_problems(one, entry):
-            (warnings if is_warning else errors).append(problem)
+            (warnings if is_warning else failures).append(problem)
     return errors, warnings
 
 

@@ -361,6 +361,7 @@ class Reporter:
                 open_ports=status.open_ports,
                 start_ms=status.start_ms,
                 crashed_after_ms=status.crashed_after_ms,
+                failed_starts=status.failed_starts,
             )
             for status in (self._status.instances if self._status is not None else ())
         }

@@ -73,4 +73,6 @@ def _successors(service: lithos.Service, reports: Reports) -> Iterator[Mapping[s
 def _has_failed(instance: Mapping[str, Any]) -> bool:
     if instance.get("state") == "stopping":  # the predecessor, under the same name
         return False
+    if instance.get("failed_starts"):  # it has not crashed, and is about to be rolled back
+        return False
     return instance.get("state") in _FAILED_STATES or bool(instance.get("restarts"))

@@ -19,6 +19,7 @@ REPORT_BYTES_MAX: Final = 256 * 1024
 CONTAINER_FORMAT: Final = 4  # docs/internals/formats.md says what each has added
 INGRESS_FORMAT: Final = 3  # 2 has routes in the long form, and 3 their `compress`
 STATE_FORMAT: Final = 2  # of the `roles.yaml` scheduler; 2 keeps unchanged daemons running across updates
+_FAILED_STARTS_MAX: Final = 3
 
 Label = str | int | float | bool | None
 
@@ -60,6 +61,12 @@ class Instance(msgspec.Struct, kw_only=True):
     start_ms: int | msgspec.UnsetType = msgspec.UNSET  # how long one with `open_ports` took to become ready
     crashed_after_ms: int | msgspec.UnsetType = msgspec.UNSET  # its longest run that ended in a crash
     crash_loop: bool | msgspec.UnsetType = msgspec.UNSET  # whatever `state` is at this moment
+    failed_starts: int | msgspec.UnsetType = msgspec.UNSET  # in a row, before its program ran
+
+
+def cannot_start(state: str, failed_starts: int | msgspec.UnsetType | None) -> bool:
+    """Return whether nothing should wait for a reported instance to start. Its node keeps trying all the same."""
+    return state == "broken" or (failed_starts or 0) >= _FAILED_STARTS_MAX
 
 
 class Job(msgspec.Struct, kw_only=True):

@@ -23,7 +23,7 @@ from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.rollback import rollback_target
 from manor.verwalter.scheduler.roles.slots import history
 from manor.verwalter.scheduler.roles.starts import overdue_daemon
-from manor.verwalter.scheduler.roles.state import Setup, plain
+from manor.verwalter.scheduler.roles.state import Failure, Setup, plain
 from manor.verwalter.scheduler.roles.update_health import health_query
 from manor.verwalter.scheduler.roles.watch_queries import watch_queries
 
@@ -120,10 +120,7 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
     contained = ", ".join(f"`{name}`" for name in sorted(current.daemons))
     return {
         "bad_versions": dict(this.versions.bad),
-        "failed_versions": {
-            version: {"reason": one.reason, "entries": one.entries, **({"manual": True} if one.manual else {})}
-            for version, one in sorted(state.failed.items())
-        },
+        "failed_versions": {version: _describe_failure(failure) for version, failure in sorted(state.failed.items())},
         "unplaced_reasons": {key: _why_unplaced(one) for key, one in placed.items() if one.unplaced},
         "per_node": sorted(this.hosts),
         "volume_waits": {
@@ -161,6 +158,11 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
         "networks": list(role.networks),
         "upcoming_images": sorted(set(upcoming_images(this).values())),
     }
+
+
+def _describe_failure(failure: Failure) -> dict[str, Any]:
+    flags = {"manual": failure.manual, "cannot_start": failure.cannot_start}
+    return {"reason": failure.reason, "entries": failure.entries} | {name: True for name in flags if flags[name]}
 
 
 def _why_unplaced(placed: Placed) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from manor.verwalter.scheduler.roles import jobs, slots
 from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.starts import any_cannot_start
 from manor.verwalter.scheduler.roles.state import Failure
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, hazards_of_revert
 
@@ -137,7 +138,9 @@ def _revert(this: RoleRound, why: str | None, entries: Sequence[str]) -> None:
         state.rejected_setups, state.restart_error = target.daemons, why or "by an operator"
     elif why is not None or not update.rollback:
         reason = why or "rolled back by an operator"
-        slots.reject(this, target.version, Failure(ts=this.now, reason=reason, entries=list(entries), manual=not why))
+        cannot_start = any_cannot_start(this, update.target)
+        failure = Failure(ts=this.now, reason=reason, entries=list(entries), manual=not why, cannot_start=cannot_start)
+        slots.reject(this, target.version, failure)
     if update.switched_ts is not None:  # blue-green: the old instances still run
         slots.finish(this, update.source)
         return

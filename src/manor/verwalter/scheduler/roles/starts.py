@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from manor.verwalter.scheduler.reports import cannot_start
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 from manor.verwalter.scheduler.roles.state import Slot, Update
@@ -20,13 +21,26 @@ def final_failure(this: RoleRound, slot: str) -> str | None:
         if daemon in this.wrong_ports:
             return f"{daemon} {this.wrong_ports[daemon]}"
         for host, instance in reported_instances(this, daemon, slot):
+            error = instance.get("error")
+            if _cannot_start(instance):
+                return f"{daemon} cannot start on {host}: {error}"
             if instance["state"] == "failed":
-                return f"{daemon} on {host} {instance.get('error') or 'has failed'}"
+                return f"{daemon} on {host} {error or 'has failed'}"
             if instance.get("hook_failed"):
-                return f"{daemon} on {host}: {instance.get('error')}"
+                return f"{daemon} on {host}: {error}"
             if instance.get("check_cannot_run"):
-                return f"the health check of {daemon} cannot be executed on {host}: {instance.get('error')}"
+                return f"the health check of {daemon} cannot be executed on {host}: {error}"
     return None
+
+
+def any_cannot_start(role: RoleRound, slot: str) -> bool:
+    """Return whether a node cannot run the program of one of a slot's new instances."""
+    daemons = role.changed_daemons(slot)
+    return any(_cannot_start(instance) for name in daemons for _, instance in reported_instances(role, name, slot))
+
+
+def _cannot_start(instance: Mapping[str, Any]) -> bool:
+    return cannot_start(instance["state"], instance.get("failed_starts"))
 
 
 def initializing_daemon(this: RoleRound) -> str | None:
@@ -100,7 +114,7 @@ def _initializing(this: RoleRound) -> Iterator[tuple[str, int]]:
             continue
         for _, instance in reported_instances(this, daemon, update.target):
             is_hopeless = instance.get("check_cannot_run") or (instance.get("restarts") or 0) > RESTARTS_MAX
-            if instance["state"] == "starting" and not is_hopeless:
+            if instance["state"] == "starting" and not is_hopeless and not _cannot_start(instance):
                 yield daemon, instance["since"]
 
 

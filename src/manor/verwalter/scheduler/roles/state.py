@@ -112,6 +112,7 @@ class Failure(_Fixed, frozen=True, kw_only=True):
     reason: str
     entries: list[str] = []  # of lithos: a command, or the daemons of that side
     manual: bool = False  # an operator rolled it back
+    cannot_start: bool = False  # a program of it could not be run
 
 
 class Fallback(_Fixed, frozen=True, kw_only=True):

@@ -1,0 +1,58 @@
+"""Refuse a Compose service whose program is not in its image, before anything is uploaded or stopped.
+
+Only a node can judge a mounted program, or an image that it has built. There the start fails, and with it the update.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import stat
+from pathlib import Path, PurePosixPath
+
+from manor.compose.orphans import SETUP_KEY
+from manor.compose.parser.model import Project
+from manor.config.errors import Position, visible
+from manor.delivery.layers import locate
+from manor.delivery.source import shared_layers
+from manor.deployment.release import DeployFailed, Release
+from manor.kernel.rooted_paths import stat_inside
+from manor.lithos.process_config import ContainerConfig
+
+
+def require_programs(project: Project, release: Release) -> None:
+    """Raise DeployFailed if a service or job of a release that was built here cannot be executed."""
+    if SETUP_KEY in release.metadata:  # it starts only some of them
+        return
+    declared = release.metadata["role"]["daemons"]
+    for name, process in (release.metadata["daemons"] | release.metadata["commands"]).items():
+        root = release.root_of(process["image"])
+        if root is None or str((declared.get(name) or {}).get("instances")) == "0":
+            continue
+        problem = _find_problem(root, release.read_config(root, process["config"]).value)
+        if problem is not None:
+            raise DeployFailed(f"{_find_position(project, name)}: {name}: {visible(problem)}")
+
+
+def _find_problem(root: Path, config: ContainerConfig) -> str | None:
+    path = config.executable
+    if any(PurePosixPath(path).is_relative_to(mount_point) for mount_point in config.volumes):
+        return None
+    lower = list(reversed(shared_layers(root).values()))
+    try:
+        mode = stat_inside(*locate(root, path, lower=lower)).st_mode
+    except (FileNotFoundError, NotADirectoryError):
+        program = posixpath.basename(path)
+        return f"the image has no program `{program}` ({path}); correct the name, or install it"
+    except OSError:  # such as a directory that only the image's user may read
+        return None
+    if not stat.S_ISREG(mode) or not mode & 0o111:
+        return f"`{path}` is not an executable file; name a program, or run `chmod +x` on it"
+    return None
+
+
+def _find_position(project: Project, process: str) -> Position:
+    """Return where the Compose file names a process's program, or else its service."""
+    service = project.spec.services.get(process)
+    if service is None:
+        return project.at("services", process.removesuffix("-before-deploy"), "x-manor", "before-deploy")
+    return project.at("services", process, "entrypoint" if service.entrypoint else "command")
