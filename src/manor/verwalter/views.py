@@ -51,7 +51,7 @@ def list_instances(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> lis
         # Load balancers go on using an unmanaged node, so its last report stands. That of a silent node does not.
         report = node.report if node is not None and node.state in ("alive", "unmanaged") else None
         for number in range(count_of(entry)):
-            one = InstanceInfo(
+            instance = InstanceInfo(
                 name=f"{process}.{number}" if sandbox is None else f"{sandbox}/{process}.{number}",
                 role=role,
                 daemon=str(entry.get("daemon") or process),
@@ -60,15 +60,15 @@ def list_instances(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> lis
                 node=host,
                 state="unknown",
             )
-            instances.append(one)
+            instances.append(instance)
             if report is None:
                 continue
             if sandbox is None or report.instances is None:  # nothing supervises it
-                one.state = "ready"
-            elif (seen := report.instances.get(one.name)) is None:
-                one.state = "pending"
+                instance.state = "ready"
+            elif (reported := report.instances.get(instance.name)) is None:
+                instance.state = "pending"
             else:
-                apply_report(one, seen)
+                apply_report(instance, reported)
     return instances
 
 

@@ -31,7 +31,10 @@ def is_process_name(name: str) -> bool:
 
 @dataclass(frozen=True, slots=True, order=True)
 class InstanceName:
-    """`SANDBOX/PROCESS.INDEX`; for a command PROCESS is `cmd.NAME` and INDEX the pid of its lithos_cmd."""
+    """The name of an instance, `SANDBOX/PROCESS.INDEX`.
+
+    For a command, PROCESS is `cmd.NAME` and INDEX the pid of its lithos_cmd.
+    """
 
     sandbox: str
     process: str

@@ -118,7 +118,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kept_capabilities(self) -> tuple[str, ...]:
-        """Names without `CAP_`, sorted."""
+        """The capabilities that containers keep, named without `CAP_` and sorted."""
         names = set(CAPABILITIES) if self.capabilities == "all" else {_capability(name) for name in self.capabilities}
         return tuple(sorted(names))
 

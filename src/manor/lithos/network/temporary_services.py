@@ -15,7 +15,10 @@ LIFETIME_S: Final = 600
 
 
 class TemporaryServices(msgspec.Struct, frozen=True):
-    """RUNTIME_DIR/self-test/services.json. `forwarding`: the kernel's settings before the test."""
+    """The self-test's services, stored in RUNTIME_DIR/self-test/services.json.
+
+    `forwarding` has the kernel's settings before the test.
+    """
 
     services: ServiceMap
     ports: list[IngressPort]

@@ -66,16 +66,16 @@ class Configured:
     error: Problem | None = None
 
     def differs_only_in_processes(self, other: Configured) -> bool:
-        """Whether both have the same valid sandboxes and processes files, and the entries of some file differ."""
-        if any(side.error or any(one.errors for one in side.sandboxes.values()) for side in (self, other)):
+        """Return whether both have the same valid sandboxes and processes files, and some entries differ."""
+        if any(side.error or any(sandbox.errors for sandbox in side.sandboxes.values()) for side in (self, other)):
             return False
         ours, theirs = self._values(), other._values()
         return ours != theirs and ours[0] == theirs[0] and ours[1].keys() == theirs[1].keys()
 
     def _values(self) -> tuple[dict[str, SandboxConfig], dict[str, ProcessesConfig]]:
         return (
-            {name: one.document.value for name, one in self.sandboxes.items() if one.document},
-            {name: one.processes.value for name, one in self.sandboxes.items() if one.processes},
+            {name: sandbox.document.value for name, sandbox in self.sandboxes.items() if sandbox.document},
+            {name: sandbox.processes.value for name, sandbox in self.sandboxes.items() if sandbox.processes},
         )
 
 
@@ -94,8 +94,8 @@ def read_configured(places: Places, alternate: Alternate | None = None, *, only:
     try:
         names = process_config.active_sandbox_names(places)
     except OSError as error:
-        what = f"cannot read the directory of sandboxes: {error.strerror}"
-        text = f"{what}; check `sandboxes-dir` of {places.config_file}"
+        cause = f"cannot read the directory of sandboxes: {error.strerror}"
+        text = f"{cause}; check `sandboxes-dir` of {places.config_file}"
         configured.error = Problem(Position(str(places.sandboxes), 1, 1), text, "Decode Error")
         return configured
     if alternate is not None and alternate.sandbox not in names and places.default_sandbox.exists():
@@ -181,22 +181,22 @@ def locate_finding(finding: Finding, sandbox: ConfiguredSandbox, entry: Configur
 
 def _check_keys(sandboxes: Iterable[ConfiguredSandbox]) -> None:
     """Refuse a shared key without role binding, which would let a sandbox read another's secrets."""
-    users: dict[Path, list[ConfiguredSandbox]] = {}
+    holders: dict[Path, list[ConfiguredSandbox]] = {}
     for sandbox in sandboxes:
         if sandbox.document is not None and (key := sandbox.document.value.secrets_private_key) is not None:
-            users.setdefault(Path(key).resolve(), []).append(sandbox)
-    for path, sharing in users.items():
-        for one in sharing:
-            assert one.document is not None
-            other = next((other for other in sharing if other is not one), None)
-            if other is None or one.document.value.role_bound_secrets:
+            holders.setdefault(Path(key).resolve(), []).append(sandbox)
+    for path, sharing in holders.items():
+        for holder in sharing:
+            assert holder.document is not None
+            other = next((other for other in sharing if other is not holder), None)
+            if other is None or holder.document.value.role_bound_secrets:
                 continue
             text = (
                 f"the key {path} is named by sandbox `{other.name}` too; make one for each, or set `role-bound-secrets`"
             )
-            problem = one.document.problem(("secrets_private_key",), text)
-            one.objections.append(problem)
-            for entry in one.entries.values():
+            problem = holder.document.problem(("secrets_private_key",), text)
+            holder.objections.append(problem)
+            for entry in holder.entries.values():
                 if entry.container is not None and has_secrets(entry.container.value):
                     entry.errors.append(problem)
 

@@ -70,10 +70,10 @@ def check(
     elif alternate is not None and alternate.sandbox not in configured.sandboxes:
         file = places.sandbox_file(alternate.sandbox)
         report.errors.append(f"there is no sandbox `{alternate.sandbox}`; make {file}")
-    for one in configured.sandboxes.values():
-        say(f"sandbox {one.name}: {places.effective_sandbox_file(one.name)}")
-        errors, warnings = _check_sandbox(one, say, keep_going=keep_going)
-        report.sandboxes[one.name] = list(dict.fromkeys(map(str, errors)))
+    for configured_sandbox in configured.sandboxes.values():
+        say(f"sandbox {configured_sandbox.name}: {places.effective_sandbox_file(configured_sandbox.name)}")
+        errors, warnings = _check_sandbox(configured_sandbox, say, keep_going=keep_going)
+        report.sandboxes[configured_sandbox.name] = list(dict.fromkeys(map(str, errors)))
         report.warnings += dict.fromkeys(map(str, warnings))
     if alternate is None and places.default_sandbox.exists():  # even while no role uses it
         try:
@@ -84,24 +84,24 @@ def check(
 
 
 def _check_sandbox(
-    one: ConfiguredSandbox, say: Callable[[str], None], *, keep_going: bool
+    configured: ConfiguredSandbox, say: Callable[[str], None], *, keep_going: bool
 ) -> tuple[list[Problem], list[Problem]]:
-    errors = [*one.errors, *one.objections]
-    warnings = [*one.all_warnings]
-    if one.document is not None:
-        limits = one.document.value
+    errors = [*configured.errors, *configured.objections]
+    warnings = [*configured.all_warnings]
+    if configured.document is not None:
+        limits = configured.document.value
         for name in RELAXATIONS:
             if getattr(limits, name) != getattr(SandboxConfig(), name):
-                say(f"sandbox {one.name} relaxes or changes `{name.replace('_', '-')}`")
+                say(f"sandbox {configured.name} relaxes or changes `{name.replace('_', '-')}`")
         for finding in _sandbox_findings(limits):
-            (warnings if finding.warning else errors).append(one.document.problem(finding.path, finding.text))
-    for entry in one.entries.values():
+            (warnings if finding.warning else errors).append(configured.document.problem(finding.path, finding.text))
+    for entry in configured.entries.values():
         if entry.container is not None:
             say(f"container config of {entry.name.entry}: {entry.entry.config} in {entry.entry.image}")
         # The caller has to try again for a missing image: its arrival does not reload the master.
         failures = warnings if keep_going and entry.has_image else errors
         failures.extend(entry.errors)
-        for problem, is_warning in _host_problems(one, entry):
+        for problem, is_warning in _host_problems(configured, entry):
             (warnings if is_warning else failures).append(problem)
     return errors, warnings
 
@@ -127,7 +127,7 @@ def _sandbox_findings(limits: SandboxConfig) -> Iterator[Finding]:
 
 
 def only_loopback(resolv_conf: str) -> bool:
-    """Whether all name servers in the file are on loopback, out of reach from another network namespace."""
+    """Return whether all name servers in the file are on loopback, out of reach from another network namespace."""
     try:
         words = [line.split() for line in Path(resolv_conf).read_text(errors="replace").splitlines()]
     except OSError:
@@ -136,19 +136,19 @@ def only_loopback(resolv_conf: str) -> bool:
     return bool(servers) and all(server.startswith(LOOPBACK) for server in servers)
 
 
-def _host_problems(one: ConfiguredSandbox, entry: ConfiguredEntry) -> Iterator[tuple[Problem, bool]]:
+def _host_problems(configured: ConfiguredSandbox, entry: ConfiguredEntry) -> Iterator[tuple[Problem, bool]]:
     """Run the host checks for an entry's first instance; the others give the same results."""
     for instance in entry.instances[:1]:
         for findings in (
             image_findings(instance, starting=False),
-            secret_findings(instance.container, instance.limits, one.name),
+            secret_findings(instance.container, instance.limits, configured.name),
         ):
             for finding in findings:
-                yield locate_finding(finding, one, entry), finding.warning
+                yield locate_finding(finding, configured, entry), finding.warning
 
 
 def check_container_file(path: Path) -> tuple[list[str], list[str]]:
-    """Errors and warnings of one container config by itself, without any host config."""
+    """Return the errors and warnings of one container config by itself, without any host config."""
     problems: list[Problem] = []
     warnings: list[Problem] = []
     try:

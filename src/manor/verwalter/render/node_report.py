@@ -81,7 +81,7 @@ class LocalLithos:
     records: Path | None = None  # of its containers
 
     def place(self, sandbox: str) -> Place | None:
-        """Where a sandbox's images are, or will be once a new role gets its first one."""
+        """Return where a sandbox's images are, or will be once a new role gets its first one."""
         if sandbox in self.own_files or self.default is None or not lithos.is_plain_name(sandbox):
             return self.sandboxes.get(sandbox)
         place = _place_of(self.default.for_role(sandbox))
@@ -95,9 +95,12 @@ def _place_of(config: lithos.SandboxConfig) -> Place:
 
 
 def find_lithos(master: Path) -> LocalLithos | None:
-    """None on a node without lithos. A sandbox whose file is wrong is left out; lithos_check says why.
+    """Read the local lithos' configuration; return None on a node without lithos.
 
-    Raises ConfigError: the master config is there, but wrong."""
+    A sandbox whose file is wrong is left out; lithos_check says why.
+
+    Raises ConfigError: the master config is there, but wrong.
+    """
     if not master.exists():
         return None
     places = lithos.Places.of(lithos.read_master(master).value, master)
@@ -119,7 +122,7 @@ def find_lithos(master: Path) -> LocalLithos | None:
 
 
 def _volume_facts(config: lithos.SandboxConfig) -> dict[str, Any]:
-    """A sandbox's named volumes and the space left for them, as far as they can be read."""
+    """Return a sandbox's named volumes and the space left for them, as far as they can be read."""
     facts: dict[str, Any] = {}
     with contextlib.suppress(OSError):
         if config.volumes_dir is not None:
@@ -154,7 +157,7 @@ def _backup_report(sandboxes: Mapping[str, Sandbox]) -> BackupReport:
 
 
 def images_of(place: Place) -> list[str]:
-    """Names of the images that have all their layers, sorted. An image is a directory `place.levels` deep."""
+    """Return names of the images that have all their layers, sorted. An image is a directory `place.levels` deep."""
     names = sorted(image_directories(place.image_dir, place.levels))[:IMAGES_MAX]
     return [name for name in names if not missing_layers(place.image_dir / name)]
 
@@ -174,13 +177,16 @@ def image_directories(directory: Path, levels: int) -> Iterator[str]:
 
 
 def measured_capacity() -> dict[str, float]:
-    """CPUs and memory, the defaults for `machine/capacity.yaml`."""
+    """Return this machine's CPUs and memory, the defaults for `machine/capacity.yaml`."""
     pages, size = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
     return {"cpu": float(os.cpu_count() or 1), "memory": float(pages * size)}
 
 
 def pause_after(failures: int) -> float:
-    """Seconds until the next report. Retries back off, or a large cluster would keep its leader overloaded."""
+    """Return the seconds until the next report.
+
+    Retries back off, or a large cluster would keep its leader overloaded.
+    """
     return random.uniform(BETWEEN_S, min(RETRY_MAX_S, BETWEEN_S * 2 ** min(failures, 10)))
 
 
@@ -252,7 +258,7 @@ class Reporter:
             self._node.errors.set("config", None, "lithos")
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Send this node's report whenever it changes or is due, until cancelled."""
         loop, watches = asyncio.get_running_loop(), open_watches()
         if watches is None:
             await self._keep_reporting(None)
@@ -391,7 +397,10 @@ class Reporter:
         }
 
     def _check_master(self) -> None:
-        """A dead lithos_tree leaves a status.json that looks healthy. It takes two checks, to let a restart pass."""
+        """Report an error if lithos_tree is not running.
+
+        A dead lithos_tree leaves a status.json that looks healthy. It takes two checks, to let a restart pass.
+        """
         before, self._dead_master = self._dead_master, None
         if self._status is not None:
             try:
@@ -402,7 +411,7 @@ class Reporter:
         self._node.errors.set("config", text if before and before == self._dead_master else None, "lithos_tree")
 
     def _is_watched(self, watches: Watches) -> bool:
-        """Whether lithos' status file is being watched."""
+        """Watch lithos' status file if there is one, and return False if that fails."""
         try:
             if self.lithos is not None:
                 watches.add(self.lithos.status_file.parent, RENAMED_OR_GONE)
@@ -452,7 +461,10 @@ class Reporter:
         return True
 
     async def _send_while_leader(self, leader: str, address: str, body: bytes) -> bool:
-        """A leader that lost power closes no connection, and must not hold up the report to its successor."""
+        """Send the report, giving up if the leader changes; return whether it was accepted.
+
+        A leader that lost power closes no connection, and must not hold up the report to its successor.
+        """
         sending = asyncio.create_task(self._send(leader, address, body))
         try:
             while not sending.done() and self._node.election.leader == leader:

@@ -25,7 +25,7 @@ Label = str | int | float | bool | None
 
 
 class BadReport(ManorError):
-    """node report of beta: Expected `object`, got `int` - at `$.instances`"""
+    """A node report is malformed, or signed by another node."""
 
 
 class RoleReport(msgspec.Struct, kw_only=True):
@@ -199,10 +199,13 @@ def _move_times(report: NodeReport, by_ms: int) -> None:
 
 
 def _essence(report: dict[str, Any]) -> Any:
-    """Without `schedule`, and without the times, which differ a little with the delay of each message."""
+    """Return the report without `schedule` and without times, for comparison.
+
+    Times differ a little with the delay of each message.
+    """
     instances = report["instances"]
-    states = instances and {name: {**one, "since": 0} for name, one in instances.items()}
-    jobs = {name: one["status"] for name, one in report["jobs"].items()}
-    roles = {name: {**one, "at": 0} for name, one in report["roles"].items()}
+    states = instances and {name: {**instance, "since": 0} for name, instance in instances.items()}
+    jobs = {name: job["status"] for name, job in report["jobs"].items()}
+    roles = {name: {**role, "at": 0} for name, role in report["roles"].items()}
     timeless = {"instances": states, "jobs": jobs, "roles": roles, "commands": sorted(report.get("commands") or ())}
     return {**report, "at": 0, "schedule": None, **timeless}
