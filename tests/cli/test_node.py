@@ -174,3 +174,12 @@ def test_a_storage_node_that_no_report_names_is_not_removed(remove_during_move, 
 def test_a_node_that_is_receiving_a_volume_is_not_removed(remove_during_move):
     with pytest.raises(ManorError, match="shop/data is busy with a move to b"):
         remove_during_move("b")
+
+
+def test_a_removed_leader_is_awaited_until_another_leads(removal, monkeypatch):
+    leaders = [{"hostname": "a"}, None, {"hostname": "b"}]
+    members = {"a": {"former_ids": []}}
+    agent = SimpleNamespace(get=lambda path: {"leader": leaders.pop(0)} if path == "/v1/status" else members)
+    monkeypatch.setattr("manor.cli.node_removal.node_action", lambda *_, **__: members.clear())
+    assert removal._leave_while_running(agent, "a")
+    assert not leaders

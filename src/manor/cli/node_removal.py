@@ -188,7 +188,8 @@ class NodeRemoval:
             return False
 
         def attempt() -> bool:
-            if agent.get("/v1/status")["leader"] in (None, name):
+            leader = agent.get("/v1/status")["leader"]
+            if leader is None or leader["hostname"] == name:
                 return False
             return name not in agent.get("/v1/nodes?brief=1")
 
