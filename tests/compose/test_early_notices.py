@@ -103,6 +103,11 @@ def test_a_kept_orphan_stays_in_its_shared_networks(cluster, tmp_path, remove_or
     assert read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")["role"].get("networks") == networks
 
 
+def test_a_kept_orphan_stays_out_of_backups(cluster, tmp_path):
+    prepare(cluster, {"daemons": {"db": {"named_volumes": ["cache"]}}, "role": {"no-backup": ["cache", "other"]}})
+    assert read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")["role"]["no-backup"] == ["cache"]
+
+
 def test_the_release_names_its_project_and_that_alone_is_no_change(cluster, tmp_path):
     prepare(cluster, {})
     document = read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")

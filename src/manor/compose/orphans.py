@@ -34,6 +34,8 @@ def describe_orphans(project: Project, orphans: Collection[str]) -> Iterator[str
 def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:
     """Copy orphans into the new release unchanged, so that they are not restarted."""
     declared = current.get("role") or {}
+    processes = [*release["daemons"].values(), *release["commands"].values()]
+    mounted = {volume for process in processes for volume in process.get("named_volumes", ())}
     for name, kind in orphans.items():
         release[kind][name] = current[kind][name]
         release["role"][kind][name] = (declared.get(kind) or {}).get(name) or {}
@@ -44,6 +46,8 @@ def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:
             backup = (declared.get("backups") or {}).get(volume)
             if backup:
                 release["role"].setdefault("backups", {}).setdefault(volume, backup)
+            if volume in (declared.get("no-backup") or ()) and volume not in mounted:
+                release["role"]["no-backup"] = sorted({volume, *release["role"].get("no-backup", ())})
 
 
 def volume_conflicts(
