@@ -145,3 +145,15 @@ def test_the_removal_of_the_last_route_is_awaited():
 
     verify(Session(SimpleNamespace(get=get), LinesDisplay()), [Goal(project="shop", routes=(), had_routes=True)])
     assert not left
+
+
+@pytest.mark.parametrize(("before", "after"), [([], ["shop/web"]), (["shop/web"], [])])
+def test_maintenance_is_awaited_on_each_node_that_can_tell(before, after):
+    left = [{"a": node(in_maintenance=shown), "old": node()} for shown in (before, after)]
+    schedule = {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES)}}}
+
+    def get(path, kind=None):
+        return schedule if path == "/v1/schedule" else msgspec.convert(left.pop(0), kind)
+
+    served_routes.wait_for_maintenance(SimpleNamespace(get=get), "shop", [], is_on=bool(after))
+    assert not left

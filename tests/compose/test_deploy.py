@@ -165,8 +165,8 @@ def check_routes_and_maintenance(user, project):
 
     (project / "maintenance.html").write_text("Back soon")
     manor("maintenance", "on")
-    every_node_responds("/", "503 ")
     assert curl(user, "node1", f"https://{DOMAIN}/", "--no-fail") == "Back soon"
+    every_node_responds("/", "503 ")
     manor("maintenance", "off")
     every_node_responds("/", "200 ")
 

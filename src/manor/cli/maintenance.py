@@ -8,6 +8,7 @@ from typing import Final
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.node_features import require_feature
+from manor.deployment.served_routes import wait_for_maintenance
 from manor.deployment.services import ClusterView, long_running
 from manor.deployment.updates import send_action
 from manor.features import Feature
@@ -44,6 +45,7 @@ def _run(context: Context) -> None:
     if is_on:
         require_feature(context.agent, Feature.MAINTENANCE, "for this")
     send_action(context.agent, project, action="maintenance", on=is_on, daemons=names, page=page)
+    wait_for_maintenance(context.agent, project, names, is_on=is_on)
     print(f"{project}: maintenance is {options.mode} for {', '.join(names) or 'all services'}")
 
 

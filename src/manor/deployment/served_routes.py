@@ -219,6 +219,34 @@ def wait_for_withdrawal(agent: Client, warn: Callable[[str], None]) -> None:
         time.sleep(POLL_S)
 
 
+def wait_for_maintenance(agent: Client, role: str, daemons: Collection[str], *, is_on: bool) -> None:
+    """Wait until every ingress shows the maintenance page of these daemons, or of all, or no longer does.
+
+    Raises DeployFailed, ClientError. A node that is too old to tell is not awaited.
+    """
+    routes = scheduled_routes(schedule_of(agent.get("/v1/schedule")))
+    services = {route.service for route in routes if route.role == role and route.is_http}
+    if daemons:
+        services &= {f"{role}/{daemon}" for daemon in daemons}
+    wanted = services if is_on else set()
+
+    def is_behind(node: NodeInfo) -> bool:
+        ingress = node.report.ingress if node.state == "alive" and node.report else None
+        if ingress is None or ingress.in_maintenance is None:
+            return False
+        return services.intersection(ingress.in_maintenance) != wanted
+
+    deadline = time.monotonic() + CONFIRMED_WITHIN_S
+    while True:
+        nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+        behind = [name for name, node in nodes.items() if is_behind(node)]
+        if not behind:
+            return
+        if time.monotonic() > deadline:
+            raise DeployFailed(f"{role}: {name_nodes(behind, 'has', 'have')} not applied it yet; see `manor status`")
+        time.sleep(POLL_S)
+
+
 def _is_current(report: NodeReport | None, scheduled: Sequence[Route]) -> bool:
     """Return whether a node has applied the scheduled routes, or is too old to tell."""
     return report is not None and (report.ingress is None or has_applied(report.ingress, scheduled))

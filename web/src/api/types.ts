@@ -356,6 +356,7 @@ export type IngressStatus = {
   is_enabled?: boolean
   is_reloaded?: boolean
   options?: number | null
+  in_maintenance?: Array<string> | null
 }
 
 export type Instance = {

@@ -70,6 +70,10 @@ def _is_in_slot(entry: str, name: str, slot: object) -> bool:
     return suffix == (found_at(slot, "suffixes", daemon) or name)
 
 
+def _serves(status: IngressStatus, plan: IngressPlan) -> bool:
+    return has_applied(status, plan.routes) and status.in_maintenance in (None, sorted(plan.services_in_maintenance))
+
+
 def _read_proxies() -> TrustedProxies:
     try:
         return msgspec.json.decode(Path(PROXIES_FILE).read_bytes(), type=TrustedProxies)
@@ -137,6 +141,7 @@ class IngressPublisher:
             faults=refused + serving.faults,
             is_enabled=self._has_label(),
             is_reloaded=serving.is_reloaded,
+            in_maintenance=serving.in_maintenance,
         )
 
     def _has_label(self) -> bool:
@@ -188,7 +193,7 @@ class IngressPublisher:
         if not path.exists() or path.read_bytes() != text:
             write_whole(path, text, mode=0o640, durable=True)
         status = self._read_status()
-        if status is not None and (status.routes is None or has_applied(status, plan.routes)):
+        if status is not None and (status.routes is None or _serves(status, plan)):
             return True, status if status.routes is not None else IngressStatus(faults=status.faults)
         self._missing_since = missing_since or time.monotonic()
         if time.monotonic() - self._missing_since <= START_WITHIN_S:

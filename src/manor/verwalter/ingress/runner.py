@@ -100,7 +100,13 @@ def main() -> int:
                     problems = [IngressFault(f"cannot apply {plan_file}: {error}")]
                 applied = found.st_ino, found.st_mtime_ns
                 retry_at = time.monotonic() + RETRY_S if problems else float("inf")
-                status = IngressStatus(routes=digest, options=options, faults=problems, is_reloaded=nginx.is_reloaded)
+                status = IngressStatus(
+                    routes=digest,
+                    options=options,
+                    faults=problems,
+                    is_reloaded=nginx.is_reloaded,
+                    in_maintenance=sorted(in_maintenance),
+                )
                 write_whole(directory / SERVING_FILE, msgspec.json.encode(status))
                 write_whole(directory / STATUS_FILE, msgspec.json.encode([fault.text for fault in problems]))
             time.sleep(POLL_INTERVAL_S)

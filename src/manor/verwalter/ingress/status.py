@@ -32,6 +32,7 @@ class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_enabled: bool = True  # false if the node lacks the ingress' label
     is_reloaded: bool = False  # nginx was seen to take up its last configuration; older releases do not look
     options: int | None = None  # `options_digest` of the applied routes; None from an older release
+    in_maintenance: list[str] | None = None  # the routed services that show the page; None from an older release
 
 
 def routes_digest(routes: Iterable[Route]) -> int:
