@@ -6,6 +6,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import msgspec
@@ -49,9 +50,9 @@ os.wait()
 
 
 @contextlib.contextmanager
-def worker(place):
+def worker(place, *also_shared):
     ours, theirs = socket.socketpair()
-    shared = {sys.prefix, sys.base_prefix, str(Path(manor.__file__).parents[1])}
+    shared = {sys.prefix, sys.base_prefix, str(Path(manor.__file__).parents[1]), *also_shared}
     with subprocess.Popen([sys.executable, "-c", LAUNCH, place, *shared], stdin=theirs), ours:
         theirs.close()
 
@@ -85,6 +86,14 @@ def test_context_follows_dockerignore_and_leaves_out_private_files(tmp_path):
         (tmp_path / name).write_text(text)
     context = BuildContext(tmp_path, CONTAINERS, frozenset({tmp_path / ".env"}))
     assert (set(context.files), context.registries) == ({"Dockerfile", ".dockerignore"}, {"r.test"})
+
+
+@pytest.mark.slow
+@pytest.mark.system
+@pytest.mark.parametrize("parent", ["/tmp", "/var/tmp"])
+def test_the_worker_starts_with_an_installation_in_a_temporary_directory(tmp_path, parent):
+    with tempfile.TemporaryDirectory(dir=parent) as installation, worker(tmp_path, installation) as ask:
+        assert ask(protocol.Sync({})).public_key.startswith("age1")
 
 
 @pytest.mark.slow

@@ -54,6 +54,14 @@ def become_worker(root: Path, network: int, users: int) -> NoReturn:
 
 
 def _populate(root: Path) -> None:
+    """Fill the sandbox's root. Its own file systems come first, so that they cover no shared path."""
+    for name, kind, flags, options in (
+        ("proc", "proc", PLAIN | mounts.MS_NOEXEC, ""),
+        ("sys", "sysfs", PLAIN | mounts.MS_NOEXEC | mounts.MS_RDONLY, ""),
+        *((name, "tmpfs", PLAIN, "mode=1777") for name in ("tmp", "run", "dev/shm")),
+    ):
+        (root / name).mkdir(parents=True)
+        mounts.mount(kind, root / name, kind, flags, options)
     for name in SHARED:
         source, target = Path("/", name), root / name
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -64,13 +72,10 @@ def _populate(root: Path) -> None:
         (root / "etc" / name).write_text(f"{text}\n")
     for name, numbers in DEVICES.items():
         make_device(root / "dev" / name, *numbers)
-    (root / "var").mkdir(exist_ok=True)  # manor may be installed below it
-    for name, link in {"dev/fd": "/proc/self/fd", "var/tmp": "/disk/tmp"}.items():
-        (root / name).symlink_to(link)
-    for name, kind, flags, options in (
-        ("proc", "proc", PLAIN | mounts.MS_NOEXEC, ""),
-        ("sys", "sysfs", PLAIN | mounts.MS_NOEXEC | mounts.MS_RDONLY, ""),
-        *((name, "tmpfs", PLAIN, "mode=1777") for name in ("tmp", "run", "dev/shm")),
-    ):
-        (root / name).mkdir()
-        mounts.mount(kind, root / name, kind, flags, options)
+    (root / "dev/fd").symlink_to("/proc/self/fd")
+    temporary = root / "var/tmp"
+    if temporary.exists():  # it holds a shared path, so it cannot be on the cache's disk
+        temporary.chmod(0o1777)
+    else:
+        temporary.parent.mkdir(exist_ok=True)
+        temporary.symlink_to("/disk/tmp")
