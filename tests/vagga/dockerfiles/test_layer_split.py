@@ -1,5 +1,6 @@
 """A layer with code and dependencies is split, and still gives exactly its files."""
 
+import hashlib
 import io
 import os
 import random
@@ -8,8 +9,12 @@ import tarfile
 import pytest
 
 from manor.delivery.source import shared_layers
+from manor.kernel.holes import CHUNK_BYTES
+from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.layers import walk_files
+from manor.vagga.image_store.oci_layout import Layout
 from manor.vagga.inputs import archives, layer_split
+from manor.vagga.steps.image import _split_layer
 from tests.vagga.dockerfiles.project import write_project
 
 PACKAGES = "app/.venv/site-packages"
@@ -67,6 +72,25 @@ def test_the_digest_follows_the_dependencies_and_not_the_code(tmp_path):
     assert digest(200) == digest(300) != digest(300, library=b"Library")
     changes = [{}, {"mode": 0o4755}, {"uid": 4242}, {"mtime": 1}, {"pax_headers": {"SCHILY.xattr.user.a": "b"}}]
     assert len({digest(200, member(f"{PACKAGES}/x", **change)) for change in changes}) == len(changes)
+
+
+@pytest.mark.parametrize("size", [1, CHUNK_BYTES, CHUNK_BYTES + 1])
+def test_the_digest_covers_the_last_byte_of_a_file(tmp_path, size):
+    def digest(last_byte):
+        with tarfile.open(write_archive(tmp_path / "layer", 200), "a") as archive:
+            archive.addfile(member(f"{PACKAGES}/x", size=size), io.BytesIO(last_byte.rjust(size)))
+        return layer_split.split_layer(tmp_path / "layer").digest
+
+    assert digest(b"a") == digest(b"a") != digest(b"b")
+
+
+@pytest.mark.parametrize("damaged", [b"library", b"200\0\0", b"app/code.py"], ids=["dependency", "code", "header"])
+def test_a_layer_that_does_not_match_its_digest_gives_no_parts(tmp_path, damaged):
+    content = write_archive(tmp_path / "layer", 200).read_bytes()
+    layer = tmp_path / hashlib.sha256(content).hexdigest()
+    layer.write_bytes(content.replace(damaged, damaged[::-1], 1))
+    with pytest.raises(PreparationError, match=r"layer 1 of 1 .* does not match its digest"):
+        _split_layer(Layout([layer], []), 0)
 
 
 @pytest.mark.parametrize("name", ["app/.wh..wh..opq", "app/code.py", f"{PACKAGES}/3/soft/through", "app/../x"])

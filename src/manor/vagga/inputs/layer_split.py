@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import os
 import re
 import tarfile
 from collections.abc import Iterable
@@ -15,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from manor.kernel.holes import CHUNK_BYTES
 from manor.vagga.inputs.archives import ATTRIBUTE, WHITEOUT, list_members
 
 DEPENDENCIES_MIN: Final = 1000
@@ -34,7 +36,7 @@ class LayerSplit:
 
 
 def split_layer(layer: Path) -> LayerSplit | None:
-    """None if the archive is compressed, has few dependencies, or the order of its members may matter."""
+    """Split a layer. Returns None if it is compressed, has few dependencies, or the order of its members may matter."""
     members = list_members(layer) or []
     by_name = {member.name: member for member in members}
     candidates = [member for member in members if _DEPENDENCY.search(member.name)]
@@ -75,14 +77,19 @@ def _without_time(directory: tarfile.TarInfo) -> tarfile.TarInfo:
 
 def _digest(layer: Path, members: Iterable[tarfile.TarInfo]) -> str:
     digest = hashlib.sha256()
-    with tarfile.open(layer, "r:") as archive:
+    with open(layer, "rb") as file, tarfile.open(fileobj=file, mode="r:") as archive:
         for member in members:
             attributes = sorted(pair for pair in member.pax_headers.items() if pair[0].startswith(ATTRIBUTE))
             access = member.mode, member.uid, member.gid, attributes
             digest.update(
                 ascii((member.name, member.type, member.linkname, member.size, member.mtime, access)).encode()
             )
-            content = archive.extractfile(member) if member.isreg() else None
-            while content and (block := content.read(min(member.size, 1 << 20))):
+            if not member.isreg():
+                continue
+            if member.size <= CHUNK_BYTES and not member.issparse():  # `extractfile` costs more than hashing these
+                digest.update(os.pread(file.fileno(), member.size, member.offset_data))
+                continue
+            content = archive.extractfile(member)
+            while content and (block := content.read(CHUNK_BYTES)):
                 digest.update(block)
     return digest.hexdigest()

@@ -6,6 +6,7 @@ import itertools
 import os
 import tarfile
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
@@ -93,7 +94,7 @@ def import_image(guest: BuildRoot, directory: Path, architecture: str | None, *,
 
 
 def split_import(directory: Path, architecture: str | None, *, for_lithos: bool = True) -> Parts:
-    """`import_image` for `Step.split`, so that a rebuilt image only costs the layers that have changed."""
+    """Return the work of `import_image` in parts, so that a rebuilt image only costs the layers that have changed."""
     layout = read_layout(directory, architecture)
     count, parts = len(layout.layers), list[tuple[CacheInputs, Action]]()
     for start, end in itertools.pairwise([0, *range(1, count)[1 - PARTS_MAX :], count]):
@@ -106,9 +107,14 @@ def split_import(directory: Path, architecture: str | None, *, for_lithos: bool 
 
 
 def _split_layer(layout: Layout, index: int) -> Parts:
+    """Return a layer's parts. It is verified on another core meanwhile, before anything is unpacked or reused."""
     layer = layout.layers[index]
-    if (split := split_layer(layer)) is None or not _matches_digest(layer):
-        return [], partial(unpack_layers, layout, range(index, index + 1))
+    with ThreadPoolExecutor(1) as pool:
+        verification = pool.submit(_verify_layer, layout, index)
+        split = split_layer(layer)
+        verification.result()
+    if split is None:
+        return [], partial(_unpack_verified, layout, range(index, index + 1))
     inputs = {"format": IMPORT_FORMAT, "dependencies": split.digest}
     return [(inputs, partial(_unpack_members, layer, split.dependencies))], partial(_unpack_members, layer, split.rest)
 
@@ -118,25 +124,35 @@ def _unpack_members(layer: Path, members: list[tarfile.TarInfo], guest: BuildRoo
     guest.state.epoch = max(guest.state.epoch or 0, newest)
 
 
-def _matches_digest(layer: Path) -> bool:
-    with open(layer, "rb") as file:
-        return sha256_of(file.fileno()) == layer.name
-
-
 def unpack_layers(layout: Layout, indexes: range, guest: BuildRoot) -> None:
+    """Verify layers against their digests, and apply them to the root."""
+    for index in indexes:
+        _verify_layer(layout, index)
+    _unpack_verified(layout, indexes, guest)
+
+
+def _verify_layer(layout: Layout, index: int) -> None:
+    layer = layout.layers[index]
+    with open(layer, "rb") as file:
+        if sha256_of(file.fileno()) != layer.name:
+            raise _corrupt_layer(layout, index, "the cached copy does not match its digest")
+
+
+def _unpack_verified(layout: Layout, indexes: range, guest: BuildRoot) -> None:
     newest = guest.state.epoch_or_default if indexes.start else 0
     for index in indexes:
-        layer = layout.layers[index]
         try:
-            if not _matches_digest(layer):
-                raise archives.CorruptArchive(layer.name, "the cached copy does not match its digest")
-            newest = max(newest, archives.unpack(layer, guest.root, keep_owners=True, whiteouts=True))
+            newest = max(newest, archives.unpack(layout.layers[index], guest.root, keep_owners=True, whiteouts=True))
         except archives.CorruptArchive as error:
-            raise PreparationError(
-                f"layer {index + 1} of {len(layout.layers)} (sha256:{layer.name[:12]}) is corrupt: {error.cause};"
-                " fetch it again with `vagga _build --refresh`, or rebuild the image"
-            ) from None
+            raise _corrupt_layer(layout, index, error.cause) from None
     guest.state.epoch = newest
+
+
+def _corrupt_layer(layout: Layout, index: int, cause: str) -> PreparationError:
+    return PreparationError(
+        f"layer {index + 1} of {len(layout.layers)} (sha256:{layout.layers[index].name[:12]}) is corrupt: {cause};"
+        " fetch it again with `vagga _build --refresh`, or rebuild the image"
+    )
 
 
 def record_config(layout: Layout, architecture: str | None, guest: BuildRoot, *, for_lithos: bool = True) -> None:
