@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import threading
 from functools import partial
@@ -11,8 +12,9 @@ from http.server import HTTPServer, SimpleHTTPRequestHandler
 import pytest
 
 from manor.vagga.image_store.buildah_history import BUILDS_KEPT, BUILDS_MAX
-from manor.vagga.image_store.oci_layout import host_architecture
+from manor.vagga.image_store.oci_layout import BLOBS, host_architecture
 from manor.vagga.inputs.build_credentials import VARIABLE, BuildCredentials
+from manor.vagga.steps.dockerfile import COMMITTED
 from tests.demo.docker import debian_13
 from tests.vagga.dockerfiles import cases
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
@@ -163,6 +165,29 @@ def test_a_mount_leaves_the_files_that_it_covered(build):
     contents = [(root / name).read_text() for name in ("seen", "app/a.txt", "app/sub/b.md")]
     assert contents == ["one.txt\n", "tree/a.txt\n", "tree/sub/b.md\n"]
     assert not list(root.glob(".vagga*"))
+
+
+def test_committed_layers_equal_those_assembled_from_the_storage(build, project):
+    text = """\
+        FROM oci:base AS build
+        COPY tree /app
+        RUN env > /app/environment && busybox ln /app/a.txt /app/hard
+        FROM oci:base
+        COPY --from=build --chown=app /app /app
+        RUN busybox rm /app/sub/b.md
+    """
+    root = build(text=text)
+    assert "GOGC" not in (root / "app/environment").read_text()
+    [cache] = project.root.glob(".vagga/.cache/buildah/*/data")
+    assert not (cache / COMMITTED).exists()
+
+    def exported():
+        return {blob.name: blob.read_bytes() for blob in (cache / "export" / BLOBS).iterdir()}
+
+    committed = exported()
+    shutil.rmtree(cache / "export")
+    build(text=f"{text}# every step is cached, so buildah commits nothing\n")
+    assert exported() == committed and len(committed) >= 4
 
 
 def test_holes_take_no_space_in_the_image_or_any_cache(build, project):

@@ -28,6 +28,17 @@ def locked_cache(guest: BuildRoot, file: str) -> Iterator[Path]:
         yield guest.cache(f"{name}/data/tmp").parent
 
 
+@contextlib.contextmanager
+def scratch_directory(path: Path) -> Iterator[None]:
+    """Create an empty directory in a locked cache, replacing that of a killed build, and delete it afterwards."""
+    remove_tree(path)
+    path.mkdir()
+    try:
+        yield
+    finally:
+        remove_tree(path)
+
+
 def trim_cache(store: Store, dockerfile: Path, bytes_max: int) -> None:
     """Delete old steps, and everything if the rest is too large. A build that uses the cache does this afterwards."""
     name = _entry_name(dockerfile)

@@ -38,6 +38,9 @@ SANDBOX_ENVIRON: Final = {
     "CONTAINERS_STORAGE_CONF": "/etc/containers/storage.conf",
     "BUILDAH_ISOLATION": "chroot",
     "_CONTAINERS_USERNS_CONFIGURED": "done",  # rootless, and already inside its user namespace
+    # buildah allocates buffers for each file on a tiny heap, so by default Go collects garbage every few dozen files.
+    "GOGC": "800",
+    "GOMEMLIMIT": "256MiB",  # a soft limit, near which it collects sooner. RUN sees neither variable.
 }
 
 
@@ -63,7 +66,7 @@ def run_sandboxed(
 
 
 def delete_images(cache: Path, job: Path, images: Sequence[str]) -> None:
-    """Deleting an image also deletes its unused parents, so buildah reports some as missing. That is ignored."""
+    """Delete cached steps. Errors are ignored: unused parents go with an image, and are then reported as missing."""
     words = [*DIES_WITH_CALLER, *_sandboxed(cache, job, [["buildah", "rmi", "--", *reversed(images)]], {})]
     environ = SANDBOX_ENVIRON | {"PATH": PATH}
     subprocess.run(words, env=environ, stdin=subprocess.DEVNULL, capture_output=True, check=False)

@@ -28,7 +28,7 @@ from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet
 from manor.vagga.image_store.buildah_history import record_build
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import restore_holes
-from manor.vagga.image_store.oci_layout import host_architecture, link_as_layout, link_for_buildah, read_layout
+from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_as_layout, link_for_buildah, read_layout
 from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.context_reads import ContextReads
@@ -44,7 +44,7 @@ from manor.vagga.inputs.staged_context import StagedContext
 from manor.vagga.redaction import read_secrets
 from manor.vagga.settings import Settings, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, PATH
-from manor.vagga.steps.buildah_cache import locked_cache
+from manor.vagga.steps.buildah_cache import locked_cache, scratch_directory
 from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, run_sandboxed
 from manor.vagga.steps.dockerfile_context import copy_context, require_same_inputs, select_context
 from manor.vagga.steps.files import InputChanged, copy_inputs
@@ -57,6 +57,23 @@ if TYPE_CHECKING:
 IMAGE_CONTEXT: Final = "docker-image://"
 HEREDOCS_SINCE: Final = (1, 33)
 RESULT: Final = "containers-storage:localhost/result"
+# buildah leaves the archive of each layer that it commits in COMMITTED. Those of the result are moved into the kept
+# layout, so skopeo only has to assemble the ones that are still missing. It converts the config, so get the original.
+COMMITTED: Final = "committed"
+EXPORT_SCRIPT: Final = f"""
+skopeo inspect --raw --config {RESULT} > /job/config.json
+mkdir -p /cache/export/{BLOBS}
+cd /cache/{COMMITTED}
+for digest in $(grep -oE 'sha256:[0-9a-f]{{64}}' /job/config.json); do
+    blob=/cache/export/{BLOBS}/${{digest#sha256:}}
+    if [ -f $digest ] && [ ! -e $blob ]; then
+        chmod 644 $digest
+        sync $digest
+        mv $digest $blob
+    fi
+done
+skopeo copy --quiet --dest-oci-accept-uncompressed-layers {RESULT} oci:/cache/export:result
+"""
 
 MountId = Annotated[str, Pattern(r"\w[\w.-]*", "write letters, digits, `_`, `.` and `-`")]
 
@@ -278,15 +295,14 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             # Only Docker's format has HEALTHCHECK and SHELL.
             ["buildah", "build", "--layers", "--format=docker", "--pull-never", "--network=host", *options,
              "--ignorefile=/etc/containers/ignore", "--file=/job/Dockerfile", "--tag=localhost/result",
-             f"/job/project/{context[0].place}"],
-            # The layout is kept, so only new layers are written. Its config is converted, so get the original too.
-            ["skopeo", "copy", "--quiet", "--dest-oci-accept-uncompressed-layers", RESULT, "oci:/cache/export:result"],
-            ["sh", "-c", f"skopeo inspect --raw --config {RESULT} > /job/config.json"],
+             f"--blob-cache=/cache/{COMMITTED}", f"/job/project/{context[0].place}"],
+            ["sh", "-ec", EXPORT_SCRIPT],
         ]  # fmt: skip
         result = guest.own_directory(job.parent) / "image"
         with locked_cache(guest, self.file) as cache:
             export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
-            steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
+            with scratch_directory(cache / COMMITTED):
+                steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             refuse_link(job / "config.json")
             config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation.volumes)
             restore_holes(export.take_image(self.architecture, result, config), cache / "storage")
@@ -317,7 +333,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         return [image for image in parsed.images if image.name not in self.built_contexts]
 
     def _built(self, parsed: ParsedDockerfile) -> dict[BaseImage, Dockerfile]:
-        """The steps of those `built_contexts` that the Dockerfile uses."""
+        """Return the steps of those `built_contexts` that the Dockerfile uses."""
         return {
             image: msgspec.structs.replace(step, architecture=image.architecture or self.architecture, pins=self.pins)
             for image in parsed.images
@@ -328,11 +344,11 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         return image_reference(self.image_contexts.get(image.name, image.name))
 
     def _source(self, image: BaseImage) -> tuple[str, str | None]:
-        """A base image's reference and architecture."""
+        """Return a base image's reference and architecture."""
         return self._reference(image), image.architecture or self.architecture
 
     def _docker_pins(self, fetcher: Fetcher, parsed: ParsedDockerfile) -> dict[str, PulledImage]:
-        """Docker replaces an image by its name, so one that is used for several platforms cannot be pinned."""
+        """Return the base images' pins, except for one used on several platforms: Docker replaces images by name."""
         from manor.vagga.inputs.registry_tags import pin_for_docker
 
         names = [image.name for image in parsed.images]
