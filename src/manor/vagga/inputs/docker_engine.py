@@ -69,19 +69,19 @@ def has_image(name: str) -> bool:
 
 
 def _repository(name: str) -> str:
-    """An image's name without tag and digest, in the short form that Docker prints."""
+    """Return an image's name without tag and digest, in the short form that Docker prints."""
     return short_name(re.sub(":[^/]*$", "", name.partition("@")[0]))
 
 
 def exports_layouts() -> bool:
-    """Whether the engine has the containerd image store. The classic one can only save an image as a whole."""
+    """Return whether the engine has the containerd image store. The classic one can only save an image as a whole."""
     return SNAPSHOTTER in _docker("info", "--format={{range .DriverStatus}}{{index . 1}} {{end}}").stdout.split()
 
 
 def build_into_layout(
     arguments: Sequence[str], secret_values: Iterable[str], layout: KeptLayout, architecture: str | None, to: Path
 ) -> None:
-    """Like `build_image`, for an engine that `exports_layouts`. It sends only the layers that `layout` lacks."""
+    """Build and export with an engine that `exports_layouts`. It sends only the layers that `layout` lacks."""
     destination = str(layout.directory).replace('"', '""')  # the option is a line of CSV
     _build([f'--output=type=oci,tar=false,compression=uncompressed,"dest={destination}"', *arguments], secret_values)
     for blob in layout.take_image(architecture, to):
@@ -102,6 +102,7 @@ def build_image(arguments: Sequence[str], secret_values: Iterable[str], to: Path
 def _build(arguments: Sequence[str], secret_values: Iterable[str]) -> None:
     command = ["docker", "buildx", "build", "--progress=plain", *arguments]
     variables = os.environ | {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", "BUILDX_GIT_INFO": "0"}
+    variables.setdefault("GOGC", "800")  # by default, garbage collection is a quarter of the cost of receiving a layer
     last: deque[str] = deque(maxlen=LAST_LINES)
     with subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables
@@ -119,7 +120,7 @@ def _build(arguments: Sequence[str], secret_values: Iterable[str]) -> None:
 
 
 def _export_architecture(name: str, architecture: str, to: Path) -> None:
-    """The containerd store keeps several platforms under one name, and prefers the engine's own when it saves."""
+    """Export one platform of an image. The containerd store keeps several under one name, and prefers its own."""
     if not exports_layouts():
         _export(name, to)
         return
