@@ -1,7 +1,8 @@
 """`manor deploy` beside `docker compose up --build`, with the same project and one node each.
 
 Docker builds on its node. manor builds on this machine and delivers the image. Both are reached over SSH.
-manor builds with buildah, except in the rows that name a Docker engine. That one shares no cache with the peer.
+manor builds with the installed buildah, unless a row names another builder. Its Docker engine shares no cache with
+the peer.
 
 `against_docker:PROJECT` runs one of PARTS. `orders` is examples/orders on stand-in images; the others are generated.
 """
@@ -15,7 +16,6 @@ import json
 import os
 import statistics
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -107,6 +107,7 @@ class Manor:
     def __init__(self, cluster: Cluster, home: Path) -> None:
         self.cluster, self._user = cluster, Deployer(cluster, home, trust=None)
         self._builder = {"MANOR_BUILDER": "buildah"}
+        self._prefix: list[str] = []
         self._user.manor(home, "setup", *cluster.names)
 
     @contextlib.contextmanager
@@ -118,8 +119,14 @@ class Manor:
             yield
         self.images, self._builder = before
 
+    @contextlib.contextmanager
+    def building_with_debian_13(self) -> Iterator[None]:
+        self._prefix = docker.with_debian_13_buildah()
+        yield
+        self._prefix = []
+
     def delivered_files(self) -> dict[Path, int]:
-        """The sizes of the distinct files that the node has received."""
+        """Return the sizes of the distinct files that the node has received."""
         objects = self.cluster.file(self.cluster.names[0], "/var/lib/lithos/containers").glob("*/.objects/**/*")
         return {path: path.stat().st_size for path in objects if path.is_file()}
 
@@ -129,7 +136,7 @@ class Manor:
     def deploy(self, project: Path) -> dict[str, float]:
         """Return when each stage ended, going by the subjects of the progress events."""
         seen: dict[str, list[float]] = {}
-        command = [Path(sys.executable).with_name("manor"), "deploy", "--json"]
+        command = [*self._prefix, self._user.program, "deploy", "--json"]
         began, environ = time.monotonic(), os.environ | self._user.environ | self._builder
         with subprocess.Popen(command, cwd=project, env=environ, stdout=subprocess.PIPE) as running:
             for line in running.stdout or ():
@@ -255,10 +262,11 @@ def _count_faults(side: Manor | Docker, requests: list[orders.Request]) -> dict[
 
 
 def _staged_rows(project: Project, engine: Docker, runs: int) -> Iterator[Row]:
-    ours, peers = project.measure(runs, code=True)
-    figures = ours.answered_s, "s", PEER, peers.answered_s
-    yield Row("one line, copied together with 20,000 unchanged files", *figures, at_most=1.5, note=_profile(ours))
-    yield _engine_row(project, engine, "containerd", runs, at_most=1.5)
+    yield _change_row("one line, copied together with 20,000 unchanged files", project, runs)
+    with project.sides[0].building_with_debian_13():
+        project.measure(1, code=True)
+        yield _change_row("  one line, built by Debian 13's buildah", project, runs, at_most=1.5)
+    yield _engine_row(project, engine, "containerd", runs, at_most=1.25)
 
 
 def _engine_row(project: Project, engine: Docker, store: str, runs: int, at_most: float | None = None) -> Row:
@@ -266,9 +274,12 @@ def _engine_row(project: Project, engine: Docker, store: str, runs: int, at_most
     engine.load(project.directory)
     with project.sides[0].building_with(engine):
         project.measure(1, code=True)
-        ours, peers = project.measure(runs, code=True)
-    figures = ours.answered_s, "s", PEER, peers.answered_s
-    return Row(f"  one line, built by Docker, {store} store", *figures, at_most=at_most, note=_profile(ours))
+        return _change_row(f"  one line, built by Docker, {store} store", project, runs, at_most)
+
+
+def _change_row(title: str, project: Project, runs: int, at_most: float | None = None) -> Row:
+    ours, peers = project.measure(runs, code=True)
+    return Row(title, ours.answered_s, "s", PEER, peers.answered_s, at_most=at_most, note=_profile(ours))
 
 
 def _setting_rows(project: Project, runs: int) -> Iterator[Row]:
@@ -365,7 +376,7 @@ def _request_until(address: str, port: int, wanted: str, may_end: threading.Even
 
 
 def _median(updates: tuple[Update, ...]) -> Update:
-    """The median run by the time until the new code answers, with each stage's median and the most failed requests."""
+    """Return the median run by `answered_s`, with each stage's median and the most failed requests."""
     middle = statistics.median_low(update.answered_s for update in updates)
     median = next(update for update in updates if update.answered_s == middle)
     stages = {stage: statistics.median_low(update.stages[stage] for update in updates) for stage in median.stages}

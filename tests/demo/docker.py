@@ -19,6 +19,13 @@ def debian_13(name, packages):
         return base_image.base_tree(CACHE.with_name(f"manor-{name}"), print)
 
 
+def with_debian_13_buildah():
+    """Return the prefix for a command that is to find Debian 13's buildah and skopeo in /usr."""
+    tree = debian_13("buildah", ("buildah", "skopeo"))
+    script = f'mount -t overlay overlay -o lowerdir={tree}/usr:/usr /usr && exec "$@"'
+    return ["unshare", "--mount", "sh", "-c", script, "sh"]
+
+
 def docker_node():
     return machines(1, base=debian_13("docker", (*base_image.PACKAGES, *DOCKER)))
 

@@ -15,7 +15,7 @@ from manor.vagga.image_store.buildah_history import BUILDS_KEPT, BUILDS_MAX
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture
 from manor.vagga.inputs.build_credentials import VARIABLE, BuildCredentials
 from manor.vagga.steps.dockerfile import COMMITTED
-from tests.demo.docker import debian_13
+from tests.demo.docker import with_debian_13_buildah
 from tests.vagga.dockerfiles import cases
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
 from tests.vagga.oci_images import layer, write_layout
@@ -28,9 +28,7 @@ def build(request, project):
     write_project(project.root)
     project.settings = f"{{ build-secrets: {{ token: {project.root}/token }} }}"
     if request.param == "debian-13":
-        newer = debian_13("buildah", ("buildah", "skopeo"))
-        script = f'mount -t overlay overlay -o lowerdir={newer}/usr:/usr /usr && exec "$@"'
-        project.before = ["unshare", "--mount", "sh", "-c", script, "sh"]
+        project.before = with_debian_13_buildah()
 
     def build(**step):
         project.config(f"containers: {{ c: {{ setup: [!Dockerfile {json.dumps({'context': 'app'} | step)}] }} }}")
