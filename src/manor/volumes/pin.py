@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import Any
@@ -101,6 +102,7 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     saved: SavedCopy | None = None
     replication: Replication | None = None
     mount: MountRecord | None = None  # if it holds a path of a Compose project
+    no_backup: bool = False  # as its role last declared
 
     @property
     def generation(self) -> int:
@@ -156,6 +158,12 @@ def cluster_state(schedule: object, table: str) -> object:
 
 
 def excluded_volumes(schedule: Mapping[str, Any]) -> set[str]:
-    """The volumes that roles list in `no-backup`, as `SANDBOX/NAME`."""
+    """Return the volumes that roles list in `no-backup`, or did until they were removed, as `SANDBOX/NAME`."""
     roles = (schedule.get("roles") or {}).values()
-    return {f"{role.get('sandbox')}/{name}" for role in roles for name in role.get("no_backup", ())}
+    excluded = {f"{role.get('sandbox')}/{name}" for role in roles for name in role.get("no_backup", ())}
+    deployed = {role.get("sandbox") for role in roles if role.get("version")}
+    with contextlib.suppress(msgspec.ValidationError):
+        for key, pin in read_pins(schedule).items():
+            if pin.no_backup and key.partition("/")[0] not in deployed:
+                excluded.add(key)
+    return excluded

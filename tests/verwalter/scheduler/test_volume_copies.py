@@ -40,6 +40,19 @@ def test_the_schedule_names_the_volumes_that_off_site_backups_leave_out(play, di
     assert excluded_volumes({"roles": {"site": role(after(play, 1))}}) == {"site/data"}
 
 
+@pytest.mark.parametrize(("names", "excluded"), [(["data"], {"site/data"}), ([], set())])
+def test_the_last_release_decides_whether_a_removed_projects_volume_is_backed_up(play, disks, names, excluded):
+    deploy(play, "v2", DECLARATION | {"no-backup": ["data"]})
+    settle(play)
+    deploy(play, "v3", DECLARATION | {"no-backup": names})
+    settle(play)
+    assert answer_to(play, role="site", action="remove")["ok"]
+    assert excluded_volumes(play.schedule) == excluded
+    for _ in play.rounds(3):
+        assert excluded_volumes(play.schedule) == excluded
+    assert not running(play)
+
+
 def test_a_backup_in_a_replaced_repository_is_no_longer_listed(play, disks):
     settle(play)
     backups = {"newest": {"site/data": {"ts": 5, "volume_id": pin(play).get("id", "")}}}

@@ -1,4 +1,4 @@
-"""Copy what a release has decided about its mounted paths to their volumes' pins, which outlive it."""
+"""Copy what a release has decided about its volumes to their pins, which outlive it."""
 
 from __future__ import annotations
 
@@ -18,3 +18,11 @@ def record_mounts(role: RoleRound, pins: dict[str, VolumePin]) -> None:
         key = f"{role.sandbox}/{record.volume}"
         if key in pins and pins[key].mount != record:
             pins[key] = replace(pins[key], mount=record)
+
+
+def record_backup_exclusions(role: RoleRound, pins: dict[str, VolumePin]) -> None:
+    for key, pin in pins.items():
+        sandbox, _, name = key.partition("/")
+        is_excluded = name in role.role.no_backup
+        if sandbox == role.sandbox and pin.no_backup != is_excluded:
+            pins[key] = replace(pin, no_backup=is_excluded)

@@ -41,7 +41,7 @@ from manor.verwalter.scheduler.roles.declaration import (
     Role,
     read_declaration,
 )
-from manor.verwalter.scheduler.roles.mount_records import record_mounts
+from manor.verwalter.scheduler.roles.mount_records import record_backup_exclusions, record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions
 from manor.verwalter.scheduler.roles.nodes import Node, read_nodes
 from manor.verwalter.scheduler.roles.one_writer import note_databases
@@ -436,6 +436,7 @@ class _Round:
             deleted=self.cluster.deleted_volumes,
         )
         record_mounts(this, self.cluster.volumes)
+        record_backup_exclusions(this, self.cluster.volumes)
         if state.preparing_ts is None:
             jobs.start_due(this)
         placed = self.allocator.place(this)
