@@ -106,6 +106,14 @@ def test_repeating_the_deployment_fails_again(port_taken, monkeypatch):
         repeat(dry_run=False)
 
 
+def test_a_domain_that_another_project_took_meanwhile_fails_the_deployment(port_taken, monkeypatch):
+    monkeypatch.setattr(served_routes, "SCHEDULED_WITHIN_S", 0)
+    lines = served_routes.describe_served(port_taken, declared_routes("shop/db", {"domains": ["race.test:80"]}))
+    assert next(lines) == "warning: shop/db: domain race.test is not served: taken"
+    with pytest.raises(DeployFailed, match="domain of shop/db was refused"):
+        list(lines)
+
+
 def test_a_rollback_to_a_taken_port_fails(port_taken, monkeypatch):
     monkeypatch.setattr(follow, "follow_all", lambda *_, **__: 0)
     with pytest.raises(DeployFailed, match="no node serves port 8000"):

@@ -40,6 +40,7 @@ class _Survey:
     causes: dict[tuple[str, str], set[str]] = field(default_factory=lambda: defaultdict(set))
     restrictions: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     refused: set[tuple[str, str]] = field(default_factory=set)  # routes whose port an ingress cannot open
+    rejected: set[str] = field(default_factory=set)  # services with a route that the scheduler refuses
     unprotected: set[str] = field(default_factory=set)  # nodes that may still serve a route without its protection
     too_old: set[str] = field(default_factory=set)
     with_listeners: set[str] = field(default_factory=set)  # the nodes that can list their instances' ports
@@ -145,6 +146,9 @@ def _require_open_ports(survey: _Survey) -> None:
         raise DeployFailed(
             f"the release runs, but {nodes} not applied its passwords and allow lists; see `manor status`"
         )
+    if survey.rejected:  # another project may have taken it since the check before the deployment
+        services = ", ".join(sorted(survey.rejected))
+        raise DeployFailed(f"the release runs, but a port or domain of {services} was refused; see `manor status`")
     lost = sorted(survey.refused - {(route.service, str(route)) for route, _ in survey.served})
     if lost:
         listed = ", ".join(f"{route} of {service}" for service, route in lost)
@@ -174,8 +178,10 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
     for route in routes:
         subject = f"{route.service}: {route}"
         if (route.service, str(route)) not in granted:
-            reason = found_at(schedule, "network", "errors", route.service) or "the schedule does not have it"
-            survey.causes[subject, str(reason)] = set()
+            reason = found_at(schedule, "network", "errors", route.service)
+            if reason:
+                survey.rejected.add(route.service)
+            survey.causes[subject, str(reason or "the schedule does not have it")] = set()
             survey.patience_s = max(survey.patience_s, SCHEDULED_WITHIN_S)
         elif not reports:
             survey.causes[subject, "no live node has the label that `ingress` in verwalter.yaml names"] = set()
