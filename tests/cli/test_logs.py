@@ -29,11 +29,12 @@ class Node:
         self.sandbox.parent.mkdir()
         self.sandbox.write_text("output-count: 5\n")
         (root / "master.yaml").write_text(f"log-dir: {root}\n")
+        self.schedule = {"roles": {"shop": {}}}
         self._node = SimpleNamespace(
             settings=SimpleNamespace(
                 lithos=SimpleNamespace(master=root / "master.yaml"), ingress=Ingress(log_dir=str(root))
             ),
-            transport=SimpleNamespace(stable=SimpleNamespace(data={"roles": {"shop": {}}})),
+            transport=SimpleNamespace(stable=SimpleNamespace(data=self.schedule)),
         )
         self.access_log = AccessLog(root)
         self.restart()
@@ -298,3 +299,11 @@ def test_a_service_may_have_the_name_of_its_project(node, run, tmp_path, monkeyp
     node.write("from db\n", name="db-a.0", age_s=10)
     assert run("shop")[0] == run("-p shop shop")[0] == ["from shop"]
     assert run("")[0] == ["from shop", "from db"]
+
+
+def test_a_service_may_have_the_name_of_anothers_entry(node, run):
+    node.write("from web\n", name="web-a.0", age_s=20)
+    assert run("shop/web-a")[0] == ["from web"]
+    node.schedule["state"] = {"shop": {"slots": {"a": {"daemons": {"web-a": {"image": "web.1"}}}}}}
+    node.write("from web-a\n", name="web-a-a.0", age_s=10)
+    assert (run("shop/web")[0], run("shop/web-a")[0]) == (["from web"], ["from web-a"])

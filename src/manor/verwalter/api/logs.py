@@ -24,6 +24,7 @@ from manor.verwalter.api.output_page import CONTEXT_MAX, LINES_MAX, OutputPage, 
 from manor.verwalter.election.node import Node
 from manor.verwalter.ingress.access_log import ROTATIONS_KEPT
 from manor.verwalter.render.logs import DeploymentLogs
+from manor.verwalter.schedule import ENTRY_SUFFIX, found_at
 
 LINES: Final = 200
 FOLLOWERS_MAX: Final = 200  # searches kept for clients that continue with a cursor
@@ -79,7 +80,12 @@ class LogHandlers:
         master, after = Path(self._node.settings.lithos.master), request.query.get("after")
         if not master.exists() or not lithos.is_plain_name(sandbox):
             return OutputPage([], "0-0", filtered=True)
-        return self._next_page(sandbox, after, lambda: _start_search(master, sandbox, query, after))
+        skipped = None
+        if re.search(f"{ENTRY_SUFFIX}$", query.process) and self._has_service(
+            request.parameters["role"], query.process
+        ):
+            skipped = f"{sandbox}/{query.process}"  # the entry `web-a` belongs to the service `web`
+        return self._next_page(sandbox, after, lambda: _start_search(master, sandbox, query, after, skipped))
 
     def access(self, request: Request) -> OutputPage:
         """Search or follow the requests that this node's ingress has served for a role."""
@@ -122,6 +128,12 @@ class LogHandlers:
                 self._searches.popitem(last=False)
         return msgspec.structs.replace(page, next=cursor)
 
+    def _has_service(self, role: str, name: str) -> bool:
+        """Return whether the built-in scheduler runs a daemon or command of this name."""
+        schedule = self._node.transport.stable or self._node.transport.last_known
+        slots = found_at(schedule.data, "state", role, "slots") if schedule is not None else None
+        return any(found_at(slots, slot, kind, name) for slot in "ab" for kind in ("daemons", "commands"))
+
     def _sandbox(self, role: str) -> str:
         schedule = self._node.transport.stable or self._node.transport.last_known
         part = ((schedule.data.get("roles") or {}) if schedule is not None else {}).get(role)
@@ -137,7 +149,9 @@ def _resume(query: OutputQuery, expired_cursor: str | None) -> tuple[OutputQuery
     return query, []
 
 
-def _start_search(master: Path, sandbox: str, query: OutputQuery, expired_cursor: str | None) -> LogSearch:
+def _start_search(
+    master: Path, sandbox: str, query: OutputQuery, expired_cursor: str | None, skipped_entry: str | None
+) -> LogSearch:
     places = lithos.Places.of(lithos.read_master(master).value, master)
     query, warnings = _resume(query, expired_cursor)
     rotations_kept = None
@@ -146,7 +160,7 @@ def _start_search(master: Path, sandbox: str, query: OutputQuery, expired_cursor
         rotations_kept = config.output_count
         if config.output_to == "journal":
             warnings.append(f"sandbox `{sandbox}` has `output-to: journal`; use journalctl on the node")
-    search = LogSearch(places.output, sandbox, query, rotations_kept=rotations_kept)
+    search = LogSearch(places.output, sandbox, query, rotations_kept=rotations_kept, skipped_entry=skipped_entry)
     search.warnings += warnings
     return search
 
