@@ -13,6 +13,7 @@ from manor.verwalter.ctl.tables import ago, span_ms
 from manor.verwalter.models import InstanceInfo, JobInfo, Kind, Problems
 from manor.verwalter.projects.runs import RunInfo
 from manor.verwalter.projects.services import ServiceState
+from manor.verwalter.scheduler.roles.cron import next_due
 
 _DOCKER_STATES: Final = {"exited": ["stopped", "completed"], "restarting": ["failing"]}
 
@@ -156,6 +157,8 @@ def _describe_job(service: ServiceStatus) -> str:
         notes.append(f"paused by {service.scaled_by or 'hand'}")
     if job.next_at is not None:
         notes.append(f"next run in {span_ms(max(0.0, job.next_at - time.time() * 1000))}")
+    elif job.schedule is not None and next_due(job.schedule, "UTC", int(time.time() * 1000)) is None:
+        notes.append(f"never runs: no date matches `{job.schedule}`")
     return "; ".join(notes)
 
 

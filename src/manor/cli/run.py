@@ -98,6 +98,8 @@ def _run(context: Context) -> int:
         view = ClusterView.fetch(context.agent)
     if view.is_setup_only(project):
         view = wait_for_pins(context.agent, project, set(setup.volumes) - per_node_volumes(view, project))
+    if not options.words:
+        _warn_of_running_job(context, view, project, service)
     plan = plan_one_off(view, project, service, setup, reachable_hosts(context))
     words = [*flags, *plan.words, *options.words]
     if not tracks_runs(view, plan.node):
@@ -118,6 +120,13 @@ def _select_service(context: Context, view: ClusterView) -> tuple[str, str]:
         if len(owners) == 1:
             return owners[0], text
     return context.project.service(text)
+
+
+def _warn_of_running_job(context: Context, view: ClusterView, project: str, service: str) -> None:
+    for run in view.runs(project):
+        if run.is_job and run.service == service:
+            remedy = f"`manor stop {project}/{run.name}` ends that run"
+            context.warn(f"warning: `{service}` is already running on {run.node}; {remedy}")
 
 
 def _warn_of_local_changes(context: Context, view: ClusterView, local: Project, service: str, image: str) -> None:
@@ -179,6 +188,8 @@ def _run_declared_command(context: Context, view: ClusterView, role: str, words:
     if node is None:
         known = sorted({command for node in hosts for command in _commands(view, node, role)})
         raise ManorError(f"`{role}` has no command `{words[0]}`; it has {', '.join(known) or 'none'}")
+    if role in view.projects:
+        _warn_of_running_job(context, view, role, words[0])
     sandbox = str(found_at(view.schedule, "roles", role, "sandbox") or role)
     if not tracks_runs(view, node):
         return _run_on_old_node(context, node, shell_script("run_declared"), [role, sandbox, *words])

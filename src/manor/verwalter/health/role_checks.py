@@ -360,7 +360,7 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
             subject=command,
             nodes=[run.node],
             since=run.ended,
-            remedy="Find the cause in its output; the next successful run clears this.",
+            remedy="Find the cause in its output; the next successful run clears this, but `manor run` does not.",
             command=logs_command(snapshot, name),
         )
 

@@ -178,6 +178,10 @@ def start_due(this: RoleRound) -> None:
                 this.say(f"{name} missed its time")
             elif command.overlap == "forbid" and any(_blocks(one, name, command) for one in this.state.runs.values()):
                 this.say(f"{name} skipped, the previous run has not finished")
+            elif command.overlap == "forbid" and _is_run_by_hand(this, name, command):
+                due -= 1  # it stays due: that may be only a look at its files
+                if known.last_ts != due:
+                    this.say(f"{name} waits for the end of `manor run`")
             else:
                 busy = {one.host for one in this.state.runs.values() if one.command == name and one.abandoned}
                 alive = [host for host, node in this.nodes.items() if node.state == "alive" and host not in busy]
@@ -189,6 +193,18 @@ def start_due(this: RoleRound) -> None:
                     if known.last_ts != due:
                         this.say(f"{name} cannot run: {why_not_startable(this, name, this.state.slot)}")
         this.state.cron = {**this.state.cron, name: Cron(last_ts=due, run=run)}
+
+
+def _is_run_by_hand(this: RoleRound, name: str, command: Command) -> bool:
+    """Return whether `manor run` has a container of the command. A forgotten one counts only until the timeout."""
+    earliest = this.now - command.timeout * 1000
+    return any(
+        instance.rpartition(".")[0] == f"{this.sandbox}/cmd.{name}"
+        for node in this.nodes.values()
+        if node.state != "dead"
+        for instance, container in node.commands.items()
+        if container.get("job") is None and container["since"] > earliest
+    )
 
 
 def _blocks(run: Run, name: str, command: Command) -> bool:
