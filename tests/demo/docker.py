@@ -21,7 +21,7 @@ def debian_13(name, packages):
 
 def with_debian_13_buildah():
     """Return the prefix for a command that is to find Debian 13's buildah and skopeo in /usr."""
-    tree = debian_13("buildah", ("buildah", "skopeo"))
+    tree = debian_13("buildah", ("buildah", "skopeo", "openssh-client"))  # ssh refuses a newer OpenSSL
     script = f'mount -t overlay overlay -o lowerdir={tree}/usr:/usr /usr && exec "$@"'
     return ["unshare", "--mount", "sh", "-c", script, "sh"]
 
