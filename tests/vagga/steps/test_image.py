@@ -3,6 +3,7 @@
 import hashlib
 import itertools
 import os
+from enum import IntEnum
 
 import pytest
 
@@ -10,7 +11,7 @@ from manor.lithos.process_config import read_container
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.layers import walk_files
 from manor.vagga.inputs import archives
-from manor.vagga.steps.image_config import resolve_user
+from manor.vagga.steps.image_config import ALL_STOP_SIGNALS, find_signal, resolve_user
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
 
 pytestmark = pytest.mark.system
@@ -142,3 +143,10 @@ def test_a_later_step_can_create_the_config_directory(project):
     write_layout(project.root / "layout", [busybox_layer()], Cmd=["sh"])
     project.out("_build", "c")
     assert sorted(os.listdir(project.image("c") / "config")) == ["a", "image.yaml"]
+
+
+def test_stop_signals_have_the_numbers_of_linux_on_every_client(monkeypatch):
+    with monkeypatch.context() as macos:
+        macos.setattr("signal.Signals", IntEnum("Signals", {"SIGTERM": 15, "SIGUSR1": 30}))
+        found = [find_signal(text, ALL_STOP_SIGNALS) for text in ("10", "30", "sigpwr", "SIGNONE")]
+    assert found == ["USR1", "PWR", "PWR", None]

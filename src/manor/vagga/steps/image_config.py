@@ -9,7 +9,6 @@ import contextlib
 import hashlib
 import os
 import re
-import signal
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +20,7 @@ from manor.container.accounts import DATABASE_BYTES_MAX as DATABASE_BYTES_MAX
 from manor.container.accounts import GROUPS_MAX as GROUPS_MAX
 from manor.container.accounts import Account, UnknownAccount, find_account
 from manor.kernel import rooted_paths
+from manor.kernel.signal_numbers import LinuxSignal
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.steps.image_probes import STARTS_WITHIN_S as STARTS_WITHIN_S
@@ -165,7 +165,7 @@ def _absolute_command(root: Path, config: RuntimeConfig, words: Sequence[str], m
 def find_signal(text: str, names: Sequence[str]) -> str | None:
     """Return which of the names a text such as `SIGINT`, `int` or `2` means."""
     wanted = text.upper().removeprefix("SIG")
-    return next((name for name in names if wanted in (name, str(signal.Signals[f"SIG{name}"].value))), None)
+    return next((name for name in names if wanted in (name, str(LinuxSignal[f"SIG{name}"].value))), None)
 
 
 def _stop_signal(text: str, supported: Sequence[str]) -> str | None:
