@@ -71,7 +71,7 @@ test-install: setup
 release: setup
 	scripts/release
 
-# arm64 under QEMU, Ubuntu's differences and Debian 13's buildah; see docs/install.md
+# arm64 under QEMU, Ubuntu's differences and Debian 13's buildah; see docs/tested.md
 test-targets:
 	@scripts/setup demo test targets
 	MANOR_TARGETS=1 .venv/bin/python -m pytest tests/packaging/targets tests/vagga/dockerfiles $(ARGS)
