@@ -16,7 +16,7 @@ _SWITCHES: Final = ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")
 
 
 def discards_signal(pid: int, number: int) -> bool:
-    """Whether the process is a PID 1 that has made no provision for the signal. False if that is uncertain."""
+    """Return whether the process is a PID 1 that has made no provision for the signal. False if that is uncertain."""
     try:
         return _status(pid)["NSpid"].split()[-1] == "1" and lacks_handler(pid, number)
     except OSError:
@@ -24,7 +24,7 @@ def discards_signal(pid: int, number: int) -> bool:
 
 
 def lacks_handler(pid: int, number: int) -> bool:
-    """Whether the process has made no provision for the signal. False if that is uncertain."""
+    """Return whether the process has made no provision for the signal. False if that is uncertain."""
     try:
         before = _status(pid)
         call = Path(f"/proc/{pid}/syscall").read_text().split()[0]

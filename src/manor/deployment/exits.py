@@ -23,7 +23,7 @@ class ExitWatch:
     _exits: dict[tuple[str, str], Exit] = field(default_factory=dict)
 
     def observe(self, service: ServiceStatus | None, nodes: Mapping[str, NodeInfo]) -> Exit | None:
-        """The result, or None while an instance still runs."""
+        """Return the result, or None while an instance still runs."""
         if service is None:
             return Exit(0, "removed")
         if service.state == "job":

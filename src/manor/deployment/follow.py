@@ -85,11 +85,11 @@ def _explain(agent: Client, trouble: Trouble, role: RoleInfo, display: Display, 
 
 
 def progress(role: Mapping[str, Any], version: str, problems: Sequence[Problem] = ()) -> Progress:
-    """`summarize` for an undecoded role of `/v1/roles`. Kept for existing callers."""
+    """Return `summarize` for an undecoded role of `/v1/roles`. Kept for existing callers."""
     return summarize(msgspec.convert(role, RoleInfo), version, problems)
 
 
 def describe_problems(agent: Client, role: Mapping[str, Any], name: str | None = None) -> str:
-    """`format_problems` for an undecoded role of `/v1/roles`. Kept for existing callers."""
+    """Return `format_problems` for an undecoded role of `/v1/roles`. Kept for existing callers."""
     problems = retrying(lambda: fetch_problems(agent)).problems
     return format_problems(msgspec.convert(role, RoleInfo), name or role.get("sandbox"), problems)

@@ -118,7 +118,10 @@ class Rollout:
         return events
 
     def _has_stalled(self, seen: Observation) -> bool:
-        """While one role is still starting, the others may be failing for want of it."""
+        """Return whether no role makes progress.
+
+        While one role is still starting, the others may be failing for want of it.
+        """
         if seen.now - self._progressed_at > FIRST_RELEASE_WITHIN_S:
             return True
         is_alone = not any(role.ready for role in seen.roles.values())
@@ -210,7 +213,7 @@ class Rollout:
 
 
 def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = (), *, project: str = "") -> Progress:
-    """How far a role is on its way to `version`, in the scheduler's words."""
+    """Return how far a role is on its way to `version`, in the scheduler's words."""
     update, failed = role.update, role.failed_versions.get(version)
     option = f" -p {project}" if project else ""
     is_reverting = update is not None and update.direction == "backward" and update.from_ != version
@@ -309,7 +312,7 @@ def _awaits_rollback(role: RoleInfo, followed: _Followed, now: float) -> bool:
 
 
 def format_problems(role: RoleInfo, name: str | None, problems: Sequence[Problem]) -> str:
-    """What the role waits for and the cluster's problems with it, as indented lines for an error."""
+    """Return what the role waits for and the cluster's problems with it, as indented lines for an error."""
     found = [f"waits for {role.waits_for}"] if role.waits_for else []
     crashing = {one.subject for one in problems if one.role == name and one.kind == Kind.CRASH_LOOP}
     for problem in problems:
@@ -320,13 +323,13 @@ def format_problems(role: RoleInfo, name: str | None, problems: Sequence[Problem
 
 
 def _is_being_restored(role: RoleInfo, problems: Sequence[Problem]) -> bool:
-    """Whether a service waits for its data, which can take hours, and no node reports that this has failed."""
+    """Return whether a service waits for its data, which can take hours, and no node reports that this has failed."""
     has_failed = any((one.kind, one.subject) == (Kind.VERWALTER_ERROR, "backup") for one in problems)
     return not has_failed and any(wait.cause == "locked" for wait in role.volume_waits.values())
 
 
 def _cause(problem: Problem) -> str:
-    """A problem in words that stay the same while it lasts. A crash loop's own message counts the restarts."""
+    """Return a problem in words that stay the same while it lasts. A crash loop's own message counts the restarts."""
     if problem.kind == Kind.CRASH_LOOP and problem.subject:
         return f"{problem.subject} is in a crash loop"
     return problem.message.removeprefix(f"{problem.role}: ")
@@ -337,7 +340,7 @@ def _destination(role: RoleInfo) -> str | None:
 
 
 def _overtaken(role: RoleInfo, version: str) -> Progress | None:
-    """The result for a version that was rolling out earlier, if somebody has started another since."""
+    """Return the result for a version that was rolling out earlier, if somebody has started another since."""
     if role.version == version:
         return Progress(f"{version}; an update to {_destination(role)} has started since", 100, done=True)
     if role.rollback_to == version:
@@ -394,7 +397,7 @@ def _logs_command(project: str, services: Sequence[str] = ()) -> str:
 
 
 def _failed_jobs(role: RoleInfo, followed: _Followed) -> list[str]:
-    """The migrations that have failed during this rollout."""
+    """Return the migrations that have failed during this rollout."""
     runs = {name: job.last for name, job in role.jobs.items() if job.last is not None and job.schedule is None}
     return [name for name, run in runs.items() if run.status != "done" and run.id not in (followed.earlier_runs or ())]
 
@@ -410,7 +413,10 @@ def _job_rows(prefix: str, role: RoleInfo, followed: _Followed) -> Iterator[Row]
 
 
 def _service_rows(prefix: str, name: str, role: RoleInfo, followed: _Followed, seen: Observation) -> Iterator[Row]:
-    """A row for each service that gets new instances. An unchanged one keeps its process, under the new version."""
+    """Yield a row for each service that gets new instances.
+
+    An unchanged one keeps its process, under the new version.
+    """
     services: dict[str, list[InstanceInfo]] = {}
     for instance in seen.instances or ():
         if instance.role == name:

@@ -59,7 +59,10 @@ class Attempts:
     _unproven_since: float = 0.0
 
     def observe(self, role: RoleInfo, failed_runs: Sequence[str], problems: Sequence[Problem], now: float) -> None:
-        """`failed_runs` are the ids of the migrations that hold it up, and `problems` are the role's."""
+        """Record the role's failures.
+
+        `failed_runs` are the ids of the migrations that hold it up, and `problems` are the role's.
+        """
         restarts = _restarts(role)
         if self._inherited is None:
             self._inherited = restarts if role.update else {}  # otherwise they are this very release's
@@ -81,18 +84,24 @@ class Attempts:
             self._blocked_since = now
 
     def is_hopeless(self, progressed_at: float, *, is_alone: bool) -> bool:
-        """Whether it has failed again, long after everything else had come up. `is_alone`: nothing else runs."""
+        """Return whether it has failed again, long after everything else had come up. `is_alone`: nothing else runs."""
         if self._blocked_since is None:
             return False
         patience_s = _RETRIED_FOR_S if is_alone else _RETRIED_BESIDE_OTHERS_FOR_S
         return self._failed_at - max(self._blocked_since, progressed_at) >= patience_s
 
     def has_stayed_up(self, now: float) -> bool:
-        """A process without a port or a check is ready as soon as it starts, even if it is about to crash."""
+        """Return whether the unproven instances have run long enough.
+
+        A process without a port or a check is ready as soon as it starts, even if it is about to crash.
+        """
         return not self._unproven or now - self._unproven_since >= _STAYS_UP_S
 
     def has_only_old_loops(self, role: RoleInfo, now: float) -> bool:
-        """Whether all is up, and nothing has crashed since the rollout began. A slow loop takes minutes to clear."""
+        """Return whether all is up, and nothing has crashed since the rollout began.
+
+        A slow loop takes minutes to clear.
+        """
         up = role.ready + sum(loop.between_crashes for loop in role.crash_loops.values())
         is_quiet = _restarts(role).items() <= (self._inherited or {}).items()
         return (

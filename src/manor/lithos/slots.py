@@ -113,7 +113,7 @@ class Slot:
 
     @property
     def is_ready_unprobed(self) -> bool:
-        """Whether it is starting, and has neither a hook nor a probe to wait for."""
+        """Return whether it is starting, and has neither a hook nor a probe to wait for."""
         has_probe = self.instance is not None and self.instance.readiness is not None
         return self.phase is Phase.STARTING and not has_probe and not self.awaits_hooks
 
@@ -122,12 +122,12 @@ class Slot:
         return (self.instance, self.broken) == (wanted.instances.get(name), wanted.broken.get(name))
 
     def is_due(self, now: float) -> bool:
-        """Whether it has no container, and may get one now."""
+        """Return whether it has no container, and may get one now."""
         return self.phase is Phase.WAITING and self.final_exit is None and self.not_before <= now
 
     @property
     def active_probe(self) -> ResolvedProbe | None:
-        """The probe that runs now: readiness while starting, health while ready. An older container has none."""
+        """Return the probe that runs now: readiness while starting, health while ready. An older container has none."""
         if self.instance is None or self.upgrading or self.awaits_hooks:
             return None
         if self.phase is Phase.STARTING:
@@ -147,7 +147,7 @@ class Slot:
         self.has_opened_ports = False
 
     def addresses(self, now: float, *, stopping: bool) -> Iterator[Address]:
-        """The shared sockets of its container, and of an upgrade or a start that is under way."""
+        """Yield the shared sockets of its container, and of an upgrade or a start that is under way."""
         if self.record is not None:
             yield from map(Address.parse, self.record.ports)
         if self.instance is not None and not stopping and (self.upgrading or self.is_due(now)):
@@ -198,7 +198,7 @@ class Slot:
 
     @property
     def pending(self) -> str | None:
-        """How the running container differs from its sandbox, unless it is about to be replaced anyway."""
+        """Return how the running container differs from its sandbox, unless it is about to be replaced anyway."""
         if self.record is None or self.upgrading or self.phase in STOPPING_PHASES:
             return None
         if self.instance is not None:
@@ -220,7 +220,7 @@ class Slot:
 
 
 def counts_as_failure(record: Record, ending: Ending, *, killed: bool) -> bool:
-    """Whether an exit is a failure. `killed` means that it outlasted its kill timeout."""
+    """Return whether an exit is a failure. `killed` means that it outlasted its kill timeout."""
     if killed or record.stop_reason is not None:
         return True
     if ending.code is not None and ending.code in record.normal_exit_codes:

@@ -40,7 +40,7 @@ REMOVALS_MAX: Final = 3  # unfinished removals per instance before its next star
 
 
 class Supervisor:
-    """Perform the actions in order; tick by `next_tick_at`."""
+    """Turns events into actions. Perform the actions in order; tick by `next_tick_at`."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class Supervisor:
         return slot
 
     def can_reconfigure(self, wanted: DesiredState) -> bool:
-        """Whether no start in progress is affected. A reload would wait for those."""
+        """Return whether no start in progress is affected. A reload would wait for those."""
         is_leaving = self.stopping or self._holding_until is not None
         return not is_leaving and all(slot.is_as_in(wanted) for slot in self._launching.values())
 
@@ -372,7 +372,10 @@ class Supervisor:
         return [*actions, e.Launch(instance, slot.record)]
 
     def _waits_for_dependency(self, slot: Slot, instance: Instance, now: float) -> bool:
-        """`depends-on` holds up the first start of an instance in this boot, and no restart."""
+        """Return whether the instance has to wait for a dependency.
+
+        `depends-on` holds up the first start of an instance in this boot, and no restart.
+        """
         if slot.started_before or slot.awaited_database or not instance.container.depends_on:
             return False
         slot.waits_for = self._unready_dependency(instance, now - slot.since)
@@ -382,7 +385,7 @@ class Supervisor:
         return slot.waits_for is not None
 
     def _awaited(self, instance: Instance, now: float) -> tuple[list[str], Actions]:
-        """The entries of `after` that are not ready yet, and a warning for each that does not exist."""
+        """Return the entries of `after` that are not ready yet, and a warning for each that does not exist."""
         waits_for: list[str] = []
         actions: Actions = []
         for awaited in instance.after:
@@ -398,7 +401,10 @@ class Supervisor:
         return waits_for, actions
 
     def _launch_advanced(self, slot: Slot, now: float) -> None:
-        """Only starts from before the reload was requested prolong it, so it cannot be put off for ever."""
+        """Let a pending reload wait longer for a start that makes progress.
+
+        Only starts from before the reload was requested prolong it, so it cannot be put off for ever.
+        """
         if self._holding_until is not None and slot.phase is Phase.LAUNCHING and slot.since <= self._held_at:
             self._holding_until = now + HOLD_WITHIN_S
             self._slow_starts.add(str(slot.name))
@@ -459,16 +465,16 @@ class Supervisor:
 
     @property
     def finished(self) -> bool:
-        """Whether shutdown is complete."""
+        """Return whether shutdown is complete."""
         return self.stopping and not self._slots and not self._removals
 
     @property
     def has_converged(self) -> bool:
-        """Whether every configured instance has been ready."""
+        """Return whether every configured instance has been ready."""
         return not any(self._never_ready.values())
 
     def may_leave(self, now: float) -> bool:
-        """Whether a requested reload may proceed: starts in progress have finished or timed out."""
+        """Return whether a requested reload may proceed: starts in progress have finished or timed out."""
         return self._holding_until is not None and (not self._launching or now >= self._holding_until)
 
     def record_of(self, container_id: str) -> Record | None:
@@ -476,11 +482,11 @@ class Supervisor:
         return None if slot is None else slot.record
 
     def addresses_in_use(self, now: float) -> Collection[Address]:
-        """The shared sockets that must stay open."""
+        """Return the shared sockets that must stay open."""
         return {address for slot in self._slots.values() for address in slot.addresses(now, stopping=self.stopping)}
 
     def levels(self) -> dict[str, tuple[int, int, int]]:
-        """Configured, running and ready instances by entry."""
+        """Count the configured, running and ready instances of each entry."""
         found: dict[str, tuple[int, int, int]] = {}
         for slot in self._slots.values():
             wanted = slot.instance is not None or slot.broken is not None
@@ -491,7 +497,7 @@ class Supervisor:
 
     @property
     def retired(self) -> int:
-        """The number of running containers that are no longer configured."""
+        """Return the number of running containers that are no longer configured."""
         return sum(slot.alive and self._is_unwanted(slot) for slot in self._slots.values())
 
     def _is_unwanted(self, slot: Slot) -> bool:
@@ -502,7 +508,7 @@ class Supervisor:
         return len(self._removals)
 
     def statuses(self) -> tuple[InstanceStatus, ...]:
-        """Every instance by name."""
+        """Return the status of every instance, sorted by name."""
         for name in self._slots.keys() - self._statuses.keys():
             self._statuses[name] = self._slots[name].status(self._ticked_at, self._to_epoch_s, self._output)
         return tuple(self._statuses[name] for name in sorted(self._slots))

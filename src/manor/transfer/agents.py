@@ -22,7 +22,10 @@ from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
 
 @dataclass(frozen=True, slots=True)
 class Agents:
-    """Methods raise ManorError. They read the cluster key and the address each time, because both may change."""
+    """Sends a worker's requests to verwalter.
+
+    Methods raise ManorError. They read the cluster key and the address each time, because both may change.
+    """
 
     order: Order
     own_volumes: Path = Path("/var/lib/verwalter", OWN_VOLUMES_FILE)
@@ -77,7 +80,7 @@ def _dial_tls(ca: str | None, host: str, port: int) -> socket.socket:
 
 @cache
 def _tls_context(ca: str | None) -> ssl.SSLContext:
-    """Trust what verwalter trusts in its peers: the issuer is checked, and the name is not."""
+    """Return a TLS context that checks the issuer but not the name, as verwalter does for its peers."""
     context = ssl.create_default_context(cafile=ca)
     context.check_hostname = False
     return context

@@ -76,7 +76,10 @@ class _Program:
         return _Chunk(data=data, is_full=len(self._backlog) > 2 * _CHUNK_BYTES)
 
     def _has_left_nothing(self) -> bool:
-        """A process that it has started may keep its output open."""
+        """Return whether the program has left no more output to read.
+
+        A process that it has started may keep its output open.
+        """
         return self._child.poll() is not None and not select.select([self._output], [], [], 0)[0]
 
     def _feed(self, *, is_last: bool) -> None:
@@ -141,7 +144,7 @@ class Sender:
         self._response = b""
 
     def respond(self, message: bytes) -> bytes:
-        """Raises ManorError."""
+        """Return the response to a sealed request. Raises ManorError."""
         request = msgspec.msgpack.decode(self._keys.open(b"request", message), type=_Request)
         if request.number == self._number:
             return self._response

@@ -26,7 +26,7 @@ from manor.volumes.presence import require_current
 
 @dataclass(frozen=True, slots=True)
 class Stager:
-    """Methods raise ManorError and OSError."""
+    """Stages the new content of volumes. Methods raise ManorError and OSError."""
 
     order: Order
     node: Node

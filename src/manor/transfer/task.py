@@ -29,7 +29,7 @@ class Task:
             os.setpgid(self._pid, self._pid)
 
     def result(self) -> Progress | None:
-        """None while it runs."""
+        """Return the task's result, or None while it runs."""
         if os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             return None
         written = os.pread(self._result, os.fstat(self._result).st_size, 0)

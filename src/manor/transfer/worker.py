@@ -63,7 +63,7 @@ class Worker:
             time.sleep(_POLL_S)
 
     def tick(self) -> bool:
-        """Report, and start what is due. False once it has cleaned up."""
+        """Report progress, and start what is due. Return False once the worker has cleaned up."""
         self._collect()
         is_waiting = self._progress.stage == Stage.PREPARED and not self._lock()
         try:
@@ -130,7 +130,10 @@ class Worker:
         self._retry_at = time.monotonic() + _RETRY_S
 
     def _is_filling_the_disk(self) -> bool:
-        """The plan has only estimated the size. Running services must keep some space."""
+        """Return whether the copy leaves too little free space.
+
+        The plan has only estimated the size. Running services must keep some space.
+        """
         with contextlib.suppress(ManorError, OSError):  # the task reports it
             for step in self._order.incoming[:1]:
                 usage = shutil.disk_usage(self._stager.volume(step.volume).path.parent)

@@ -31,18 +31,21 @@ class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
     replicated: list[str] = []  # a directory of such a name on the node's disk is not the volume
 
     def volume_names(self, sandbox: str, on_disk: list[str]) -> list[str]:
-        """The volumes of a sandbox that this node has."""
+        """Return the volumes of a sandbox that this node has."""
         keys = {f"{sandbox}/{name}" for name in on_disk}.difference(self.replicated)
         keys.update(volume_of(image) or "" for image, held in self.report.held.items() if held.exists)
         return sorted(key.partition("/")[2] for key in keys if key.startswith(f"{sandbox}/"))
 
     def hidden_copies(self, sandbox: str, on_disk: list[str]) -> list[str]:
-        """The volumes that `volume_names` leaves out, as `SANDBOX/NAME`."""
+        """Return the volumes that `volume_names` leaves out, as `SANDBOX/NAME`."""
         return sorted({f"{sandbox}/{name}" for name in on_disk}.intersection(self.replicated))
 
 
 def read_storage_status(path: Path = STATUS_FILE) -> StorageStatus | None:
-    """None unless storage is enabled. The volumes of an agent that has stopped are not usable: nothing guards them."""
+    """Read the storage agent's status; None unless storage is enabled.
+
+    The volumes of an agent that has stopped are not usable: nothing guards them.
+    """
     try:
         status = msgspec.json.decode(path.read_bytes(), type=StorageStatus)
     except (OSError, msgspec.MsgspecError):
@@ -54,17 +57,17 @@ def read_storage_status(path: Path = STATUS_FILE) -> StorageStatus | None:
 
 
 def attached_path(key: str) -> Path:
-    """Ends in `SANDBOX/NAME` like the path of any volume. Its parent is the link."""
+    """Return where a replicated volume is attached. The path ends in `SANDBOX/NAME`, and its parent is the link."""
     return RUNTIME_DIRECTORY / "volumes" / key.partition("/")[2] / key
 
 
 def default_local_path(key: str) -> Path:
-    """Where a node's own disk has a volume, unless its sandbox has another `volumes-dir`."""
+    """Return where a node's own disk has a volume, unless its sandbox has another `volumes-dir`."""
     return Path("/var/lib/manor/volumes", key)
 
 
 def replicated_path(key: str, own: OwnVolumes) -> Path | None:
-    """None if the volume is on the node's own disk. Raises NotAttached."""
+    """Return the path of a replicated volume; None if it is on the node's own disk. Raises NotAttached."""
     if key not in own.replicated:
         return None
     if own.replicated[key] != own.node:

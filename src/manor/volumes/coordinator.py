@@ -52,14 +52,14 @@ class Coordinator:
         self.operations[id] = self._enter(fresh, Phase.PREPARING)
 
     def cancel(self, id: str) -> bool:
-        """False if it is too late."""
+        """Cancel an operation. Return False if it is too late."""
         if self.operations[id].phase < Phase.COMMITTING:
             self.operations[id] = replace(self.operations[id], error="it was cancelled")
             return True
         return self.operations[id].phase in (Phase.ABORTING, Phase.FAILED)
 
     def renew_leases(self) -> None:
-        """A lease expires only under an older leader, which drops the operation."""
+        """Extend the locks of all operations. A lease expires only under an older leader, which drops the operation."""
         for key, pin in self.pins.items():
             if pin.lock is None or pin.lock.id not in self.operations:
                 continue
@@ -136,7 +136,7 @@ class Coordinator:
         return None
 
     def _changed_volume(self, id: str, operation: Operation) -> str | None:
-        """The operator has agreed to a plan, and to nothing else."""
+        """Describe a volume that is no longer as in the plan that the operator has accepted."""
         for step in operation.steps:
             pin = self.pins.get(step.volume)
             if not self._is_as_planned(step):
@@ -230,7 +230,10 @@ class Coordinator:
         return self._enter(replace(operation, error="; ".join(errors)), Phase.CLEANING)
 
     def _await_cleanup(self, id: str, operation: Operation) -> Operation:
-        """The workers exit at DONE. By then no later leader may need their reports again."""
+        """End the operation once its sources are deleted.
+
+        The workers exit at DONE. By then no later leader may need their reports again.
+        """
         operation = self._count_stores(operation)
         sources = [step.source for step in operation.steps if id in self.progress.get(step.source, ())]
         is_clean = self._all_reached(id, sources, Stage.CLEANED) or self._is_older(operation, STOP_WITHIN_MS)

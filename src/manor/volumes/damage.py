@@ -13,7 +13,10 @@ from manor.volumes.replication import StorageReport
 
 
 class Damage(IntEnum):
-    """Reported as a plain number, so that a new kind cannot make a leader discard the report."""
+    """A kind of damage to a volume's image.
+
+    Reported as a plain number, so that a new kind cannot make a leader discard the report.
+    """
 
     IMAGE_MISSING = 1
     FILE_SYSTEM = 2  # e2fsck cannot repair it unattended

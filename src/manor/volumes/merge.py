@@ -11,7 +11,10 @@ from manor.volumes.pin import State, VolumePin
 
 
 def merge_pins(tables: Iterable[Mapping[str, VolumePin]], deleted: Mapping[str, int]) -> dict[str, VolumePin]:
-    """`tables` are newest first. `deleted` has the generation in which a volume was deleted."""
+    """Merge the pins of several schedules.
+
+    `tables` are newest first. `deleted` has the generation in which a volume was deleted.
+    """
     candidates: dict[str, list[VolumePin]] = {}
     for table in tables:
         for key, pin in table.items():
@@ -21,7 +24,10 @@ def merge_pins(tables: Iterable[Mapping[str, VolumePin]], deleted: Mapping[str, 
 
 
 def _latest(pins: Sequence[VolumePin]) -> VolumePin:
-    """If two leaders have each begun a generation, the later leader's counts, and is raised above the other."""
+    """Return the pin that wins.
+
+    If two leaders have each begun a generation, the later leader's counts, and is raised above the other.
+    """
     pins = [pin for pin in pins if pin.state is not State.CHOSEN] or pins
     last_epoch = max(pin.epoch for pin in pins)
     current = [pin for pin in pins if pin.epoch in (0, last_epoch)]  # an older release records no epoch
@@ -34,7 +40,10 @@ def _latest(pins: Sequence[VolumePin]) -> VolumePin:
 
 
 def merge_operations(tables: Iterable[Mapping[str, Operation]]) -> dict[str, Operation]:
-    """A decision that has taken effect stands. Until then, the later leader's record counts."""
+    """Merge the operations of several schedules.
+
+    A decision that has taken effect stands. Until then, the later leader's record counts.
+    """
 
     def rank(operation: Operation) -> tuple[int, ...]:
         settled = operation.phase if operation.phase >= Phase.FAILED else 0

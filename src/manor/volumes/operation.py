@@ -17,7 +17,10 @@ OperationId = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16}\Z")]
 
 
 class Phase(IntEnum):
-    """It only rises. It is stored as a plain number, so that a new phase cannot make a leader discard the state."""
+    """How far an operation has come.
+
+    It only rises. It is stored as a plain number, so that a new phase cannot make a leader discard the state.
+    """
 
     PREPARING = 10  # the new content is staged while the services run
     STOPPING = 20
@@ -109,14 +112,14 @@ def read_operations(schedule: object) -> dict[str, Operation]:
 
 
 def view_operation(id: str, operations: Mapping[str, Operation], pins: Mapping[str, VolumePin]) -> OperationView:
-    """A pin that waits for its swap outlives the operation's record."""
+    """Return an operation with its pins. A pin that waits for its swap outlives the operation's record."""
     volumes = operations[id].volumes if id in operations else []
     own = {key: pin for key, pin in pins.items() if key in volumes or pin.swap == id}
     return OperationView(operation=operations.get(id), pins=own)
 
 
 def running_on(volumes: Iterable[str], operations: Mapping[str, Operation]) -> str | None:
-    """The id of an operation that has one of these volumes."""
+    """Return the id of an operation that has one of these volumes."""
     wanted = set(volumes)
     running = (id for id, operation in operations.items() if not operation.has_ended)
     return next((id for id in running if wanted.intersection(operations[id].volumes)), None)

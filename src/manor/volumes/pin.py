@@ -106,7 +106,7 @@ class VolumePin(_Record, frozen=True, kw_only=True):
 
     @property
     def generation(self) -> int:
-        """Rises at each creation, move, restore and promotion under this name, whatever the clocks say.
+        """Return a number that rises at each creation, move, restore and promotion, whatever the clocks say.
 
         It is a hybrid logical clock: the time of the change, or one more than before if that is greater. Unlike a
         counter, it survives an older leader and the loss of the newest schedules.
@@ -127,17 +127,17 @@ class VolumePin(_Record, frozen=True, kw_only=True):
 
     @property
     def has_existed(self) -> bool:
-        """If so, no start may create it."""
+        """Return whether the volume has ever had data. If so, no start may create it."""
         return self.state in (State.SWAPPING, State.ARRIVING, State.PRESENT)
 
     @property
     def abandoned_swap(self) -> str:
-        """The id of an operation that has released the lock before its swap was done; otherwise empty."""
+        """Return the id of an operation that has released the lock before its swap was done; otherwise empty."""
         return self.swap if self.lock is None else ""
 
     @property
     def is_movable(self) -> bool:
-        """Whether it is replicated, so that another node can take it over without a copy."""
+        """Return whether it is replicated, so that another node can take it over without a copy."""
         return self.replication is not None and self.replication.is_movable
 
     @property
@@ -146,7 +146,10 @@ class VolumePin(_Record, frozen=True, kw_only=True):
 
 
 def read_pins(schedule: object) -> dict[str, VolumePin]:
-    """The pins in a schedule, by `SANDBOX/NAME`. Raises msgspec.ValidationError for a custom scheduler's own data."""
+    """Return the pins in a schedule, by `SANDBOX/NAME`.
+
+    Raises msgspec.ValidationError for a custom scheduler's own data.
+    """
     return msgspec.convert(cluster_state(schedule, "volumes"), dict[str, VolumePin])
 
 

@@ -48,7 +48,7 @@ class AgentAddress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OwnVolumes(msgspec.Struct, frozen=True, kw_only=True):
-    """verwalter writes this from the schedule."""
+    """Facts about this node's volumes. verwalter writes this from the schedule."""
 
     node: str = ""  # this machine's name in the cluster
     existing: list[str] = []  # `SANDBOX/NAME`; no start may create these
@@ -60,7 +60,7 @@ class OwnVolumes(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_own_volumes(path: Path) -> OwnVolumes:
-    """Empty without verwalter. Raises OSError."""
+    """Read what the schedule says about this node's volumes; empty without verwalter. Raises OSError."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
             return msgspec.json.decode(file.read(os.fstat(file.fileno()).st_size), type=OwnVolumes)
@@ -97,7 +97,7 @@ def read_label(volume: Path) -> Label | None:
 
 
 def write_label(volume: Path, label: Label) -> None:
-    """A copy without a label is accepted, so a full disk is no error."""
+    """Write a copy's label. A copy without a label is accepted, so a full disk is no error."""
     with contextlib.suppress(OSError):
         _label_file(volume).parent.mkdir(mode=0o700, exist_ok=True)
         write_whole(_label_file(volume), msgspec.json.encode(label), durable=True)
@@ -108,7 +108,7 @@ def remove_label(volume: Path) -> None:
 
 
 def require_current(volume: Path, oldest_copy: int) -> None:
-    """Raises OutdatedCopy, OSError."""
+    """Refuse a copy that is older than `oldest_copy`. Raises OutdatedCopy, OSError."""
     label = read_label(volume)
     if label is not None and label.generation < oldest_copy:
         raise OutdatedCopy(

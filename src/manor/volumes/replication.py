@@ -17,7 +17,10 @@ _IMAGE: Final = re.compile(r"(\w[\w.-]*)\+(\w[\w.-]*)\+[0-9a-f]{8}", re.ASCII)
 
 
 class Stage(IntEnum):
-    """Stored as a plain number, so that a new stage cannot make a leader discard the state."""
+    """The stage of a volume's replication.
+
+    Stored as a plain number, so that a new stage cannot make a leader discard the state.
+    """
 
     COPYING_IN = 10  # its users run on the node's own disk
     SWITCHING_IN = 20  # they are stopped for the rest of the copy; a new volume starts here
@@ -58,17 +61,17 @@ class Replication(_Record, frozen=True, kw_only=True):
 
     @property
     def is_local(self) -> bool:
-        """Whether its users still mount the directory on its node's disk."""
+        """Return whether its users still mount the directory on its node's disk."""
         return self.stage == Stage.COPYING_IN
 
     @property
     def is_served(self) -> bool:
-        """Whether its users may run on the image."""
+        """Return whether its users may run on the image."""
         return self.stage in (Stage.INITIALIZING, Stage.LIVE, Stage.COPYING_OUT)
 
     @property
     def is_movable(self) -> bool:
-        """Whether the image is known to have every write, so that any node may attach it."""
+        """Return whether the image is known to have every write, so that any node may attach it."""
         return self.is_served or self.stage == Stage.GROWING
 
     @property
@@ -119,7 +122,7 @@ class PoolHealth(_Record, frozen=True, kw_only=True):
         return max(0, self.capacity - sum(self.images.values()))
 
     def risk_of_losing(self, node: str) -> str | None:
-        """Why a storage node must not go down now; None if the others have every write."""
+        """Return why a storage node must not go down now; None if the others have every write."""
         if others := [name for name in self.down if name != node]:
             return f"the copy on {' and '.join(others)} is missing"
         if self.error:
@@ -141,13 +144,16 @@ class StorageReport(_Record, frozen=True, kw_only=True):
 
 
 def image_name(key: str, generation: int) -> str:
-    """Every leader derives the same name, so one that has missed a conversion finds its result."""
+    """Return the name of a volume's Ceph image.
+
+    Every leader derives the same name, so one that has missed a conversion finds its result.
+    """
     digest = hashlib.blake2b(f"{key} {generation}".encode(), digest_size=4).hexdigest()
     return f"{key.replace('/', '+')}+{digest}"
 
 
 def volume_of(image: str) -> str | None:
-    """`SANDBOX/NAME`; None for an image that is not a volume's."""
+    """Return an image's volume as `SANDBOX/NAME`; None if it is not a volume's."""
     found = _IMAGE.fullmatch(image)
     return None if found is None else f"{found[1]}/{found[2]}"
 

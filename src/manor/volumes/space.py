@@ -14,7 +14,7 @@ _RESERVE_SHARE: Final = 0.05
 
 
 class Space(msgspec.Struct, frozen=True, kw_only=True):
-    """In bytes."""
+    """The needed and the available space, in bytes."""
 
     needed: int = 0
     available: int = 0
@@ -25,7 +25,7 @@ def available_bytes(free: int, total: int) -> int:
 
 
 def is_nearly_full(free: int, total: int) -> bool:
-    """Whether half of the reserve is used."""
+    """Return whether half of the reserve is used."""
     return available_bytes(2 * free, total) == 0
 
 
@@ -50,7 +50,7 @@ def require_space_inside(key: str, space: Space) -> None:
 
 
 def format_size(size: int | None) -> str:
-    """Only what is empty is shown as 0.0."""
+    """Format a number of bytes. Only what is empty is shown as 0.0."""
     if size is None:
         return "-"
     return f"{max(size / 2**20, 0.1) if size else 0:,.1f} MiB"

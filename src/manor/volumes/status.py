@@ -26,19 +26,19 @@ class VolumeStatus:
 
     @property
     def is_live(self) -> bool:
-        """Whether a running node is known to have its current content."""
+        """Return whether a running node is known to have its current content."""
         if self.observed is None or self.observed.is_node_dead:
             return False
         return bool(self.observed.has_copy) and not self.pin.swap
 
     @property
     def is_gone(self) -> bool:
-        """Whether its node was forgotten, or no longer has it, as after a reinstall."""
+        """Return whether its node was forgotten, or no longer has it, as after a reinstall."""
         return self.observed is None or (self.pin.state is State.PRESENT and self.observed.has_copy is False)
 
     @property
     def is_lost(self) -> bool:
-        """Whether it takes a restore, or the repair of its node, to use it again."""
+        """Return whether it takes a restore, or the repair of its node, to use it again."""
         if self.pin.abandoned_swap:
             return True
         if self.observed is None or self.observed.is_node_dead:
@@ -49,5 +49,5 @@ class VolumeStatus:
 
     @property
     def is_busy(self) -> bool:
-        """Whether something that the scheduler cannot stop is working on it."""
+        """Return whether something that the scheduler cannot stop is working on it."""
         return self.pin.lock is not None or (self.observed is not None and self.observed.is_held)

@@ -52,7 +52,7 @@ TRANSITIONS: Final[dict[Event, dict[State, State]]] = {
 
 
 def create(key: str, host: str, now: int, deleted_at: int = 0) -> VolumePin:
-    """A new volume. `deleted_at` is the generation in which the last one of this name was deleted."""
+    """Return a new volume. `deleted_at` is the generation in which the last one of this name was deleted."""
     generation = max(now, deleted_at + 1)
     id = hashlib.blake2b(f"{key} {host} {generation}".encode(), digest_size=4).hexdigest()
     return VolumePin(host=host, ts=generation, id=id, created_ts=generation, oldest_copy=deleted_at)

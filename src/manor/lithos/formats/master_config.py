@@ -113,7 +113,7 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def default_sandbox(self) -> Path:
-        """The sandbox of roles without a sandbox file. It is enabled if this file exists."""
+        """Return the sandbox of roles without a sandbox file. It is enabled if this file exists."""
         return self.config_file.with_name("default-sandbox.yaml")
 
     @cached_property
@@ -122,22 +122,25 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def volume_disks(self) -> Path:
-        """The mount points that have held volumes. It is on the disk of the files that start services at boot."""
+        """Return the record of mount points that have held volumes.
+
+        It shares a disk with the files that start services.
+        """
         return self.processes / ".disks"
 
     @cached_property
     def id_ranges(self) -> Path:
-        """Which sandbox has which range of `id-pool`."""
+        """Return the path that records which sandbox has which range of `id-pool`."""
         return self.runtime / "ids"
 
     @cached_property
     def layers(self) -> Path:
-        """Cached overlay layers with the owners and modes of delivered images."""
+        """Return the directory of cached overlay layers, which have the owners and modes of delivered images."""
         return self.runtime / "layers"
 
     @cached_property
     def shipped(self) -> Path:
-        """Links to the volumes with shipped files that containers use."""
+        """Return the directory of links to the volumes with shipped files that containers use."""
         return self.runtime / "shipped"
 
     @property
@@ -146,7 +149,7 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def self_test(self) -> Path:
-        """Exists, and is locked, while a self-test runs."""
+        """Return the path that exists, and is locked, while a self-test runs."""
         return self.runtime / "self-test"
 
     @cached_property
@@ -171,7 +174,7 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def devices(self) -> Path:
-        """What all containers see as /dev."""
+        """Return what all containers see as /dev."""
         return self.runtime / "dev"
 
     @cached_property
@@ -180,21 +183,21 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def database_lock(self) -> Path:
-        """An empty directory that is locked while a container claims its databases."""
+        """Return an empty directory that is locked while a container claims its databases."""
         return self.runtime / "database-lock"
 
     @cached_property
     def output(self) -> Path:
-        """Container logs, in one directory per sandbox."""
+        """Return the directory of container logs, which has one subdirectory per sandbox."""
         return self.logs / "output"
 
     @cached_property
     def final_exits(self) -> Path:
-        """The instances that stay stopped. Unlike `runtime`, this directory survives a reboot."""
+        """Return the record of the instances that stay stopped. Unlike `runtime`, it survives a reboot."""
         return self.logs / "final-exits.json"
 
     def files_of(self, container_id: str) -> Path:
-        """`pid`, `life`, `control`, `hosts`, `resolv.conf` and `secrets` of one container."""
+        """Return the directory with a container's `pid`, `life`, `control`, `hosts`, `resolv.conf` and `secrets`."""
         return self.records / container_id
 
     def state_of(self, container_id: str) -> Path:
@@ -204,7 +207,7 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.sandboxes / f"{sandbox}.yaml"
 
     def effective_sandbox_file(self, sandbox: str) -> Path:
-        """The sandbox's own file, or the default sandbox if that exists and the own file does not."""
+        """Return the sandbox's own file, or the default sandbox if that exists and the own file does not."""
         own = self.sandbox_file(sandbox)
         return own if own.exists() or own.is_symlink() or not self.default_sandbox.exists() else self.default_sandbox
 
@@ -212,5 +215,5 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.processes / f"{sandbox}.yaml"
 
     def config_log(self, sandbox: str) -> Path:
-        """The history of a processes file."""
+        """Return the history of a processes file."""
         return self.logs / f"config/{sandbox}.log"

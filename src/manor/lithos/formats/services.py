@@ -176,7 +176,10 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def standby_path(path: Path) -> Path:
-    """Where verwalter writes the map while its disk is full or read-only. If that file exists, it takes precedence."""
+    """Return where verwalter writes the map while its disk is full or read-only.
+
+    If that file exists, it takes precedence.
+    """
     return Path(str(path).replace("/var/lib/verwalter/", "/run/verwalter/"))
 
 

@@ -55,7 +55,7 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_shipped_updates(directory: Path, sandbox: str) -> list[ShippedUpdate]:
-    """Oldest first. Needs no root. Raises OSError."""
+    """Read the recorded updates, oldest first. Needs no root. Raises OSError."""
     try:
         return msgspec.json.decode((directory / f"{sandbox}.json").read_bytes(), type=list[ShippedUpdate])
     except (FileNotFoundError, msgspec.MsgspecError):
@@ -63,7 +63,7 @@ def read_shipped_updates(directory: Path, sandbox: str) -> list[ShippedUpdate]:
 
 
 def append_shipped_update(directory: Path, sandbox: str, update: ShippedUpdate) -> None:
-    """Raises OSError."""
+    """Record an update of shipped files. Raises OSError."""
     directory.mkdir(exist_ok=True)
     directory.chmod(0o755)
     lock = directory / ".lock"  # private, so that no reader can hold up a start

@@ -148,7 +148,7 @@ def decode_record(text: bytes, file: Path) -> Record:
 
 
 def _is_usable(name: str, value: object) -> bool:
-    """Whether a field written by another version has the expected type."""
+    """Return whether a field written by another version has the expected type."""
     try:
         msgspec.convert(value, _TYPES[name])
     except msgspec.ValidationError:
@@ -205,7 +205,7 @@ class Ending:
 
     @property
     def is_crash(self) -> bool:
-        """Whether the process failed by itself, or ran out of memory. A shell reports signal N as 128 + N."""
+        """Return whether the process failed by itself, or ran out of memory. A shell reports signal N as 128 + N."""
         sent = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
         return self.out_of_memory or (self.code != 0 and (self.signal or (self.code or 0) - 128) not in sent)
 
@@ -247,7 +247,7 @@ def read_life(path: Path) -> Life | None:
 
 
 def parse_ending(how: str) -> Ending | None:
-    """`exit:7`, `signal:9`, `signal:11+core`; `-` is no end yet."""
+    """Parse `exit:7`, `signal:9` or `signal:11+core`. Return None for `-`, which means no exit yet."""
     kind, _, number = how.partition(":")
     match kind:
         case "exit":
@@ -343,7 +343,10 @@ class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_status(path: Path) -> MasterStatus | None:
-    """The last published status, or None when no master has published one. Raises ValueError on anything else."""
+    """Return the last published status, or None when no master has published one.
+
+    Raises ValueError on anything else.
+    """
     try:
         with open(path, "rb") as file:
             text = file.read(STATUS_BYTES_MAX + 1)

@@ -116,7 +116,7 @@ def make_log_directory(path: Path) -> None:
 
 @functools.cache
 def log_readers() -> int:
-    """The group that may read logs."""
+    """Return the group that may read logs."""
     try:
         return grp.getgrnam(READERS_OF_LOGS).gr_gid
     except KeyError:
@@ -136,7 +136,7 @@ def _make(path: Path, *, with_parents: bool = False, mode: int = 0o755, can_wait
 
 
 def is_on_tmpfs(path: Path) -> bool:
-    """Whether the path is on an in-memory filesystem."""
+    """Return whether the path is on an in-memory filesystem."""
     real = os.path.realpath(path)
     above = [m for m in mounts.read_mounts() if real == m.target or real.startswith(m.target.rstrip("/") + "/")]
     return bool(above) and max(above, key=lambda mount: len(mount.target)).fstype in ("tmpfs", "ramfs")

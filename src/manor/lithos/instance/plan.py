@@ -129,7 +129,7 @@ def _resource_limits(config: ContainerConfig) -> Iterator[tuple[int, int, int]]:
 
 
 def device_mounts(prepared: Prepared) -> Iterator[Mount]:
-    """/dev and the mounts of lithos inside it."""
+    """Yield /dev and the mounts of lithos inside it."""
     yield ("device", (str(prepared.devices), ""), "/dev", 0, 0)
     if prepared.notify is not None:
         yield ("read-only", (str(prepared.notify), ""), NOTIFY_DIRECTORY, 0, 0)

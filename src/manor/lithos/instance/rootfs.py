@@ -121,7 +121,10 @@ def assemble_rootfs(
 
 
 def _set_root_flags(instance: Instance) -> None:
-    """Only the root can lose `nosuid`. The kernel ignores its set-id bits for processes of other mount namespaces."""
+    """Remount the root with the instance's flags.
+
+    Only the root can lose `nosuid`. The kernel ignores its set-id bits for processes of other mount namespaces.
+    """
     flags = mounts.MS_NODEV if instance.set_id else MOUNT_FLAGS
     if not instance.container.writable_root:
         flags |= mounts.MS_RDONLY
@@ -288,7 +291,10 @@ class _Root:
 
 
 def _has_subpath(planned: PlannedVolume) -> bool:
-    """Such a mount creates its directory, after which the volume would not be seeded."""
+    """Return whether only a part of the volume is mounted.
+
+    Such a mount creates its directory, after which the volume would not be seeded.
+    """
     return isinstance(planned.volume, DataVolume) and bool(planned.volume.subpath)
 
 

@@ -61,7 +61,10 @@ def list_tree(top: int) -> Listing:
 
 
 def has_changes(top: int, shipped: Mapping[str, Entry], ignored: Collection[str]) -> bool:
-    """Whether anything but the `ignored` paths was created, written or deleted. Owners and modes do not count."""
+    """Return whether anything but the `ignored` paths was created, written or deleted.
+
+    Owners and modes do not count.
+    """
     found = 0
     for path, status in walk_tree(top):
         if path in shipped:
@@ -159,7 +162,7 @@ class Update:
         return path in self.left or ShippedMarks(self.target).has(path, if_unknown=not before)
 
     def _has_new_writes(self, before: Listing, wanted: Listing) -> bool:
-        """Whether the service has written while the files were staged, or since a merge was interrupted."""
+        """Return whether the service has written while the files were staged, or since a merge was interrupted."""
         try:
             return not all(
                 path in self.mount_points
@@ -232,7 +235,10 @@ class Update:
                 self.kept.append(path)
 
     def _set_aside(self, path: str, parent: int) -> None:
-        """A hard link also gets what a process that has the file open writes later."""
+        """Keep a file that is about to be replaced.
+
+        A hard link also gets what a process that has the file open writes later.
+        """
         if not self.is_written or self.replaced_dir is None:
             return
         self.replaced_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -251,13 +257,16 @@ def _must_be_removed(shipped: Entry, wanted: Entry | None) -> bool:
 
 
 def _install_order(path: str, entry: Entry) -> tuple[bool, int]:
-    """A new database's marker comes last, or an interrupted merge would leave half a database that it may not touch."""
+    """Return the key that sorts files for installation.
+
+    A new database's marker comes last, or an interrupted merge would leave half a database that it may not touch.
+    """
     is_marker = entry.is_file and marks_database_directory(path)
     return is_marker, -path.count("/") if is_marker else 0
 
 
 def _has_content(present: Entry | None, shipped: Entry | None) -> bool:
-    """As `is_same`, but an entrypoint may have run chmod."""
+    """Return whether two entries are equal apart from the mode, which an entrypoint may have changed."""
     if present is None or shipped is None:
         return False
     return present.content == shipped.content and (present.kind == shipped.kind or present.is_file == shipped.is_file)
@@ -270,7 +279,7 @@ def _looks_untouched(shipped: Entry, status: os.stat_result) -> bool:
 
 
 def _read_entry(top: int, path: str) -> Entry | None:
-    """None if it is missing, or is a socket, pipe or device."""
+    """Read a path's entry. Return None if it is missing, or is a socket, pipe or device."""
     with opened_path(top, path) as fd:
         if fd is None:
             return None

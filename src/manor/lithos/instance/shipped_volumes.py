@@ -45,7 +45,7 @@ class _User(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def ships_checkout(self) -> bool:
-        """Whether its files are a copy of someone's checkout, rather than the result of a build."""
+        """Return whether its files are a copy of someone's checkout, rather than the result of a build."""
         return posixpath.dirname(self.source) == CONTENT_DIRECTORY
 
     def tracked(self, paths: Iterable[str]) -> set[str]:
@@ -73,7 +73,7 @@ class _Record(msgspec.Struct, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class _ShippedVolume:
-    """Methods need the lock on `state`, and raise OSError."""
+    """A volume with shipped files. Methods need the lock on `state`, and raise OSError."""
 
     state: Path
 
@@ -225,7 +225,7 @@ def _add_user(
 
 
 def _covered_paths(instance: Instance, mounts: list[PlannedVolume]) -> set[str]:
-    """The paths in a volume at which the container sees another mount."""
+    """Return the paths in a volume at which the container sees another mount."""
     return {
         posixpath.join(outer.volume.subpath or "", posixpath.relpath(inner.mount_point, outer.mount_point))
         for outer in mounts
@@ -235,7 +235,7 @@ def _covered_paths(instance: Instance, mounts: list[PlannedVolume]) -> set[str]:
 
 
 def _mount_points(instance: Instance, mount_point: str, subpath: str) -> Iterator[str]:
-    """The paths in a volume that lithos may create for this mount of it."""
+    """Yield the paths in a volume that lithos may create for this mount of it."""
     for path in (*(planned.mount_point for planned in instance.volumes), instance.container.workdir):
         if PurePosixPath(path).is_relative_to(mount_point):
             inside = PurePosixPath(subpath, posixpath.relpath(path, mount_point))

@@ -104,7 +104,7 @@ class Started:
 
 
 def command_record(instance: Instance, host: Host) -> Record:
-    """The record of a container that this process is about to start and wait for, instead of the master."""
+    """Return the record of a container that this process is about to start and wait for, instead of the master."""
     now = process.boottime()
     return Record(
         name=str(instance.name),
@@ -254,7 +254,7 @@ def _join_network(instance: Instance, record: Record, host: Host) -> tuple[int |
 
 
 def _allow_low_ports(instance: Instance, cgroup: int | None) -> None:
-    """A container that binds none of them works without this."""
+    """Try to let the container bind low ports. A container that binds none of them works without this."""
     cause: str | None = "cgroup v2 is not mounted"
     if cgroup is not None:
         try:

@@ -102,7 +102,8 @@ class Master:
         reconfigure: Callable[[Master], Awaitable[bool]] | None = None,
         sandboxes: Mapping[str, SandboxConfig] = {},
     ) -> None:
-        """
+        """Set up the supervisor and its watchers.
+
         Args:
             bridged: some sandbox uses the bridge.
             check_restart: raises if a reload would fail.
@@ -213,7 +214,10 @@ class Master:
         return Outcome.RESTART
 
     def _network_changed(self) -> None:
-        """An update waits for a route, or for the end of an instance. While many start, the rate limit holds."""
+        """Report opened ports, and publish the status soon.
+
+        An update waits for a route, or for the end of an instance. While many start, the rate limit holds.
+        """
         for container_id in self._network.starting_with_open_ports():
             self._feed(e.PortsOpened(container_id))
         if self._supervisor.has_converged:
@@ -278,7 +282,7 @@ class Master:
         return True
 
     def images_needed(self) -> list[str]:
-        """The paths of the images that instances may be started with."""
+        """Return the paths of the images that instances may be started with."""
         configured = (instance.image for instance in self._wanted.instances.values())
         return list(map(str, {*configured, *(image for _, image in self._preparer.announced())}))
 
@@ -637,7 +641,10 @@ class Master:
         return future
 
     def _suspend_reaping(self, work: asyncio.Future[Any]) -> None:
-        """SIGCHLD is left unread too: each start would wake the event loop three times for nothing."""
+        """Stop reaping children during a launch.
+
+        SIGCHLD is left unread too: each start would wake the event loop three times for nothing.
+        """
         self._launching.add(work)
         self._child_signals.pause()
 
@@ -678,7 +685,7 @@ def describe_error(error: BaseException) -> str:
 
 
 def open_if_alive(record: Record) -> int | None:
-    """A pidfd of the recorded init; None unless it is that very process and has not ended."""
+    """Return a pidfd of the recorded init; None unless it is that very process and has not ended."""
     if record.init_pid is None:
         return None
     try:

@@ -68,7 +68,10 @@ def _is_quiet(connection: TcpSocket) -> bool:
 
 
 def _is_between_requests(connection: TcpSocket) -> bool:
-    """If both sides spoke within one tick, only the client's later ACK shows that the server was last."""
+    """Return whether a connection is idle after a response.
+
+    If both sides spoke within one tick, only the client's later ACK shows that the server was last.
+    """
     if _has_open_request(connection) or connection.sent_age_s < RESPONSE_GAP_S:
         return False
     return min(connection.sent_age_s, connection.ack_age_s) < connection.received_age_s

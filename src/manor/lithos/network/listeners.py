@@ -37,7 +37,7 @@ class Listeners(NamedTuple):
 
 
 def find_listeners(services: ServiceMap, records: Iterable[Record], known: Collection[str], now: float) -> Listeners:
-    """`known`: the previous `listening`. `now` is in seconds since boot."""
+    """Find the containers that listen. `known` is the previous `listening`; `now` is in seconds since boot."""
     servers = {
         f"{service.sandbox}/{entry}"
         for service in services.services.values()
@@ -106,6 +106,6 @@ def is_overdue(record: Record, now: float) -> bool:
 
 
 def is_listening(record: Record) -> bool:
-    """Whether the container has a TCP port that others can connect to."""
+    """Return whether the container has a TCP port that others can connect to."""
     pid = record.init_pid
     return pid is not None and any(not socket.is_loopback for socket in listening_sockets(pid))

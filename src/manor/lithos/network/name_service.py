@@ -30,7 +30,7 @@ SOCKET_NAME: Final = "name-server"
 
 
 def installed_version() -> str:
-    """A text that changes whenever a package replaces the server's code."""
+    """Return a text that changes whenever a package replaces the server's code."""
     return str(os.stat(name_server.__file__).st_ctime_ns)
 
 
@@ -160,7 +160,7 @@ class NameService:
 
     @contextlib.contextmanager
     def _short_path(self) -> Iterator[str]:
-        """Socket paths are limited to 107 bytes."""
+        """Yield a short alias of the socket's path. Socket paths are limited to 107 bytes."""
         fd = os.open(self._directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             yield f"/proc/self/fd/{fd}/{SOCKET_NAME}"

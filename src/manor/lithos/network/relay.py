@@ -52,7 +52,10 @@ Address = tuple[str, int]
 
 
 class Relay:
-    """`limits_file` maps each paused virtual IP to a connection's longest wait, and the end of the pause."""
+    """Holds connections to paused services.
+
+    `limits_file` maps each paused virtual IP to a connection's longest wait, and the end of the pause.
+    """
 
     def __init__(self, listener: socket.socket, limits_file: Path) -> None:
         self._listener = listener
@@ -113,7 +116,10 @@ class Relay:
             self._waiting[service] -= 1
 
     async def _keep_connecting(self, client: socket.socket, destination: Address) -> socket.socket | None:
-        """Only the first in the queue tries, so the successor gets its clients in order and at its own pace."""
+        """Retry the connection to a paused service.
+
+        Only the first in the queue tries, so the successor gets its clients in order and at its own pace.
+        """
         timeout_s = CONNECT_TIMEOUTS_S[0]
         tries_left = LAST_TRIES
         while tries_left and not _is_abandoned_request(client):
@@ -173,7 +179,10 @@ def _is_http(client: socket.socket) -> bool:
 
 
 def _is_abandoned_request(client: socket.socket) -> bool:
-    """An HTTP client that hangs up may repeat its request. In other protocols, it may have sent all it had."""
+    """Return whether the client has hung up after an HTTP request.
+
+    An HTTP client that hangs up may repeat its request. In other protocols, it may have sent all it had.
+    """
     return client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != _ESTABLISHED and _is_http(client)
 
 
@@ -197,7 +206,10 @@ async def _copy_both_ways(client: socket.socket, server: socket.socket) -> None:
 
 
 async def _copy(source: socket.socket, target: socket.socket) -> None:
-    """Raises OSError if the source fails. A target that stops reading may still have a response to deliver."""
+    """Copy one direction of a connection.
+
+    Raises OSError if the source fails. A target that stops reading may still have a response to deliver.
+    """
     loop = asyncio.get_running_loop()
     while data := await loop.sock_recv(source, CHUNK_BYTES):
         try:

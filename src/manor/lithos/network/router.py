@@ -93,22 +93,25 @@ class Router:
 
     @property
     def in_use(self) -> bool:
-        """Until there is a service map or a routed container, the host's network is left untouched."""
+        """Return whether this node routes containers.
+
+        Until there is a service map or a routed container, the host's network is left untouched.
+        """
         return self._directory.exists() or self.map_stamp() != ""
 
     def has_name_server(self) -> bool:
-        """If it has died, `reconcile` starts another."""
+        """Return whether the name server is running. If it has died, `reconcile` starts another."""
         return self._name_service.is_running()
 
     def _map_file(self) -> Path:
         return self._standby if os.path.exists(self._standby) else Path(self._config.services_file)
 
     def map_stamp(self) -> str:
-        """A text that changes whenever the service map does; empty if there is no map."""
+        """Return a text that changes whenever the service map does; empty if there is no map."""
         return _file_stamp(self._map_file())
 
     def ingress_stamp(self) -> str:
-        """The same for the ports of the ingress."""
+        """Return a text that changes whenever the ports of the ingress do."""
         return _file_stamp(Path(self._config.ingress_ports_file))
 
     def connect(self, record: Record, hostname: str | None = None, *, node_dns: bool = False) -> tuple[int, Record]:
@@ -200,14 +203,14 @@ class Router:
         return has_map or any(record.link_group is not None for record in self._live_records())
 
     def cluster_map(self) -> ServiceMap | None:
-        """The service map without the temporary services; None if there is none."""
+        """Return the service map without the temporary services; None if there is none."""
         if not (stamp := self.map_stamp()):
             return None
         with self._locked():
             return self._cluster_map(stamp)
 
     def add_temporary(self, temporary: TemporaryServices) -> None:
-        """They take effect when this or another process next reconciles."""
+        """Add temporary services. They take effect when this or another process next reconciles."""
         with self._locked():
             write_whole(self._temporary_file, msgspec.json.encode(temporary))
 
@@ -382,7 +385,7 @@ class Router:
         return taken.get(key) or next(one for one in itertools.count(FIRST_LINK_GROUP) if one not in taken.values())
 
     def _joined_networks(self, services: ServiceMap) -> dict[str, set[str]]:
-        """The networks that each sandbox asks for and is allowed to join."""
+        """Return the networks that each sandbox asks for and is allowed to join."""
         joined = {}
         for sandbox, wanted in services.networks.items():
             joined[sandbox] = set(wanted).intersection(self._sandbox(sandbox).allow_networks)
@@ -391,7 +394,10 @@ class Router:
         return joined
 
     def _sandbox(self, name: str) -> SandboxConfig:
-        """One that is missing or invalid allows nothing. Its paths are of no use: many roles may share the file."""
+        """Return a sandbox's config.
+
+        One that is missing or invalid allows nothing. Its paths are of no use: many roles may share the file.
+        """
         path = self._places.effective_sandbox_file(name)
         return _read_sandbox(path, _file_stamp(path))
 
@@ -448,7 +454,7 @@ def _has_routes(overlay: Overlay | None) -> bool:
 
 
 def _table_is_intact(ruleset: Ruleset) -> bool:
-    """Whether it is the current one, and no chain is missing or empty. Raises OSError if that is unknown."""
+    """Return whether it is the current one, and no chain is missing or empty. Raises OSError if that is unknown."""
     try:
         listed = nftables.run(f"list table {TABLE}")
     except OSError:

@@ -102,7 +102,10 @@ class Routes:
     relay_port: int | None = None
 
     def is_stale(self, flow: Flow) -> bool:
-        """Whether to forget a tracked flow. TCP may finish on a removed instance; UDP would stick to it for ever."""
+        """Return whether to forget a tracked flow.
+
+        TCP may finish on a removed instance; UDP would stick to it for ever.
+        """
         endpoints = self.frontends.get(Frontend(flow.destination[0], flow.protocol, flow.destination[1]))
         pool = self.pools.get(flow.destination[0])
         if pool is not None and flow.backend[0] in pool.targets:
@@ -116,7 +119,7 @@ class Routes:
 
 
 def gateway_address(config: MasterConfig) -> str:
-    """The host's address on every routed link."""
+    """Return the host's address on every routed link."""
     return str(ipaddress.IPv4Network(config.routed_addresses)[1])
 
 
@@ -187,7 +190,7 @@ def _running(service: Service, here: Backend, records: Iterable[Record]) -> list
 
 
 def _still_used(service: Service, here: Backend, current: list[Record], local: list[Record]) -> set[str]:
-    """The ids of the local containers that the map counts on, or that fill in until their successors are ready."""
+    """Return the ids of the local containers that the map counts on, or that serve until they are replaced."""
     backends = service.backends.values()
     if any(backend.entries for backend in backends) and not any(backend.ready for backend in backends):
         return {record.id for record in local}
@@ -243,12 +246,15 @@ def _pool(
 
 
 def _within(subnet: ipaddress.IPv4Network, addresses: Iterable[str]) -> list[str]:
-    """A node can attract traffic only to its own containers. The subnet's first address is the node's."""
+    """Return the addresses that containers of a subnet can have.
+
+    A node can attract traffic only to its own containers. The subnet's first address is the node's.
+    """
     return [address for address in addresses if subnet[1] < ipaddress.IPv4Address(address) < subnet[-1]]
 
 
 def _is_serving(record: Record) -> bool:
-    """Whether it became ready, is healthy and has been neither closed nor sent its stop signal."""
+    """Return whether it became ready, is healthy and has been neither closed nor sent its stop signal."""
     is_up = record.state in ("running", "stopping") and record.term_sent_at is None and record.closed_at is None
     return is_up and record.ready_at is not None and record.stop_reason is None
 
@@ -274,7 +280,7 @@ def visible_names(
     networks: Mapping[str, Collection[str]],
     member_of: Collection[str] = (),
 ) -> dict[str, str]:
-    """Host name -> virtual IP, of the services that a container may reach.
+    """Return the virtual IPs of the services that a container may reach, by host name.
 
     Args:
         networks: the shared networks that each sandbox has joined.

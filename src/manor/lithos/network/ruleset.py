@@ -201,7 +201,7 @@ def build_ruleset(
     previous: Ruleset,
     internal: Iterable[int] = (),
 ) -> Ruleset:
-    """Previous chains are kept, so that the rules rarely change.
+    """Build the firewall's ruleset. Previous chains are kept, so that the rules rarely change.
 
     Args:
         allowed: link group -> virtual IPs.
@@ -313,7 +313,7 @@ def _accept(ports: Iterable[object]) -> str:
 
 
 def update_commands(old: Ruleset, new: Ruleset) -> str:
-    """The nft transaction that turns `old` into `new`; empty if they are equal."""
+    """Return the nft transaction that turns `old` into `new`; empty if they are equal."""
     commands = []
     if old.rules != new.rules:
         commands, old = [f"add table {TABLE}", f"delete table {TABLE}", new.rules], Ruleset()

@@ -69,7 +69,7 @@ class NetworkWatcher:
             self._wake.set()
 
     def drain_delay(self, record: Record) -> float:
-        """How long a container keeps serving before it gets its stop signal."""
+        """Return how long a container keeps serving before it gets its stop signal."""
         return self._config.drain_delay if record.name in self._routes.instances and record.stop_reason is None else 0.0
 
     @property
@@ -214,7 +214,7 @@ class NetworkWatcher:
         self._wake.clear()
 
     async def _has_unannounced_change(self) -> bool:
-        """No event tells that the name server has died, or that a container has opened a port."""
+        """Poll for changes. No event tells that the name server has died, or that a container has opened a port."""
         if self._wake.is_set() or not self._router.has_name_server():
             return True
         expected, now = self._routes.expected, process.boottime()
@@ -261,7 +261,7 @@ class NetworkWatcher:
         return True
 
     def _watch_ruleset(self, resources: contextlib.ExitStack) -> None:
-        """Reloading a firewall often deletes all tables."""
+        """Watch for changes to the nftables ruleset. Reloading a firewall often deletes all tables."""
 
         def changed() -> None:
             if nftables.saw_deletion(events):

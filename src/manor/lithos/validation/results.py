@@ -78,7 +78,7 @@ class Identity:
 
     @property
     def on_host(self) -> tuple[int, int]:
-        """The host uid and gid. Validation has ensured that both are mapped."""
+        """Return the host uid and gid. Validation has ensured that both are mapped."""
         uid = to_outside(self.uid_map, self.uid) if self.uid_map else self.uid
         return uid, to_outside(self.gid_map, self.gid) if self.gid_map else self.gid
 
@@ -96,7 +96,7 @@ class Address:
     @classmethod
     @functools.cache
     def parse(cls, text: str) -> Address:
-        """The reverse of str(); ValueError for anything else."""
+        """Parse the result of str(). Raises ValueError for anything else."""
         host, _, port = text.rpartition(":")
         return cls(str(ipaddress.ip_address(host.strip("[]"))), int(port))
 
@@ -118,7 +118,7 @@ class Port:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostPath:
-    """`beneath` is looked up below `base` without following any symbolic link."""
+    """A path on the host. `beneath` is looked up below `base` without following any symbolic link."""
 
     base: str
     beneath: str
@@ -192,12 +192,18 @@ class Instance:
 
     @property
     def capabilities(self) -> tuple[str, ...]:
-        """Names without `CAP_`. With `own-ids`, root also gets the usual ones, in its own user namespace."""
+        """Return the capabilities without `CAP_`.
+
+        With `own-ids`, root also gets the usual ones, in its user namespace.
+        """
         return self.capabilities_of(self.identity.uid)
 
     @property
     def set_id(self) -> bool:
-        """Whether set-id programs and file capabilities take effect. If the sandbox forbids that, it runs without."""
+        """Return whether set-id programs and file capabilities take effect.
+
+        If the sandbox forbids that, it runs without.
+        """
         return self.container.set_id and self.limits.allow_set_id and self.limits.own_ids
 
     def capabilities_of(self, uid: int) -> tuple[str, ...]:

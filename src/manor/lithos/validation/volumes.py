@@ -37,7 +37,7 @@ from manor.lithos.validation.results import (
 def planned_volumes(
     config: ContainerConfig, limits: SandboxConfig, who: Identity, name: InstanceName | None = None
 ) -> tuple[tuple[PlannedVolume, ...], list[Finding]]:
-    """All volumes in order of mounting, shorter mount points first."""
+    """Return all volumes in order of mounting, shorter mount points first."""
     planned: list[PlannedVolume] = []
     findings: list[Finding] = []
     for key, volume in sorted(config.volumes.items(), key=lambda item: (len(normal(item[0])), item[0])):

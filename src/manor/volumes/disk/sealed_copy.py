@@ -19,7 +19,7 @@ from manor.volumes.presence import Label, write_label
 
 @dataclass(frozen=True, slots=True)
 class SealedCopy:
-    """Methods raise ManorError and OSError."""
+    """Staged content that is made durable and then swapped in. Methods raise ManorError and OSError."""
 
     volume: Volume
     operation: str
@@ -34,7 +34,7 @@ class SealedCopy:
 
     @property
     def _record(self) -> Path:
-        """One for all operations, so that none is resumed over a later one."""
+        """Return the record of the last seal. All operations share it, so that none is resumed over a later one."""
         return self._staging / "last-sealed"
 
     def seal(self, transfer: str) -> int:
@@ -69,7 +69,7 @@ class SealedCopy:
         return self._keep_previous()
 
     def resume_swap(self) -> Path | None:
-        """Like `swap`, without the worker's journal."""
+        """Finish a swap as `swap` does, without the worker's journal."""
         operation, _, inode = self._record.read_text().partition(" ")
         if operation != self.operation:
             raise ManorError("a later restore or load has begun")

@@ -67,14 +67,14 @@ class Volume:
         return "present" if self.path.exists() else "moved" if self.hidden(".moved").exists() else "absent"
 
     def size(self) -> int:
-        """Bytes on disk. Files that vanish meanwhile are no error."""
+        """Return the bytes on disk. Files that vanish meanwhile are no error."""
         done = subprocess.run(["du", "-sxB1", self.path], capture_output=True, text=True, errors="replace")
         if not done.stdout:
             raise ManorError(done.stderr.strip())
         return int(done.stdout.split()[0])
 
     def available(self) -> int:
-        """Bytes that new content may take. It takes the place of what an earlier attempt has staged."""
+        """Return the bytes that new content may take. It replaces what an earlier attempt has staged."""
         staging = self.hidden(".incoming")
         usage = shutil.disk_usage(staging.parent)
         staged = Volume(staging).size() if staging.exists() else 0
@@ -97,7 +97,7 @@ class Volume:
             return True
 
     def is_staging(self) -> bool:
-        """Whether new content is being written beside it. This creates nothing."""
+        """Return whether new content is being written beside it. This creates nothing."""
         staging = self.path.parent / ".incoming" / self.path.name
         try:
             with locked_directory(staging, fcntl.LOCK_SH | fcntl.LOCK_NB):
@@ -108,7 +108,7 @@ class Volume:
             return True
 
     def is_mounted_by(self, pid: int | str) -> bool:
-        """Whether a process has the volume or a part of it mounted. A backup's read-only view does not count."""
+        """Return whether a process has the volume or a part of it mounted. A backup's read-only view does not count."""
         try:
             mounts = read_mounts(pid)
         except OSError:  # it has exited
@@ -140,20 +140,20 @@ class Volume:
         _run(*_TAR, "--sparse", "--use-compress-program=gzip -1", "-C", self.path, "-cf", "-", ".", stdout=output)
 
     def can_spool(self) -> str:
-        """`yes` if an archive fits beside the volume."""
+        """Return `yes` if an archive fits beside the volume."""
         usage = shutil.disk_usage(self.path.parent)
         fits = self.size() < available_bytes(usage.free, usage.total)
         return "yes" if fits and os.access(self.path.parent, os.W_OK) else "no"
 
     def archive_spooled(self) -> None:
-        """Like `archive`, but the whole volume has been read when the first byte is written."""
+        """Write an archive as `archive` does, but read the whole volume before the first byte is written."""
         with tempfile.TemporaryFile(dir=self.path.parent, prefix=".") as spool:
             self.archive(spool)
             spool.seek(0)
             _run("cat", stdin=spool)
 
     def staged_links(self) -> str:
-        """`none` if no staged file has a second name, which an update in place would change too."""
+        """Return `none` if no staged file has a second name, which an update in place would change too."""
         return "some" if _has_hard_links(self.hidden(".incoming")) else "none"
 
     def staged_surprise(self) -> str:
@@ -180,14 +180,14 @@ class Volume:
         )  # fmt: skip
 
     def copy_to(self, directory: Path, *, final: bool) -> None:
-        """Like `send`, to a directory on this node. In place, because it may have no room for a file's second copy."""
+        """Copy the volume to a directory on this node, in place: there may be no space for a file's second copy."""
         options = ["--delete-before", "--no-whole-file", *(["--checksum"] if final else [])]
         if directory.exists() and not _has_hard_links(directory):
             options.append("--inplace")
         _run(*_RSYNC, *options, f"{self.path}/", f"{directory}/", tolerated=() if final else _RSYNC_FILES_CHANGED)
 
     def receive(self, id: str) -> None:
-        """An rsync daemon for one connection, confined to the staging directory. It reuses an earlier attempt."""
+        """Run an rsync daemon for one connection, confined to the staging directory. It reuses an earlier attempt."""
         with self.staging(id) as data:
             write_whole(config := data.with_name("rsyncd.conf"), _RSYNC_DAEMON.format(path=data).encode())
             _run("rsync", "--server", "--daemon", f"--config={config}", ".")
@@ -209,7 +209,7 @@ class Volume:
 
     @contextlib.contextmanager
     def staging(self, id: str) -> Iterator[Path]:
-        """The directory to fill for `activate`. It counts as complete only if the block succeeds."""
+        """Yield the directory to fill for `activate`. It counts as complete only if the block succeeds."""
         staging = self.hidden(".incoming")
         staging.mkdir(exist_ok=True)
         with locked_directory(staging):
@@ -303,7 +303,7 @@ class Volume:
                     self._delete(path)
 
     def delete_copy(self) -> None:
-        """Needs `locked`."""
+        """Delete this node's copy. Call it inside `locked`."""
         self.require_unused()
         self._delete(self.path)
         remove_label(self.path)

@@ -29,7 +29,7 @@ from manor.volumes.transitions import (
 
 
 class VolumeActionRefused(Exception):
-    """No pin has changed."""
+    """An action on a volume was refused. No pin has changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class PinActions:
     deleted: dict[str, int]
 
     def apply(self, action: Mapping[str, Any]) -> str:
-        """Raises VolumeActionRefused."""
+        """Apply an action on a volume. Raises VolumeActionRefused."""
         name, key, id, host = (str(action.get(part) or "") for part in ("action", "volume", "id", "node"))
         match name:
             case "promote_volume":
@@ -97,7 +97,10 @@ class PinActions:
         return f"volume {key} is unlocked on {host}"
 
     def _hand_over(self, key: str, host: str) -> str:
-        """Its node would keep it until a backup or a job ends, with the services down meanwhile."""
+        """Move replicated volumes to another node, unless they are busy.
+
+        Their node would keep them until a backup or a job ends, with the services down meanwhile.
+        """
         group = {other: self.pins[other] for other in self.check_move(key, host) if other in self.pins}
         leaving = {other: pin for other, pin in group.items() if pin.host != host}
         for other, pin in leaving.items():
@@ -116,7 +119,10 @@ class PinActions:
         return f"volume {key} moves to {host}"
 
     def _abandon(self, key: str) -> str:
-        """It becomes an ordinary volume that is lost. A copy from before its replication must not pass for it."""
+        """Turn a replicated volume into an ordinary one that is lost.
+
+        A copy from before its replication must not pass for it.
+        """
         pin = self.pins[key]
         if pin.replication is not None:
             if any(node.state == "alive" and not node.reported for node in self.nodes.values()):
@@ -176,7 +182,10 @@ class PinActions:
         return f"the copy of {key} on {host} is live"
 
     def check_move(self, key: str, host: str) -> list[str]:
-        """The volumes that must move together with this one. Refuses a node on which their users could not run."""
+        """Return the volumes that must move together with this one.
+
+        Refuses a node on which their users could not run.
+        """
         node = self.nodes.get(host)
         if node is None or (node.state, node.mode) != ("alive", "active"):
             raise VolumeActionRefused(f"node `{host}` is not alive and active")
@@ -199,7 +208,10 @@ class PinActions:
         return sorted(together)
 
     def _refuse_stale_copy(self, key: str, target: str) -> None:
-        """A move hides the source for a moment, and an older leader would follow a copy on a third node."""
+        """Refuse a move while a third node has a stale copy.
+
+        A move hides the source for a moment, and an older leader would follow a copy on a third node.
+        """
         pin = self.pins.get(key)
         if pin is None or pin.host == target:  # nothing moves
             return

@@ -20,21 +20,21 @@ from manor.volumes.transitions import Event, advance, begin_generation
 
 
 def has_copy(node: NodeFacts, key: str) -> bool | None:
-    """Whether a node has the volume `SANDBOX/NAME`; None if it has not reported on that sandbox."""
+    """Return whether a node has the volume `SANDBOX/NAME`; None if it has not reported on that sandbox."""
     sandbox, _, name = key.partition("/")
     reported = node.sandboxes.get(sandbox, {}).get("volumes")
     return None if reported is None else name in reported
 
 
 def held_by(node: NodeFacts, pin: VolumePin) -> HeldVolume:
-    """What a node reports of a replicated volume."""
+    """Return what a node reports of a replicated volume."""
     if node.storage is None or pin.replication is None:
         return HeldVolume()
     return node.storage.held.get(pin.replication.image, HeldVolume())
 
 
 def holders_of(key: str, nodes: Mapping[str, NodeFacts]) -> list[str]:
-    """The nodes that have a copy and are not dead."""
+    """Return the nodes that have a copy and are not dead."""
     return [host for host, node in nodes.items() if node.state != "dead" and has_copy(node, key)]
 
 
@@ -58,7 +58,7 @@ def is_gone(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts]) -> bool:
 
 
 def moved(pin: VolumePin | None, host: str, now: int, *, exists: bool) -> VolumePin:
-    """The pin of a volume whose data is on `host` now. `exists`: that node has reported it."""
+    """Return the pin of a volume whose data is on `host` now. `exists`: that node has reported it."""
     event = Event.ADOPTED if exists else Event.MOVED
     return advance(VolumePin(host=host, ts=now), event) if pin is None else begin_generation(pin, event, host, now)
 

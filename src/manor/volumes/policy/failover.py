@@ -79,14 +79,14 @@ class FailoverPolicy(ReplicationFacts):
         return since + (_LOST_MAX_MS if is_lost else FAILING_MAX_MS)
 
     def _is_unmapped(self, pin: VolumePin) -> bool:
-        """As the other nodes see it."""
+        """Return whether all other nodes see the volume's image as unmapped."""
         assert pin.replication is not None
         return all(
             pin.replication.image in pool.unmapped for host, pool in self.working_pools.items() if host != pin.host
         )
 
     def _is_failing(self, pin: VolumePin) -> bool:
-        """Whether its node cannot attach it, although another node probably could."""
+        """Return whether its node cannot attach it, although another node probably could."""
         node = self.nodes.get(pin.host)
         if node is None or not self.working_pools.keys() - {pin.host}:
             return False
@@ -133,7 +133,7 @@ class FailoverPolicy(ReplicationFacts):
         return "no other active node has storage, and the labels and resources for its services"
 
     def _choose(self, key: str, services: list[Service], leaving: str) -> str | None:
-        """The node that has not had it for longest, so that each gets a try."""
+        """Return the node that has not had it for longest, so that each gets a try."""
         tried = {arrival.host: arrival.generation for arrival in self.pins[key].arrivals}
         hosts = [
             node.host

@@ -71,7 +71,10 @@ class ReplicationPolicy(ReplicationFacts):
         return Replication(image=image, size=wanted.size or SIZE_DEFAULT, stage=stage.value)
 
     def _earlier_image(self, key: str, pin: VolumePin) -> str | None:
-        """A leader may have missed a conversion, and an older one drops its record. The node checks the image."""
+        """Return the image that a missing volume may have been converted to.
+
+        A leader may have missed a conversion, and an older one drops its record. The node checks the image.
+        """
         images = {image for pool in self.working_pools.values() for image in pool.images if volume_of(image) == key}
         if (missed := image_name(key, pin.generation)) in images:
             return missed
@@ -175,18 +178,24 @@ class ReplicationPolicy(ReplicationFacts):
         return None if volume.held.is_done else current
 
     def _is_initializing(self, key: str, pin: VolumePin) -> bool:
-        """A first start writes thousands of files, and would miss its deadlines if each write were flushed."""
+        """Return whether a service is starting on the new volume.
+
+        A first start writes thousands of files, and would miss its deadlines if each write were flushed.
+        """
         ends_at = pin.created_ts + INITIALIZING_MAX_MS
         self.wake(ends_at)
         return self.now < ends_at and any(key in role.starting for role in self.roles)
 
     def _can_grow(self, current: Replication, size: int) -> bool:
-        """The node checks this again. Here it only spares the users a stop in vain."""
+        """Return whether the pool has space for a larger size.
+
+        The node checks this again. Here it only spares the users a stop in vain.
+        """
         fits = (size - pool.images.get(current.image, 0) <= pool.unallocated for pool in self.working_pools.values())
         return size > current.size and any(fits)
 
     def _switch_waits_for(self, key: str, pin: VolumePin, held: HeldVolume) -> str:
-        """An update would take the pause for a fault of its release."""
+        """Return what the switch waits for, if anything. An update would take the pause for a fault of its release."""
         if not has_copy(self.nodes[pin.host], key):  # nothing can run on it anyway
             return ""
         if any(role.is_updating and key.startswith(f"{role.sandbox}/") for role in self.roles):
@@ -194,7 +203,7 @@ class ReplicationPolicy(ReplicationFacts):
         return self._stop_waits_for(key, pin, held)
 
     def _stop_waits_for(self, key: str, pin: VolumePin, held: HeldVolume) -> str:
-        """Empty if the volume's users may be stopped now."""
+        """Return what to wait for before the volume's services stop; empty if they may stop now."""
         if pin.replication is not None and pin.replication.error and self.now < pin.ts + RETRY_AFTER_MS:
             self.wake(pin.ts + RETRY_AFTER_MS)
             return "the next attempt"

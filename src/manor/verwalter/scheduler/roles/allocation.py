@@ -37,7 +37,7 @@ class Allocator:
 
     @cached_property
     def _with_rules(self) -> list[str]:
-        """The roles that use `not-with`. Declarations no longer change once placement has started."""
+        """Return the roles that use `not-with`. Declarations no longer change once placement has started."""
         return [
             name for name, one in self.rounds.items() if any(d.placement.not_with for d in one.role.daemons.values())
         ]
@@ -92,7 +92,10 @@ class Allocator:
             this.why[key] = this.waits_for or "no majority here"
 
     def _belongs_to(self, daemon: Daemon, node: Node, busy: set[str]) -> bool:
-        """Whether a `per-node` daemon runs on a node. A draining node keeps it until all other instances are gone."""
+        """Return whether a `per-node` daemon runs on a node.
+
+        A draining node keeps it until all other instances are gone.
+        """
         if node.state == "dead" or node.mode == "maintenance":
             return False
         if node.reported and node.unmet(daemon.placement.require) is not None:
@@ -100,7 +103,7 @@ class Allocator:
         return node.mode == "active" or (node.host in busy and not node.leaves_at_once)
 
     def busy_hosts(self) -> set[str]:
-        """The nodes that have instances other than `per-node` ones."""
+        """Return the nodes that have instances other than `per-node` ones."""
         return {
             host
             for this in self.rounds.values()
@@ -146,7 +149,10 @@ class Allocator:
         return placed
 
     def _place_counted(self, this: RoleRound, key: str, request: Request, before: Mapping[str, Counts]) -> Placed:
-        """Draining nodes are emptied like a rolling update, with their instances as the old version."""
+        """Place a daemon that has a cluster-wide count.
+
+        Draining nodes are emptied like a rolling update, with their instances as the old version.
+        """
         slot = this.state.slot
         leaving = {
             host: count
@@ -217,7 +223,7 @@ class Allocator:
         )
 
     def _avoided(self, role: str, key: str) -> dict[str, str]:
-        """Anti-affinity: host name -> the conflicting daemon on it, whichever of the two declares the rule."""
+        """Return the conflicting daemon on each host, whichever of the two declares the anti-affinity."""
         found: dict[str, str] = {}
         mine = {role, f"{role}/{key}"}
         rules = self.rounds[role].role.daemons[key].placement.not_with
@@ -235,7 +241,7 @@ class Allocator:
 
 
 def _awaited_dependency(this: RoleRound, daemon: str) -> str | None:
-    """A daemon in `after` that is not ready yet. It only delays the first start, never a replacement."""
+    """Return a daemon in `after` that is not ready yet. It only delays the first start, never a replacement."""
     state = this.state
     is_new = state.unproven or daemon not in state.slots[state.slot].daemons
     for other in this.role.daemons[daemon].after if is_new and this.total(daemon) else ():

@@ -42,7 +42,10 @@ def _follow_declaration(this: RoleRound) -> None:
 
 
 def differs(now: Slot, before: Slot) -> bool:
-    """Whether instances would be started with something else today. Daemons that are new or gone do not count."""
+    """Return whether instances would be started with something else today.
+
+    Daemons that are new or gone do not count.
+    """
     common = now.daemons.keys() & before.daemons.keys()
     return any(now.daemons[name] != before.daemons[name] for name in common)
 
@@ -56,7 +59,7 @@ def follow_partners(this: RoleRound) -> None:
 
 
 def will_join(this: RoleRound, partner: RoleRound) -> bool:
-    """Whether the role has yet to start the update that its partner is running."""
+    """Return whether the role has yet to start the update that its partner is running."""
     update, version = partner.state.update, partner.incoming_version
     if update is None or version is None or update.rollback or isinstance(this.role.version, Pin):
         return False

@@ -58,5 +58,5 @@ def _step(state: Scaling, goal: int, speed: Speed | None, now: int) -> Scaling:
 
 
 def next_step_at(rules: Autoscale, state: Scaling) -> int | None:
-    """The earliest time of a scale-down, if nothing changes until then."""
+    """Return the earliest time of a scale-down, if nothing changes until then."""
     return None if state.low_since is None else state.low_since + int(rules.decline_delay * 1000)

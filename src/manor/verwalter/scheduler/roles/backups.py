@@ -55,12 +55,15 @@ def advance(this: RoleRound) -> None:
 
 
 def _with_run(this: RoleRound, known: Cron, run: str | None) -> Cron:
-    """Times that came due during a backup are skipped, or a slow one would keep the volume's users stopped."""
+    """Record the current backup run.
+
+    Times that came due during a backup are skipped, or a slow one would keep the volume's users stopped.
+    """
     return known if run == known.run else Cron(last_ts=this.now, run=run)
 
 
 def _prepare(this: RoleRound, key: str, declared: Backup) -> bool:
-    """Whether the backup can start now; stops the volume's users if it needs that."""
+    """Return whether the backup can start now; stops the volume's users if it needs that."""
     pin = this.pins.get(key)
     node = None if pin is None else this.nodes.get(pin.host)
     if pin is None or node is None or node.state != "alive" or not pin.exists or is_gone(key, pin, this.nodes):
@@ -79,13 +82,13 @@ def _prepare(this: RoleRound, key: str, declared: Backup) -> bool:
 
 
 def backup_daemons(this: RoleRound, volume: str, declared: Backup) -> list[str]:
-    """Those in which the backup's command may run, the preferred one first."""
+    """Return the daemons in which the backup's command may run, the preferred one first."""
     daemons = sorted(this.state.slots[this.state.slot].daemons.items())
     return [declared.daemon] if declared.daemon else [name for name, setup in daemons if volume in setup.volumes]
 
 
 def backup_instance(this: RoleRound, volume: str, declared: Backup) -> tuple[str, str] | None:
-    """The host and lithos name of the instance in which the backup's command runs, if one is placed."""
+    """Return the host and lithos name of the instance in which the backup's command runs, if one is placed."""
     slot = this.state.slot
     for daemon in backup_daemons(this, volume, declared):
         for host, count in this.placed(daemon, slot).items():
@@ -110,7 +113,7 @@ def _start(this: RoleRound, volume: str, declared: Backup) -> str:
 
 
 def _follow(this: RoleRound, key: str, id: str) -> str | None:
-    """The run to wait for from now on: this one, the copy that follows it, or none."""
+    """Return the run to wait for from now on: this one, the copy that follows it, or none."""
     if (ended := jobs.outcome(this, id)) is None:
         return id
     unlock(this, key)

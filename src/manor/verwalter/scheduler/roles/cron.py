@@ -31,7 +31,7 @@ _HORIZON: Final = timedelta(days=50 * 366)  # 29 February falls on a given weekd
 
 
 def schedule_problem(schedule: str) -> str | None:
-    """Why the text is not a schedule, or None. A date that never occurs is valid: it disables the job."""
+    """Return why the text is not a schedule, or None. A date that never occurs is valid: it disables the job."""
     try:
         interval_ms = _interval_ms(schedule)
     except ValueError as error:
@@ -47,14 +47,14 @@ def schedule_problem(schedule: str) -> str | None:
 
 
 def last_due(schedule: str, timezone: str, now: int) -> int | None:
-    """The latest due time at or before `now`; None if the job never runs."""
+    """Return the latest due time at or before `now`; None if the job never runs."""
     if (interval_ms := _interval_ms(schedule)) is not None:
         return now - now % interval_ms
     return max(_candidates(schedule, ZoneInfo(timezone), now, forward=False), default=None)
 
 
 def next_due(schedule: str, timezone: str, now: int) -> int | None:
-    """The first due time after `now`; None if the job never runs."""
+    """Return the first due time after `now`; None if the job never runs."""
     if (interval_ms := _interval_ms(schedule)) is not None:
         return now - now % interval_ms + interval_ms
     return min(_candidates(schedule, ZoneInfo(timezone), now, forward=True), default=None)
@@ -69,7 +69,7 @@ def _fields(schedule: str) -> list[str]:
 
 
 def _candidates(schedule: str, zone: ZoneInfo, now: int, *, forward: bool) -> Iterator[int]:
-    """Due times on one side of `now`, among them the nearest one."""
+    """Yield due times on one side of `now`, among them the nearest one."""
     minute, hour, day, month, weekday = _fields(schedule)
     follows_clock = "*" in (minute[0], hour[0])
     # crontab(5): either day field may match, unless one starts with `*`; then both must.
@@ -99,7 +99,7 @@ def _matches(expression: str, start: datetime, *, forward: bool) -> Iterator[dat
 
 
 def _instants(local: datetime, zone: ZoneInfo, *, follows_clock: bool) -> list[int]:
-    """When a job that matches this wall-clock time runs."""
+    """Return when a job that matches this wall-clock time runs."""
     for _ in range(GAP_MINUTES_MAX + 1):
         first, second = (int(local.replace(tzinfo=zone, fold=fold).timestamp() * 1000) for fold in (0, 1))
         if first <= second:  # PEP 495: reversed only for a time that the clock skips

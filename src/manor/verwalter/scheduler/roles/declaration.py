@@ -37,13 +37,13 @@ class _Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class Amount(msgspec.Struct, frozen=True):
-    """`3`, or `25%` of something."""
+    """A count such as `3`, or `25%` of something."""
 
     number: float
     percent: bool = False
 
     def of(self, whole: int) -> int:
-        """Rounded up: a quarter of two is one."""
+        """Return this amount of a total, rounded up: a quarter of two is one."""
         return -int(-whole * self.number // 100) if self.percent else int(self.number)
 
 
@@ -61,7 +61,7 @@ def parse_amount(text: str) -> Amount:
 
 
 class Speed(msgspec.Struct, frozen=True):
-    """`3 per 10s`"""
+    """A rate such as `3 per 10s`."""
 
     amount: Amount
     per_s: float
@@ -122,7 +122,7 @@ Expression = Annotated[str, Check(_is_expression)]
 
 
 def holds(expression: str, host: str, labels: dict[str, str]) -> bool:
-    """`label` (there and not `false`), `!label`, `label=value`, `label~glob`; `host` is the node's name."""
+    """Evaluate `label` (set and not `false`), `!label`, `label=value` or `label~glob`. `host` is the node's name."""
     match = _EXPRESSION.match(expression.strip())
     assert match is not None, "the loader has checked the form"
     label = match["label"].strip()
@@ -156,7 +156,7 @@ class PortRange(msgspec.Struct, frozen=True):
 
 
 def parse_ports(text: str) -> PortRange:
-    """`10000-10099`, or one port."""
+    """Parse a range such as `10000-10099`, or one port."""
     match = re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?", text.strip())
     first, last = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
     if not 1 <= first <= last <= 65_535:
@@ -191,7 +191,7 @@ class Daemon(_Options, frozen=True, kw_only=True):
 
 
 def _parse_hold(text: str) -> float:
-    """Seconds; infinite for `manual`."""
+    """Parse a hold into seconds; infinite for `manual`."""
     return float("inf") if text == "manual" else parse_duration(text, bare_seconds=True)
 
 
@@ -199,7 +199,7 @@ Hold = Annotated[float, Parse(_parse_hold)]
 
 
 class Step(_Options, frozen=True, kw_only=True):
-    """`{run: COMMAND}` or `{share: 5%, hold: 2m}`."""
+    """One step of an update: `{run: COMMAND}` or `{share: 5%, hold: 2m}`."""
 
     run: Name | None = None
     share: Annotated[float, Parse(parse_share)] | None = None
@@ -308,7 +308,7 @@ class Role(_Options, frozen=True, kw_only=True):
     volumes: dict[Name, VolumeOptions] = {}
 
     def with_dependencies(self, daemons: Iterable[str]) -> list[str]:
-        """The daemons and all that they start after, transitively."""
+        """Return the daemons and all that they start after, transitively."""
         found = list(dict.fromkeys(daemons))
         for name in found:
             found.extend(other for other in self.daemons[name].after if other not in found)
@@ -316,7 +316,7 @@ class Role(_Options, frozen=True, kw_only=True):
 
     @property
     def steps(self) -> tuple[Step, ...]:
-        """All steps of an update: the `before-deploy` commands by name, then the declared ones."""
+        """Return all steps of an update: the `before-deploy` commands by name, then the declared ones."""
         listed = {step.run for step in self.update.steps}
         first = sorted(name for name, command in self.commands.items() if command.before_deploy and name not in listed)
         return (*(Step(run=name) for name in first), *self.update.steps)
@@ -388,5 +388,5 @@ class Declaration(_Options, frozen=True, kw_only=True):
 
 
 def read_declaration(text: bytes, file: str) -> Declaration:
-    """Raises ConfigError: everything that is wrong, with its place."""
+    """Read a declaration. Raises ConfigError with every problem and its position."""
     return load(text, file, Declaration, VERWALTER).value

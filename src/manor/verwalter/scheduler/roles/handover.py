@@ -27,14 +27,14 @@ class _Handover(NamedTuple):
 
 
 def awaits_successor(this: RoleRound, daemon: str) -> bool:
-    """Whether a removed daemon must keep running for one of its routes."""
+    """Return whether a removed daemon must keep running for one of its routes."""
     successors = {handover.new for handover in _handovers(this) if handover.old == daemon}
     awaited = (new for new in successors if this.role.daemons[new].update_order != "stop-first")
     return not all(_is_ready(this, new) and _has_taken_over(this, new) for new in awaited)
 
 
 def awaits_ingress(this: RoleRound) -> bool:
-    """Whether the update must not end yet, because that would stop a daemon that may still get requests."""
+    """Return whether the update must not end yet, because that would stop a daemon that may still get requests."""
     update = this.state.update
     if update is None or this.role.update.strategy == "blue-green":  # which has `keep-old`
         return False
@@ -44,7 +44,10 @@ def awaits_ingress(this: RoleRound) -> bool:
 
 
 def is_predecessor(this: RoleRound, daemon: str) -> bool:
-    """Whether the update removes the daemon and moves one of its routes. It must be reachable until nginx reloads."""
+    """Return whether the update removes the daemon and moves one of its routes.
+
+    It must be reachable until nginx reloads.
+    """
     update = this.state.update
     if update is None or daemon in this.state.slots[update.growing].daemons:
         return False
@@ -52,7 +55,7 @@ def is_predecessor(this: RoleRound, daemon: str) -> bool:
 
 
 def standby_routes(this: RoleRound) -> dict[str, list[str]]:
-    """Daemon -> the routes that it declares, but that another daemon serves at this moment."""
+    """Return, by daemon, the routes that it declares but that another daemon serves at this moment."""
     standby: dict[str, list[str]] = {}
     if (update := this.state.update) is None:
         return standby
@@ -95,7 +98,7 @@ def _routes(name: str, daemon: Daemon) -> list[Route]:
 
 
 def _has_taken_over(this: RoleRound, daemon: str) -> bool:
-    """Whether every ingress sends the requests of the moved routes to their new daemon."""
+    """Return whether every ingress sends the requests of the moved routes to their new daemon."""
     routes = scheduled_routes(this.previous_schedule)
     moved = {handover.route for handover in _handovers(this) if handover.new == daemon}
     served = {str(route) for route in routes if route.service == f"{this.name}/{daemon}"}
@@ -105,7 +108,10 @@ def _has_taken_over(this: RoleRound, daemon: str) -> bool:
 
 
 def _reload_wait_ms(node: Node, digest: int | None) -> int:
-    """How long the new daemon must have been ready for this node. `digest` is None until the routes have moved."""
+    """Return how long the new daemon must have been ready for this node.
+
+    `digest` is None until the routes have moved.
+    """
     if node.state == "dead" or node.ingress.get("is_enabled") is False:
         return 0
     if not node.ingress.get("is_reloaded"):
@@ -116,7 +122,7 @@ def _reload_wait_ms(node: Node, digest: int | None) -> int:
 
 
 def _is_rejected(node: Node) -> bool:
-    """Whether the node has a fault that is not about one port, so that nginx may still have its old routes."""
+    """Return whether the node has a fault that is not about one port, so that nginx may still have its old routes."""
     return any(fault.get("port") is None for fault in node.ingress.get("faults") or ())
 
 
@@ -131,7 +137,7 @@ def _handovers(this: RoleRound) -> Iterator[_Handover]:
 
 
 def _owners(this: RoleRound, slot: str) -> dict[str, str]:
-    """Route -> daemon."""
+    """Return the daemon of each route."""
     owners = {}
     for name, daemon in this.role_of(this.state.slots[slot]).daemons.items():
         owners.update({str(route): name for route in _routes(name, daemon)})

@@ -111,7 +111,7 @@ def _may_be_running(this: RoleRound, id: str, run: Run) -> bool:
 
 
 def why_not_startable(this: RoleRound, command: str, slot: str) -> str:
-    """Why `start` found no node."""
+    """Return why `start` found no node."""
     setup = this.state.slots[slot].commands.get(command)
     if setup is None:
         return f"version {this.state.slots[slot].version} has no command `{command}`"
@@ -120,7 +120,7 @@ def why_not_startable(this: RoleRound, command: str, slot: str) -> str:
 
 
 def outcome(this: RoleRound, id: str) -> Outcome | None:
-    """A run's result, or None while it runs. A run whose result is lost has failed."""
+    """Return a run's result, or None while it runs. A run whose result is lost has failed."""
     run = this.state.runs.get(id)
     if run is None:
         return Outcome(False, "it was forgotten")
@@ -208,12 +208,15 @@ def _is_run_by_hand(this: RoleRound, name: str, command: Command) -> bool:
 
 
 def _blocks(run: Run, name: str, command: Command) -> bool:
-    """A command that runs on each node goes on without the dead ones."""
+    """Return whether a run holds up the command's next one.
+
+    A command that runs on each node goes on without the dead ones.
+    """
     return run.command == name and not (run.abandoned and command.on == "each")
 
 
 def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:
-    """The runs under way, by host name."""
+    """Return the runs under way, by host name."""
     found: dict[str, list[dict[str, Any]]] = {}
     for id, run in sorted(this.state.runs.items()):
         if this.sandbox is not None and run.stored_by is None and outcome(this, id) is None:
@@ -235,7 +238,10 @@ def _is_able(node: Node, this: RoleRound, image: str) -> bool:
 
 
 def _is_failing(node: Node, this: RoleRound) -> bool:
-    """A job starts only once its role is rendered, which a full disk prevents."""
+    """Return whether the node has failed to render the role.
+
+    A job starts only once its role is rendered, which a full disk prevents.
+    """
     return not (node.roles.get(this.name) or {}).get("ok", True)
 
 
@@ -244,10 +250,10 @@ def _running(node: Node) -> int:
 
 
 def due_time(command: Command, now: int) -> int:
-    """The command's latest due time at or before `now`, in ms; 0 if there is none."""
+    """Return the command's latest due time at or before `now`, in ms; 0 if there is none."""
     return 0 if command.schedule is None else cron.last_due(command.schedule, command.timezone, now) or 0
 
 
 def next_time(command: Command, now: int) -> int | None:
-    """The command's first due time after `now`, in ms; None if there is none."""
+    """Return the command's first due time after `now`, in ms; None if there is none."""
     return None if command.schedule is None else cron.next_due(command.schedule, command.timezone, now)

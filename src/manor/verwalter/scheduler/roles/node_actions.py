@@ -22,7 +22,7 @@ class NodeActions:
     now: int
 
     def apply(self, action: Action) -> str:
-        """Raises ActionRefused."""
+        """Apply an action on a node. Raises ActionRefused."""
         name, host = action.get("action"), str(action.get("node"))
         is_out = host in self.cluster.forgotten or host in self.outsiders
         if name in ("admit_node", "active_node") and is_out:
@@ -58,7 +58,10 @@ class NodeActions:
         return f"{host} is a member again"
 
     def _retire_former_ids(self, node: Node) -> str:
-        """A reinstalled machine has a new id, and its old one would count towards the quorum for ever."""
+        """Forget a node's former ids.
+
+        A reinstalled machine has a new id, and its old one would count towards the quorum for ever.
+        """
         if node.state != "alive":
             raise ActionRefused(f"{node.host} is {node.state}")
         self.cluster.forget(node.former_ids, self.now)

@@ -55,32 +55,32 @@ class Node:
 
     @property
     def can_attach(self) -> bool:
-        """Whether it may be given a replicated volume."""
+        """Return whether it may be given a replicated volume."""
         return self.storage is not None and self.storage.is_running
 
     def runs_command(self, sandbox: str | None, service: str) -> bool:
-        """Whether it has a job or a one-off container of a daemon or command."""
+        """Return whether it has a job or a one-off container of a daemon or command."""
         entry = re.escape(f"{sandbox}/cmd.{service}")
         return any(re.fullmatch(rf"{entry}({ENTRY_SUFFIX})?\.[0-9]+", name) for name in self.commands)
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Everything by which the membership knows it."""
+        """Return everything by which the membership knows it."""
         return tuple(filter(None, (self.host, self.id, *self.former_ids)))
 
     def unmet(self, expressions: Iterable[str]) -> str | None:
-        """The first condition that does not hold."""
+        """Return the first condition that does not hold."""
         for one in expressions:
             if not holds(one, self.host, self.labels):
                 return one
         return None
 
     def can_run(self, architecture: str | None) -> bool:
-        """Whether it can run an image of this architecture. True if either is unknown."""
+        """Return whether it can run an image of this architecture. True if either is unknown."""
         return not (architecture and self.architecture) or architecture == self.architecture
 
     def has_image(self, sandbox: str | None, image: str) -> bool:
-        """Without lithos, or in a role that does without it, always."""
+        """Return whether the node has an image. Without lithos, or in a role that does not use it, none is needed."""
         if sandbox is None or self.instances is None:
             return self.reported
         return image in (self.sandboxes.get(sandbox) or {}).get("images", ())
@@ -89,7 +89,7 @@ class Node:
 def read_nodes(
     declaration: Declaration, nodes: Mapping[str, Any], modes: Mapping[str, Mode], now: int
 ) -> dict[str, Node]:
-    """The input's `nodes`, with the declaration's facts laid over the nodes' own; by host name, in order."""
+    """Return the input's `nodes`, with the declaration's facts laid over the nodes' own; by host name, in order."""
     result = {}
     for host, value in sorted(nodes.items()):
         report = value.get("report") or {}
@@ -146,7 +146,7 @@ def amounts(cpu: float | None, memory: int | None) -> dict[str, float]:
 
 
 def machine_labels(machine: Mapping[str, Any]) -> dict[str, str]:
-    """The labels that a node reports, as placement rules compare them."""
+    """Return the labels that a node reports, as placement rules compare them."""
     return {key: _label(label) for key, label in (machine.get("labels") or {}).items()}
 
 

@@ -126,7 +126,9 @@ def _revert(this: RoleRound, _action: Action) -> str:
 
 
 def _rollback(this: RoleRound, action: Action) -> str:
-    """`version`, if given, is where the caller expects it to lead: a repeated request then does not go further.
+    """Roll the role back.
+
+    `version`, if given, is where the caller expects it to lead: a repeated request then does not go further.
 
     With `exact`, it leads to `version` even if that is not the previous one.
     """
@@ -220,7 +222,7 @@ def _switch_schedule(role_round: RoleRound, command: str, action: Action) -> str
 
 
 def _maintenance(this: RoleRound, action: Action) -> str:
-    """Without `daemons` it concerns all, also those of later versions."""
+    """Switch maintenance mode on or off. Without `daemons` it concerns all, also those of later versions."""
     on, names, page = action.get("on"), action.get("daemons") or [], action.get("page")
     if not isinstance(on, bool):
         raise ActionRefused("`on` has to be true or false")
@@ -305,7 +307,7 @@ _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
 
 
 def apply_to_cluster(cluster: ClusterState, nodes: Mapping[str, Node], action: Action, now: int) -> str:
-    """Actions on nodes. Raises ActionRefused."""
+    """Apply an action on nodes. Raises ActionRefused."""
     name, host = action.get("action"), action.get("node")
     if name not in ("drain_node", "maintenance_node", "active_node", "forget_node"):
         raise ActionRefused(
@@ -344,7 +346,7 @@ def allow_domain(cluster: ClusterState, action: Action, now: int) -> str:
 
 
 def _time(value: object, now: int) -> int | None:
-    """ms since 1970 of such a number, of `1h` from now, or of `2027-01-01T12:00Z`."""
+    """Parse a time into ms since 1970: such a number, `1h` from now, or `2027-01-01T12:00Z`."""
     if value is None or (isinstance(value, int) and not isinstance(value, bool)):
         return value
     try:

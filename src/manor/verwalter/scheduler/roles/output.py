@@ -43,7 +43,7 @@ class Part:
 
 
 def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any], *, explain: bool = True) -> Part:
-    """The role's output for this round. `newest` is the previous schedule."""
+    """Return the role's output for this round. `newest` is the previous schedule."""
     role, versions, state = this.role, this.versions, this.state
     named = {*history(this)[-max(1, role.keep_versions - 1) :], *(slot.version for slot in state.slots.values())}
     if state.watch is not None and state.watch.verdict.outcome in ("watching", "worse"):
@@ -83,7 +83,10 @@ def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
 
 
 def removed_part(this: RoleRound) -> Part:
-    """A removed role stays listed: nodes that were down must still stop it, and its version names stay taken."""
+    """Return the output for a removed role.
+
+    A removed role stays listed: nodes that were down must still stop it, and its version names stay taken.
+    """
     state, prefix = this.state, f"{this.sandbox}/"
     pins = {key: pin for key, pin in this.pins.items() if key.startswith(prefix) and pin.confirmed}
     left = {key.removeprefix(prefix): pin.host for key, pin in pins.items()}  # its next deployment looks for them
@@ -98,7 +101,7 @@ def removed_part(this: RoleRound) -> Part:
 
 
 def metric_queries(this: RoleRound) -> dict[str, str]:
-    """The PromQL queries for autoscaling and for the health of an update, by name."""
+    """Return the PromQL queries for autoscaling and for the health of an update, by name."""
     return (
         health_query(this)
         | watch_queries(this)
@@ -111,7 +114,7 @@ def metric_queries(this: RoleRound) -> dict[str, str]:
 
 
 def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
-    """Fields of the role that are left out of the schedule when empty."""
+    """Return fields of the role that are left out of the schedule when empty."""
     role, state = this.role, this.state
     current = this.versions.usable.get(state.version) or state.slots[state.slot]
     schedules = {name: command.schedule for name, command in role.commands.items()}
@@ -166,7 +169,7 @@ def _describe_failure(failure: Failure) -> dict[str, Any]:
 
 
 def _why_unplaced(placed: Placed) -> str:
-    """One line: the rules that exclude nodes, each with a few of those nodes."""
+    """Return one line: the rules that exclude nodes, each with a few of those nodes."""
     if placed.location is not None:
         return placed.location.reason
     by_reason: dict[str, list[str]] = {}
@@ -179,7 +182,7 @@ def _why_unplaced(placed: Placed) -> str:
 
 
 def _services(this: RoleRound) -> dict[str, dict[str, Any]]:
-    """Ports, aliases and networks for service discovery; during an update those of both versions."""
+    """Return ports, aliases and networks for service discovery; during an update those of both versions."""
     found: dict[str, dict[str, Any]] = {}
     for _, slot in sorted(this.state.slots.items(), key=lambda item: item[0] != this.state.slot):
         for key, daemon in this.role_of(slot).daemons.items():
@@ -252,7 +255,7 @@ def _update(this: RoleRound) -> dict[str, Any]:
 
 
 def _on_node(this: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str, Any]:
-    """The role's variables on one node. A node in maintenance keeps its previous ones."""
+    """Return the role's variables on one node. A node in maintenance keeps its previous ones."""
     state = this.state
     if this.is_in_maintenance(host) and isinstance(known := found_at(newest, "nodes", host, "roles", this.name), dict):
         return {name: value for name, value in known.items() if name != "template"}
@@ -281,7 +284,7 @@ def _on_node(this: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str,
 
 
 def _entries(this: RoleRound, key: str, slot: str, setup: Setup, host: str, count: int) -> dict[str, Any]:
-    """One lithos entry for all instances, or one for each where they have ports of their own."""
+    """Return one lithos entry for all instances, or one for each where they have ports of their own."""
     # Blue-green hides one slot from load balancers, but a stop-first daemon has no second set to fall back on.
     always_active = this.role.update.strategy == "blue-green" and (
         pacing.stops_first(this, key) or is_predecessor(this, key)
@@ -310,7 +313,7 @@ def _entries(this: RoleRound, key: str, slot: str, setup: Setup, host: str, coun
 
 
 def _old_templates(this: RoleRound, newest: Mapping[str, Any]) -> dict[str, str]:
-    """Host name -> the old template that it keeps for now.
+    """Return, by host name, the old template that a node keeps for now.
 
     A new template may restart everything on a node, so it is rolled out node by node: to the next when all instances
     are ready or `up-timeout` has passed, and at once to nodes where nothing is ready.

@@ -64,14 +64,17 @@ def stops_first(this: RoleRound, daemon: str) -> bool:
 
 
 def batch_size(this: RoleRound, daemon: str, wanted: int) -> int:
-    """A bad release is replaced all at once, unless the role limits its batches or the daemon would be down."""
+    """Return how many instances are replaced at a time.
+
+    A bad release is replaced all at once, unless the role limits its batches or the daemon would be down.
+    """
     batch = this.role.update.batch
     is_urgent = this.is_leaving_bad_release and batch == Update().batch and not stops_first(this, daemon)
     return wanted if is_urgent else batch.of(wanted)
 
 
 def starts_ahead(this: RoleRound, daemon: str) -> int:
-    """How many new instances may run before any has reached `min-age`, if that exceeds a batch.
+    """Return how many new instances may run before any has reached `min-age`, if that exceeds a batch.
 
     Each node of the old instances holds one extra at some time during an update anyway.
     """
@@ -87,7 +90,7 @@ def starts_ahead(this: RoleRound, daemon: str) -> int:
 def pace(
     wanted: int, growing: int, shrinking: int, goal: int, ready: int, *, surge: int, unavailable: int
 ) -> tuple[int, int]:
-    """The next counts of the growing and the shrinking side, never fewer than `wanted - unavailable` serving.
+    """Return the next counts of the growing and the shrinking side, never fewer than `wanted - unavailable` serving.
 
     Wanted 10, goal 2, surge 1: 1 + 10, (one is ready) 2 + 9, (two are ready) 2 + 8.
     """
@@ -98,14 +101,14 @@ def pace(
 
 
 def counts(this: RoleRound, daemon: str) -> dict[str, int]:
-    """Slot -> instances of a daemon with a cluster-wide count, the growing slot last."""
+    """Return the instances per slot of a daemon with a cluster-wide count, the growing slot last."""
     update, wanted = this.state.update, this.wanted[daemon]
     goal = 0 if update is None else min(update.goals.get(daemon, 0), wanted)
     return _split(this, daemon, wanted, goal, {slot: this.placed(daemon, slot) for slot in "ab"}, None)
 
 
 def counts_on_nodes(this: RoleRound, daemon: str) -> dict[str, dict[str, int]]:
-    """Slot -> host name -> instances of a `per-node` daemon. It is updated node by node, in the order of names."""
+    """Return a `per-node` daemon's instances by slot and host. It is updated node by node, in the order of names."""
     update, placed = this.state.update, {slot: this.placed(daemon, slot) for slot in "ab"}
     nodes_begun = 0 if update is None else update.goals.get(daemon, 0)
     old = other_slot(this.state.slot) if update is None else update.shrinking
@@ -168,7 +171,10 @@ def _split(
 
 
 def _holder(this: RoleRound, daemon: str) -> str | None:
-    """The node of a replicated volume that all its versions mount. Ceph fences the others, whatever they report."""
+    """Return the node of a replicated volume that all its versions mount.
+
+    Ceph fences the others, whatever they report.
+    """
     mounts = [set(slot.daemons[daemon].volumes) for slot in this.state.slots.values() if daemon in slot.daemons]
     pins = (this.pins.get(f"{this.sandbox}/{name}") for name in sorted(set.intersection(*mounts) if mounts else ()))
     return next((pin.host for pin in pins if pin is not None and pin.is_movable), None)

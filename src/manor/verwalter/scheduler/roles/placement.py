@@ -37,7 +37,7 @@ class NodeUsage:
         self._shares: dict[str, float] = {}
 
     def lacks(self, host: str, need: Needs) -> str | None:
-        """The resource that does not suffice for one more."""
+        """Return the resource that does not suffice for one more."""
         for key, amount in need.items():
             if self._used[host][key] + amount - _ROUNDING > self._nodes[host].capacity.get(key, math.inf):
                 return key
@@ -49,7 +49,7 @@ class NodeUsage:
             self._shares.pop(host, None)
 
     def share(self, host: str) -> float:
-        """Used share of the scarcest resource, 0.0 where nothing is limited."""
+        """Return the used share of the scarcest resource; 0.0 if nothing is limited."""
         if host not in self._shares:
             capacity, used = self._nodes[host].capacity, self._used[host]
             self._shares[host] = max((used[key] / total for key, total in capacity.items() if total > 0), default=0.0)
@@ -108,7 +108,7 @@ class Placed:
 
 
 def may_keep(request: Request, node: Node, slot: str = "") -> bool:
-    """A node keeps its instances while it is not dead and is not known to break a rule."""
+    """Return whether a node keeps its instances: it is not dead, and is not known to break a rule."""
     if (location := request.locations.get(slot)) is not None and location.host != node.host:
         return False
     known_bad = slot != request.outgoing and node.reported and node.unmet(request.rules.require) is not None
@@ -116,7 +116,7 @@ def may_keep(request: Request, node: Node, slot: str = "") -> bool:
 
 
 def exclusion(request: Request, node: Node, slot: str) -> str | None:
-    """Why no new instance may be placed on a node, apart from capacity."""
+    """Return why no new instance may be placed on a node, apart from capacity."""
     location = request.locations.get(slot)
     if location is not None and location.host != node.host:
         return location.reason
@@ -239,7 +239,10 @@ def place_on(
 def find_move(
     request: Request, slot: str, counts: Counts, nodes: Mapping[str, Node], room: NodeUsage, targets: Collection[str]
 ) -> tuple[str, str] | None:
-    """A node that has at least two instances more than one of `targets`, and that target. No label's spread worsens."""
+    """Return a node that has at least two instances more than one of `targets`, and that target.
+
+    No label's spread worsens.
+    """
     if "host" not in request.rules.spread or request.locations.get(slot) is not None:
         return None
     most = max(counts.values(), default=0)
@@ -291,7 +294,7 @@ def _removal_order(
 
 
 def _worst(node: Node) -> int:
-    """Priority for removing surplus: draining nodes, then those that are not alive."""
+    """Return the priority for removing surplus: draining nodes, then those that are not alive."""
     return 2 if node.mode == "drain" else 1 if node.state != "alive" else 0
 
 
@@ -324,7 +327,7 @@ class _Tally:
         self._only_hosts = spread == ("host",)
 
     def values(self, host: str) -> tuple[str | None, ...]:
-        """The node's values of the spread labels; nodes that agree in them differ in nothing but themselves."""
+        """Return the node's values of the spread labels; nodes that agree in them differ in nothing but themselves."""
         if self._only_hosts:
             return (None,)
         return tuple(None if label == "host" else self._nodes[host].labels.get(label) for label in self._spread)

@@ -30,7 +30,7 @@ class PortAllocator:
     _indexed: dict[_Owner, Mapping[str, Counts]] = field(default_factory=dict, init=False)
 
     def taken(self, node: Node, role: str, key: str) -> set[int]:
-        """A node's ports that are reserved, used by other daemons, or recently freed."""
+        """Return a node's ports that are reserved, used by other daemons, or recently freed."""
         self._update_index()
         return self._taken(node, (role, key))
 
@@ -57,7 +57,7 @@ class PortAllocator:
         return found.union(*others.values(), *[range(one.first, one.last + 1) for one in node.reserved_ports])
 
     def room(self, this: RoleRound, key: str, daemon: Daemon) -> dict[str, int]:
-        """Host name -> how many instances there can have a port of each range."""
+        """Return, by host name, how many instances can have a port of each range."""
         self._update_index()
         found, ranges = {}, [set(range(one.first, one.last + 1)) for one in daemon.ports.values()]
         for host, node in this.nodes.items():
@@ -99,7 +99,7 @@ class PortAllocator:
 
 
 def _ports_of(this: RoleRound, key: str, slot: str, host: str) -> set[int]:
-    """Those given to single instances, else the constant one that all share."""
+    """Return the ports given to single instances, or else the constant one that all share."""
     known = this.state.ports.get(key, {}).get(slot, {}).get(host)
     if known is not None:
         return {port for one in known.values() for port in one.values()}

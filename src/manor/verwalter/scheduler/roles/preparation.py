@@ -14,7 +14,7 @@ PREPARED_WITHIN: Final = 0.5  # of `up-timeout`; then the start does the rest
 
 
 def upcoming_images(this: RoleRound) -> dict[str, str]:
-    """The images to prepare during the update, by daemon."""
+    """Return the images to prepare during the update, by daemon."""
     update = this.state.update
     if update is None or update.backward or this.sandbox is None:
         return {}
@@ -27,7 +27,7 @@ def upcoming_images(this: RoleRound) -> dict[str, str]:
 
 
 def awaits_preparation(this: RoleRound, daemon: str) -> bool:
-    """Whether the daemon's old instances have to keep running for now. Sets `waits_for`."""
+    """Return whether the daemon's old instances have to keep running for now. Sets `waits_for`."""
     update = this.state.update
     if update is None or daemon in update.goals or (image := upcoming_images(this).get(daemon)) is None:
         return False

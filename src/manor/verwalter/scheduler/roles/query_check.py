@@ -8,7 +8,7 @@ from manor.verwalter.scheduler.roles.declaration import Role, Scaled
 
 
 def promql_problems(role: Role) -> Iterator[tuple[tuple[str, ...], str]]:
-    """A role's invalid queries, by option path. The daemon still loads such a file: only that query fails."""
+    """Yield a role's invalid queries, by option path. The daemon still loads such a file: only that query fails."""
     queries: dict[tuple[str, ...], str] = {
         ("daemons", name, "instances", "autoscale", "metric"): daemon.instances.autoscale.metric
         for name, daemon in role.daemons.items()

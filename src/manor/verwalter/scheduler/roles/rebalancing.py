@@ -22,7 +22,10 @@ _RETRY_MS: Final = 3_600_000  # after an instance did not become ready on it
 
 @dataclass
 class Rebalancer:
-    """Call `withdraw` for each role before its placement, `restore` for each daemon after it, and `plan` at the end."""
+    """Moves instances to emptier nodes.
+
+    Call `withdraw` for each role before its placement, `restore` for each daemon after it, and `plan` at the end.
+    """
 
     cluster: ClusterState
     nodes: Mapping[str, Node]
@@ -130,7 +133,7 @@ def _is_usable(node: Node | None) -> bool:
 
 
 def _is_movable(this: RoleRound, daemon: str) -> bool:
-    """`find_move` leaves the users of volumes alone."""
+    """Return whether a daemon may be rebalanced. `find_move` leaves the users of volumes alone."""
     release = this.versions.usable.get(this.state.version)
     process = None if release is None else release.daemons.get(daemon)
     if process is None or not process.rebalance or this.state.update is not None or daemon not in this.wanted:
@@ -143,7 +146,7 @@ def _is_movable(this: RoleRound, daemon: str) -> bool:
 
 
 def _all_serve(this: RoleRound, daemon: str, counts: Mapping[str, int], *, since: int = 0) -> bool:
-    """An instance that has completed does not: moving it would run it again."""
+    """Return whether all instances serve. An instance that has completed does not: moving it would run it again."""
     if any(instance.get("state") != READY for instance in _reported(this, daemon, counts)):
         return False
     return this.ready(daemon, this.state.slot, counts, since=since) == sum(counts.values())

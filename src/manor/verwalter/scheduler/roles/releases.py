@@ -44,7 +44,7 @@ def _parse(text: str) -> Role:
 
 
 def for_older_clients(declaration: Any) -> Any:
-    """A valid `role:` section without `volumes` and the routes' `compress`, as a slot stores it.
+    """Return a valid `role:` section without `volumes` and the routes' `compress`, as a slot stores it.
 
     `manor run` and `manor start` parse it from the schedule, and older ones reject an option that they do not know.
     """
@@ -58,7 +58,7 @@ def for_older_clients(declaration: Any) -> Any:
 
 
 def declaration_problems(role: Role, release: Version) -> Iterator[tuple[tuple[str, ...], str]]:
-    """What a release may not declare, and names that it does not contain, by option path."""
+    """Yield what a release may not declare, and names that it does not contain, by option path."""
     for field in ("template", "sandbox", "runtime", "vars", "with_"):
         if getattr(role, field) != getattr(Role(), field):
             option = field.rstrip("_")
@@ -77,7 +77,7 @@ def declaration_problems(role: Role, release: Version) -> Iterator[tuple[tuple[s
 
 
 def takeover_problem(name: str, nodes: Iterable[Node]) -> str | None:
-    """Why a new role may not have the sandbox of its name: it runs processes that this scheduler did not name."""
+    """Return why a new role may not use its sandbox: that runs processes which this scheduler did not name."""
     for node in nodes:
         for instance in node.instances or ():
             if instance.startswith(f"{name}/") and not re.search(rf"/cmd\.|{ENTRY_SUFFIX}\.[0-9]+\Z", instance):
@@ -86,7 +86,7 @@ def takeover_problem(name: str, nodes: Iterable[Node]) -> str | None:
 
 
 def declaring_versions(versions: Versions) -> Versions:
-    """The same versions, with those that lack a valid `role:` section marked as bad."""
+    """Return the same versions, with those that lack a valid `role:` section marked as bad."""
     found = Versions(bad=dict(versions.bad), architectures=versions.architectures)
     for name, release in versions.usable.items():
         if problem := _problem(release):

@@ -19,7 +19,7 @@ from manor.volumes.replication import PoolHealth
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicationRound:
-    """Its subclasses change `pins`."""
+    """One round of decisions about replicated volumes. Its subclasses change `pins`."""
 
     pins: dict[str, VolumePin]
     rounds: Collection[RoleRound]
@@ -60,7 +60,7 @@ class Failover(ReplicationRound):
 
 
 def volumes_in_use_by_commands(rounds: Collection[RoleRound], pins: Mapping[str, VolumePin]) -> set[str]:
-    """Those that a job or a one-off container mounts. The scheduler cannot stop these."""
+    """Return the volumes that a job or a one-off container mounts. The scheduler cannot stop these."""
     found = set()
     for this in rounds:
         jobs = {run.command for run in this.state.runs.values()}

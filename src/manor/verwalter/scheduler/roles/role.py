@@ -63,7 +63,7 @@ class RoleRound:
 
     @property
     def incoming_version(self) -> str | None:
-        """The other version that an update is moving forward to, if there is one."""
+        """Return the other version that an update is moving forward to, if there is one."""
         update, slots = self.state.update, self.state.slots
         if update is None or update.backward or slots[update.target].version == slots[update.source].version:
             return None
@@ -71,12 +71,15 @@ class RoleRound:
 
     @property
     def is_leaving_bad_release(self) -> bool:
-        """Whether a watch is rolling back. The old release has proved itself, and every second costs requests."""
+        """Return whether a watch is rolling back.
+
+        The old release has proved itself, and every second costs requests.
+        """
         return self.state.watch is not None and self.state.watch.is_rolling_back
 
     @property
     def slot_on_trial(self) -> str | None:
-        """The slot whose instances have yet to show that they work. The target of a rollback has done so."""
+        """Return the slot whose instances have yet to show that they work. The target of a rollback has done so."""
         update = self.state.update
         if update is None:
             return self.state.slot if self.state.unproven else None
@@ -86,7 +89,7 @@ class RoleRound:
         self.changes.append(f"{self.name}: {text}")
 
     def load(self, name: str) -> float | None:
-        """The sum of a query's elements; None if there is no answer."""
+        """Return the sum of a query's elements; None if there is no answer."""
         samples = self.values.get(f"{self.name}.{name}")
         return None if not samples else float(sum(sample["value"] for sample in samples))
 
@@ -94,7 +97,7 @@ class RoleRound:
         return sum(self.hosts[daemon].values()) if daemon in self.hosts else self.wanted[daemon]
 
     def new_slot(self, version: str) -> Slot:
-        """What instances of a version would be started with now; as before, if its release file is gone."""
+        """Return what instances of a version would be started with now; as before, if its release file is gone."""
         known = next((slot for slot in self.state.slots.values() if slot.version == version), None)
         if version not in self.versions.usable and known is not None:
             return known
@@ -118,7 +121,7 @@ class RoleRound:
         return Slot(version=version, daemons=daemons, commands=commands, declaration=declaration)
 
     def role_of(self, slot: Slot) -> Role:
-        """The declaration that applies to a slot's instances."""
+        """Return the declaration that applies to a slot's instances."""
         if not self.from_release:
             return self.role
         declaration = slot.declaration
@@ -128,7 +131,7 @@ class RoleRound:
         return declared_role(declaration, slot.daemons, slot.commands)
 
     def refresh_role(self) -> None:
-        """After the slots changed: the release that is being rolled out declares the role.
+        """Take the declaration from the release that is being rolled out. Call it after the slots have changed.
 
         Daemons that only the outgoing release has stay declared until the update ends.
         """
@@ -145,13 +148,13 @@ class RoleRound:
             )
 
     def suffix(self, daemon: str, slot: str) -> str:
-        """`a` or `b`, the end of the daemon's entry name. An unchanged daemon keeps it from slot to slot."""
+        """Return `a` or `b`, the end of the daemon's entry name. An unchanged daemon keeps it from slot to slot."""
         if slot not in self.state.slots:  # it was dropped
             return other_slot(self.suffix(daemon, self.state.slot))
         return self.state.slots[slot].suffixes.get(daemon, slot)
 
     def is_unchanged(self, daemon: str) -> bool:
-        """Whether both slots share the daemon's instances, so that the update does not restart them."""
+        """Return whether both slots share the daemon's instances, so that the update does not restart them."""
         slots = [name for name, slot in self.state.slots.items() if daemon in slot.daemons]
         return len(slots) == 2 and self.suffix(daemon, slots[0]) == self.suffix(daemon, slots[1])
 
@@ -160,16 +163,16 @@ class RoleRound:
         return 1 if release is None else release.container_format
 
     def is_setup_release(self, version: str) -> bool:
-        """Whether `manor run` made it, before the first deployment."""
+        """Return whether `manor run` made it, before the first deployment."""
         release = self.versions.usable.get(version)
         return release is not None and release.setup_services is not None
 
     def can_run(self, node: Node, image: str) -> bool:
-        """Whether the image is for the node's architecture."""
+        """Return whether the image is for the node's architecture."""
         return node.can_run(self.versions.architectures.get(image))
 
     def can_run_daemon(self, node: Node, daemon: str) -> bool:
-        """Whether that is so for the daemon's image in every slot."""
+        """Return whether that is so for the daemon's image in every slot."""
         setups = (slot.daemons.get(daemon) for slot in self.state.slots.values())
         return all(self.can_run(node, setup.image) for setup in setups if setup is not None)
 
@@ -177,17 +180,17 @@ class RoleRound:
         return [daemon for daemon in sorted(self.state.slots[slot].daemons) if not self.is_unchanged(daemon)]
 
     def entry(self, daemon: str, slot: str, index: int | None = None) -> str:
-        """The name of the lithos entry."""
+        """Return the name of the lithos entry."""
         name = f"{daemon}-{self.suffix(daemon, slot)}"
         return name if index is None else f"{name}-{index}"
 
     def placed(self, daemon: str, slot: str, *, in_maintenance: bool = False) -> dict[str, int]:
-        """Host name -> instances, without nodes in maintenance; or on those alone."""
+        """Return the instances per host, without the nodes in maintenance or on those alone."""
         counts = self.state.place.get(daemon, {}).get(slot, {})
         return {host: count for host, count in counts.items() if self.is_in_maintenance(host) == in_maintenance}
 
     def is_in_maintenance(self, host: str) -> bool:
-        """A node in maintenance keeps its part of the schedule and is otherwise ignored."""
+        """Return whether a node is in maintenance. It then keeps its part of the schedule, and is otherwise ignored."""
         node = self.nodes.get(host)
         return node is not None and node.mode == "maintenance" and node.state != "dead"
 
@@ -201,7 +204,7 @@ class RoleRound:
         any_age: bool = False,
         age_ms: int = 0,
     ) -> int:
-        """How many of the placed instances have served for `min-age`, by the nodes' reports.
+        """Return how many of the placed instances have served for `min-age`, by the nodes' reports.
 
         Args:
             since: on nodes without lithos, which report no instances, they count from this moment.
@@ -248,12 +251,12 @@ class RoleRound:
         return process is not None and process.min_age_once
 
     def released_daemon(self, daemon: str, slot: str) -> Process | None:
-        """The daemon's entry in the slot's release, if releases declare the role."""
+        """Return the daemon's entry in the slot's release, if releases declare the role."""
         release = self.versions.usable.get(self.state.slots[slot].version) if self.from_release else None
         return None if release is None else release.daemons.get(daemon)
 
     def lingering(self, daemon: str, slot: str, host: str | None = None) -> int:
-        """Instances of a slot that still run or are stopping. A node that has not reported yet may have one."""
+        """Count a slot's instances that still run or are stopping. A node that has not reported yet may have one."""
         pattern = self._instance_pattern([daemon], slot)
         hosts = self.state.hosts if host is None else [host]
         return sum(
@@ -265,7 +268,7 @@ class RoleRound:
         )
 
     def has_failing_predecessor(self, daemon: str, slot: str) -> bool:
-        """Whether a live node reports an error for this entry, but with another image than the slot's."""
+        """Return whether a live node reports an error for this entry, but with another image than the slot's."""
         pattern = self._instance_pattern([daemon], slot)
         image = self.state.slots[slot].daemons[daemon].image
         return any(
@@ -280,7 +283,7 @@ class RoleRound:
         return re.compile(rf"({entries})(-[0-9]+)?\.[0-9]+")
 
     def failing_entries(self, slot: str) -> list[str]:
-        """The slot's new entries for which a node reports an error; all new ones if there is none."""
+        """Return the slot's new entries for which a node reports an error; all new ones if there is none."""
         daemons = self.changed_daemons(slot)
         failing = [
             name for node in self.nodes.values() for name, one in (node.instances or {}).items() if one.get("error")
@@ -289,7 +292,7 @@ class RoleRound:
         return [self.entry(daemon, slot) for daemon in found or daemons]
 
     def trouble(self, slot: str) -> str | None:
-        """Why the slot's instances fail to start, as reported by a node; or else which one is not ready."""
+        """Return why the slot's instances fail to start, as reported by a node; or else which one is not ready."""
         pattern = self._instance_pattern(self.changed_daemons(slot), slot)
         for host, node in self.nodes.items():
             said = [(node.roles.get(self.name) or {}).get("error")]
@@ -327,7 +330,7 @@ def other_slot(slot: str) -> str:
 
 
 def daemon_setup(process: Process, daemon: Daemon) -> Setup:
-    """What a daemon's instances start with. An update replaces them if this or the placement changes."""
+    """Return what a daemon's instances start with. An update replaces them if this or the placement changes."""
     needs = daemon.resources or process.resources
     return Setup(
         image=process.image,

@@ -16,7 +16,7 @@ from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, ha
 
 
 def rollback_target(this: RoleRound) -> str | None:
-    """The version that a rollback would lead to now."""
+    """Return the version that a rollback would lead to now."""
     state, update = this.state, this.state.update
     if update is not None and not update.rollback:
         return state.slots[update.source].version
@@ -29,7 +29,7 @@ def rollback_target(this: RoleRound) -> str | None:
 
 
 def roll_back(this: RoleRound) -> None:
-    """An operator's rollback. Repeating it while it is under way changes nothing."""
+    """Roll back at an operator's request. Repeating it while it is under way changes nothing."""
     update = this.state.update
     if update is not None and not (update.rollback and update.switched_ts is not None):
         if not update.backward and not update.rollback:

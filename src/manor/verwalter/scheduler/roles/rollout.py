@@ -84,7 +84,7 @@ def _go_forward(this: RoleRound, update: Update) -> None:
 
 
 def _has_run(this: RoleRound, update: Update, command: str) -> bool:
-    """Whether the step's command has succeeded; starts it if needed."""
+    """Return whether the step's command has succeeded; starts it if needed."""
     if update.run is None:
         if not _dependencies_ready(this, update, command):
             return False
@@ -107,7 +107,10 @@ def _has_run(this: RoleRound, update: Update, command: str) -> bool:
 
 
 def _dependencies_ready(this: RoleRound, update: Update, command: str) -> bool:
-    """Whether the daemons in the command's `after` are ready. Those that are new, or changed and down, start first."""
+    """Return whether the daemons in the command's `after` are ready.
+
+    Those that are new, or changed and down, start first.
+    """
     starting = []
     for daemon in this.role.with_dependencies(this.role.commands[command].after):
         if daemon not in update.goals and _is_up(this, daemon):
@@ -126,7 +129,7 @@ def _is_up(this: RoleRound, daemon: str) -> bool:
 
 
 def _waits_for_migrations(this: RoleRound) -> bool:
-    """Whether a role named in `with` has yet to run the commands that precede its new instances."""
+    """Return whether a role named in `with` has yet to run the commands that precede its new instances."""
     for other in (partner for partner in this.partners if partner.name in this.role.with_):
         update, commands = other.state.update, len(_first_commands(other))
         is_migrating = update is not None and not update.backward and update.step < commands
@@ -141,7 +144,7 @@ def _first_commands(this: RoleRound) -> list[str]:
 
 
 def _hold_is_over(this: RoleRound, update: Update, step: Step) -> bool:
-    """Whether a canary's `hold`, or blue-green's `verify`, has passed."""
+    """Return whether a canary's `hold`, or blue-green's `verify`, has passed."""
     if update.hold_ts is None:
         update.hold_ts = this.now
     if update.proceed or step.hold <= 0:
@@ -159,7 +162,10 @@ def _hold_is_over(this: RoleRound, update: Update, step: Step) -> bool:
 
 
 def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str] = ()) -> bool:
-    """Whether that share of each changed daemon is ready in the growing slot. If not, raise its goal when possible."""
+    """Return whether that share of each changed daemon is ready in the growing slot.
+
+    If not, raise its goal when possible.
+    """
     update = this.state.update
     assert update is not None
     if not update.backward and _waits_for_images(this, update, growing):
@@ -207,19 +213,19 @@ def _describe_wait(role: RoleRound, daemon: str, slot: str) -> str:
 
 
 def units(this: RoleRound, daemon: str) -> int:
-    """What goals count: instances, or nodes for a `per-node` daemon."""
+    """Return what goals count: instances, or nodes for a `per-node` daemon."""
     return len(this.hosts[daemon]) if daemon in this.hosts else this.wanted[daemon]
 
 
 def part(whole: int, share: float) -> int:
-    """A percentage of a count, rounded down, but at least one out of two or more."""
+    """Return a percentage of a count, rounded down, but at least one out of two or more."""
     return whole if share >= 100 else max(int(whole * share // 100), 1 if whole >= 2 and share > 0 else 0)
 
 
 def _daemon_reached(
     this: RoleRound, update: Update, daemon: str, growing: str, goal: int, *, any_age: bool = False
 ) -> bool:
-    """Whether so many of the growing side serve. The other side shrinks in the same round."""
+    """Return whether so many of the growing side serve. The other side shrinks in the same round."""
     if daemon not in this.state.slots[growing].daemons:
         return True
     placed = this.placed(daemon, growing)
@@ -341,7 +347,7 @@ def prepare_first(this: RoleRound) -> bool:
 
 
 def needed_first(this: RoleRound) -> list[str]:
-    """The daemons that start before a first version's migrations, because those depend on them.
+    """Return the daemons that start before a first version's migrations, because those depend on them.
 
     One that is ready already, because `manor run` has started it, keeps running too.
     """

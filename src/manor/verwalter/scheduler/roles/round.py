@@ -87,7 +87,10 @@ MASS_DEATH_EVERY_MS: Final = 10_000  # ... in this time
 
 
 def load(sources: Sources) -> Run:
-    """Raises ConfigError with the position of every problem."""
+    """Load the declaration, and return the scheduler's function.
+
+    Raises ConfigError with the position of every problem.
+    """
     declaration = read_declaration(sources.files["roles.yaml"], f"{sources.directory}/roles.yaml")
     preload_role_readers()
     return lambda document, explain: run_round(declaration, document, explain=explain)
@@ -106,7 +109,7 @@ def run_round(declaration: Declaration, document: Mapping[str, Any], *, explain:
 
 
 def _volumes_in_force(document: Mapping[str, Any]) -> list[Parent]:
-    """When a schedule is restored: a parent with nothing but the current pins, which are newer than its own."""
+    """Return a parent with only the current pins if a schedule is being restored, because its own are older."""
     state = document.get("volume_state")
     return [] if state is None else [Parent("", 0, {"state": {CLUSTER: state}})]
 
@@ -141,7 +144,10 @@ class _Round:
         self.read_nodes()
 
     def _declared_by_releases(self) -> list[str]:
-        """Also roles that only the state knows: a new leader may not have received their releases yet."""
+        """Return the roles that releases declare.
+
+        The state counts too: a new leader may not have their releases yet.
+        """
         found = set()
         for name, releases in self.runtime.items() if self.document.get("roles_from_releases") else ():
             if isinstance(releases, Mapping) and any(found_at(one, "role") is not None for one in releases.values()):
@@ -161,7 +167,7 @@ class _Round:
 
     @contextlib.contextmanager
     def isolated(self, name: str) -> Iterator[None]:
-        """Whatever is raised inside freezes this role, with the reason, and lets the round continue."""
+        """Freeze the role, with the reason, if the block raises. The round continues."""
         try:
             yield
         except MemoryError:
@@ -185,7 +191,7 @@ class _Round:
             raise ManorError(f"its state cannot be read: {error}") from error
 
     def read_nodes(self) -> None:
-        """Again after actions: they may have changed the modes of nodes."""
+        """Read the nodes. Call it again after actions, which may have changed their modes."""
         nodes = read_nodes(self.declaration, self.document["nodes"], self.cluster.modes, self.now)
         self.nodes = {host: node for host, node in nodes.items() if host not in self.cluster.forgotten}
         for this in self.rounds.values():
@@ -347,7 +353,10 @@ class _Round:
     # The roles.
 
     def evaluate(self) -> None:
-        """Each phase runs for all roles before the next, because roles linked by `with` affect each other."""
+        """Advance all roles.
+
+        Each phase runs for all roles before the next, because roles linked by `with` affect each other.
+        """
         for name, this in self.rounds.items():
             if not self.majority and this.role.in_minority == "keep":
                 self.parts[name] = self._as_before(name, None)
@@ -458,7 +467,7 @@ class _Round:
             self.changes.append(f"{name}: unplaced: {text}" if text else f"{name}: everything is placed")
 
     def _as_before(self, name: str, error: str | None) -> Part:
-        """The newest parent's part of the role, unchanged."""
+        """Return the newest parent's part of the role, unchanged."""
         newest = next((parent for parent in self.parents if parent.state(name) is not None), None)
         data: Mapping[str, Any] = newest.data if newest is not None else {}
         part = dict(

@@ -16,7 +16,7 @@ from manor.volumes.policy.placement import Placement
 
 
 def binding_volumes(this: RoleRound, setup: Setup) -> list[str]:
-    """The volumes that decide where a daemon or command runs.
+    """Return the volumes that decide where a daemon or command runs.
 
     One that is pinned elsewhere than the others is left out: a directory that the service may only read must not keep
     it from running. A replicated volume is no obstacle, because it follows the others.
@@ -49,7 +49,7 @@ def placement_for(this: RoleRound, pins: dict[str, VolumePin], deleted: Collecti
 
 
 def hosts_of_sharers(this: RoleRound, shipped: Collection[str]) -> set[str]:
-    """The nodes to which the users of these shipped volumes are pinned."""
+    """Return the nodes to which the users of these shipped volumes are pinned."""
     users = (setup for setup in _setups(this) if not set(setup.shipped_volumes).isdisjoint(shipped))
     return _hosts(this, (name for setup in users for name in (*setup.volumes, *setup.shipped_volumes)))
 
@@ -68,6 +68,6 @@ def _setups(this: RoleRound) -> list[Setup]:
 
 
 def _is_per_node(this: RoleRound, setup: Setup) -> bool:
-    """Such a daemon keeps a copy on each node."""
+    """Return whether the setup belongs to a `per-node` daemon, which keeps a copy on each node."""
     per_node = [name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)]
     return any(slot.daemons.get(name) == setup for name in per_node for slot in this.state.slots.values())

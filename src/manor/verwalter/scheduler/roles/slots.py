@@ -110,12 +110,15 @@ def _drop_other(this: RoleRound) -> None:
 
 
 def history(this: RoleRound) -> list[str]:
-    """The versions that served before the current one and were not rolled back, oldest first."""
+    """Return the versions that served before the current one and were not rolled back, oldest first."""
     return [*this.state.earlier, this.state.previous] if this.state.previous is not None else []
 
 
 def _record(this: RoleRound, version: str, *, auto: bool) -> None:
-    """The history is a stack: a new version pushes the current one, and a return to an older one pops down to it."""
+    """Update the history of versions.
+
+    The history is a stack: a new version pushes the current one, and a return to an older one pops down to it.
+    """
     state, stack = this.state, history(this)
     is_downgrade = version in stack or (not is_manual(this) and version_key(version) < version_key(state.version))
     if is_downgrade and not auto and state.version not in state.failed:  # or `latest` and `pin` would bring it back
@@ -146,13 +149,13 @@ def reject(this: RoleRound, version: str, failure: Failure) -> None:
 
 
 def is_manual(this: RoleRound) -> bool:
-    """Whether only operators change the role's version."""
+    """Return whether only operators change the role's version."""
     policy, override = this.role.version, this.state.auto_update
     return not isinstance(policy, Pin) and not (override[0] if override is not None else policy == "latest")
 
 
 def has_served(this: RoleRound, *, any_age: bool = False) -> bool:
-    """Whether an instance of the role was ever ready, if it has any. Also records that in the state."""
+    """Return whether an instance of the role was ever ready, if it has any. Also records that in the state."""
     state = this.state
     if state.preparing_ts is not None:  # only what the first migrations need is running
         return False
@@ -168,7 +171,7 @@ def has_served(this: RoleRound, *, any_age: bool = False) -> bool:
 
 
 def is_lost(this: RoleRound) -> bool:
-    """Whether no instance of some daemon serves, old or new: the version before may never have come up."""
+    """Return whether no instance of some daemon serves, old or new: the version before may never have come up."""
     for daemon in this.role.daemons:
         placed = {slot: this.placed(daemon, slot) for slot in this.state.slots}
         if any(placed.values()) and not any(this.ready(daemon, slot, hosts) for slot, hosts in placed.items()):

@@ -89,7 +89,7 @@ def overdue_daemon(this: RoleRound) -> str | None:
 
 
 def has_waited_for_start(this: RoleRound, daemon: str, dependency: str) -> bool:
-    """Whether a daemon may start although its dependency is not ready, like the proxy in front of a setup page."""
+    """Return whether a daemon may start before its dependency is ready, like the proxy in front of a setup page."""
     update = this.state.update
     slot = this.state.slot if update is None else update.growing
     process = this.released_daemon(daemon, slot)
@@ -105,7 +105,7 @@ def has_waited_for_start(this: RoleRound, daemon: str, dependency: str) -> bool:
 
 
 def _initializing(this: RoleRound) -> Iterator[tuple[str, int]]:
-    """The daemon and the start time of each instance that is awaited without a time limit."""
+    """Yield the daemon and the start time of each instance that is awaited without a time limit."""
     update = this.state.update
     if update is None or update.backward:
         return
@@ -151,7 +151,10 @@ def _released(this: RoleRound, slot: Slot, daemon: str) -> Process | None:
 
 
 def reported_instances(this: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """The reported instances of a daemon, with their nodes. An earlier release may have had the same entry names."""
+    """Yield the reported instances of a daemon, with their nodes.
+
+    An earlier release may have had the same entry names.
+    """
     image = this.state.slots[slot].daemons[daemon].image
     for host, count in this.placed(daemon, slot).items():
         node = this.nodes.get(host)

@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class _State(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """Times end in `_ts` and are ms since 1970."""
+    """A mutable part of the state. Times end in `_ts` and are ms since 1970."""
 
 
 class _Fixed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -270,7 +270,7 @@ class Move(_Fixed, frozen=True, kw_only=True):
 
 
 class Rebalancing(_State, kw_only=True):
-    """See `rebalancing.py`."""
+    """The stored state of rebalancing. See `rebalancing.py`."""
 
     not_before_ts: int
     not_before: dict[str, int] = {}  # host name -> when it may get an instance, if that is later
@@ -322,7 +322,7 @@ class Parent:
 
 
 def read_parents(document: Mapping[str, Any]) -> list[Parent]:
-    """The input's `parents` with their `parent_info`, newest first."""
+    """Return the input's `parents` with their `parent_info`, newest first."""
     pairs = zip(document.get("parents") or (), document.get("parent_info") or (), strict=False)
     epochs = [info.get("epoch", 0) for info in document.get("parent_info") or ()]
     latest = 0 if found_at(document, "partition", "minority_allowed") else max(epochs, default=0)
@@ -345,7 +345,7 @@ def plain(state: RoleState | ClusterState) -> dict[str, Any]:
 
 
 def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str | None]) -> RoleState | None:
-    """The role's state, None if no parent has one.
+    """Return the role's state, None if no parent has one.
 
     Args:
         parents: newest first.
@@ -401,7 +401,7 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
 
 
 def _changed_ts(state: RoleState) -> int:
-    """When an update last began or ended."""
+    """Return when an update last began or ended."""
     return max(state.version_ts, state.retired_ts or 0, state.update.started_ts if state.update is not None else 0)
 
 
@@ -422,7 +422,7 @@ def _latest(times: Iterable[Mapping[str, int]]) -> dict[str, int]:
 
 
 def _best(parts: Iterable[Mapping[str, T]], key: Callable[[T], Any]) -> dict[str, T]:
-    """Per name the greatest of all parts."""
+    """Return the greatest value of all parts for each name."""
     found: dict[str, T] = {}
     for part in parts:
         for name, value in part.items():

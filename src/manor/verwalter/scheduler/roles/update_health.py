@@ -26,7 +26,7 @@ _NEW_RANGE: Final = re.compile(r"(?P<selector>\$new[^}]*\}\s*\[)\s*(?P<window>(?
 
 
 def health_query(this: RoleRound) -> dict[str, str]:
-    """The query to evaluate during an update and its watch, by its name; empty if there is none, or none yet."""
+    """Return the query to evaluate during an update and its watch, by its name; empty if there is none, or none yet."""
     update, health = this.state.update, this.role.update.health
     watch = this.state.watch
     watched = watch.changed if watch is not None and watch.verdict.outcome == "watching" else []
@@ -50,7 +50,10 @@ def health_query(this: RoleRound) -> dict[str, str]:
 
 
 def track_previous_owner(this: RoleRound, update: Update) -> None:
-    """A slow node still runs a release that was rolled back. That is retired once it is gone, or after `up-timeout`."""
+    """Track whether an earlier release still uses the update's entry names.
+
+    A slow node still runs a release that was rolled back. That is retired once it is gone, or after `up-timeout`.
+    """
     was_in_use = update.names_in_use
     is_recent = this.now < update.started_ts + this.role.update.up_timeout * 1000
     daemons = this.changed_daemons(update.target)
@@ -82,7 +85,7 @@ def _shortened(query: str, at_most_ms: int) -> str:
 
 
 def why_unhealthy(this: RoleRound) -> str | None:
-    """Why the new instances fail the health check; None if they pass, or there is no result."""
+    """Return why the new instances fail the health check; None if they pass, or there is no result."""
     health, value = this.role.update.health, this.load("health")
     most = health.max if health is not None else FAILURES_MAX
     if value is not None and value > most and health_query(this):
@@ -95,7 +98,7 @@ def why_unhealthy(this: RoleRound) -> str | None:
 
 
 def _has_crash_loop(this: RoleRound) -> bool:
-    """By the nodes' own reports. A crash loop can overload a small node until its metrics no longer arrive."""
+    """Return whether a node reports a crash loop. That can overload a small node until its metrics no longer arrive."""
     update = this.state.update
     if update is None or f"{this.name}.health" not in this.troubles:
         return False
@@ -107,7 +110,7 @@ def _has_crash_loop(this: RoleRound) -> bool:
 
 
 def awaits_health(this: RoleRound) -> bool:
-    """Whether the role's own health query cannot be evaluated now; the update then waits. Rollbacks never do."""
+    """Return whether the role's own health query cannot be evaluated now; the update then waits. Rollbacks never do."""
     update = this.state.update
     if this.role.update.health is None or this.sandbox is None or update is None or update.backward or update.rollback:
         return False

@@ -39,7 +39,7 @@ class VolumeActions:
     deleted: dict[str, int] = field(default_factory=dict)
 
     def apply(self, action: Action) -> str:
-        """Raises ActionRefused."""
+        """Apply an action on a volume. Raises ActionRefused."""
         try:
             return self._policy([str(action.get("volume"))]).apply(action)
         except VolumeActionRefused as error:

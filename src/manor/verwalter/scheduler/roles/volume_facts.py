@@ -54,7 +54,7 @@ def _service(role: RoleRound, name: str, setup: Setup) -> Service:
 
 
 def _is_starting_on(role: RoleRound, volume: str) -> bool:
-    """Whether a deployment waits for a daemon that mounts the volume."""
+    """Return whether a deployment waits for a daemon that mounts the volume."""
     state = role.state
     if state.update is None and (not state.unproven or role.is_setup_release(state.version)):
         return False

@@ -33,7 +33,7 @@ CONFIRM_EVERY_MS: Final = 500
 
 
 def locate(this: RoleRound, setup: Setup | None, *, is_daemon: bool = False) -> Location | None:
-    """Where a daemon or command must run because of its volumes; None if it may run anywhere."""
+    """Return where a daemon or command must run because of its volumes; None if it may run anywhere."""
     names = [] if setup is None else binding_volumes(this, setup)
     names = names and sorted(set(names) - _per_node_volumes(this))
     if not names:
@@ -76,7 +76,7 @@ def _lock_awaits_job(role: RoleRound, pin: VolumePin) -> bool:
 
 
 def why_cannot_run(this: RoleRound, user: str, setup: Setup, node: Node) -> str | None:
-    """What keeps the user of a volume off a node, apart from its image's delivery and its resources."""
+    """Return what keeps the user of a volume off a node, apart from its image's delivery and its resources."""
     if user in this.role.daemons and (rule := node.unmet(this.role.daemons[user].placement.require)):
         return f"{this.name}/{user} requires `{rule}`, which {node.host} does not satisfy"
     if not this.can_run(node, setup.image):
@@ -85,7 +85,7 @@ def why_cannot_run(this: RoleRound, user: str, setup: Setup, node: Node) -> str 
 
 
 def pinned_hosts(this: RoleRound) -> dict[str, str]:
-    """Volume -> node, for the volumes that the role uses."""
+    """Return the node of each volume that the role uses."""
     pins = {name: this.pins.get(f"{this.sandbox}/{name}") for group in volume_groups(this) for name in group}
     return {name: pin.host for name, pin in pins.items() if pin is not None and pin.state is not State.CHOSEN}
 
@@ -136,7 +136,7 @@ def _choose(this: RoleRound, group: Sequence[str], room: NodeUsage) -> tuple[str
 
 
 def volume_groups(this: RoleRound) -> list[list[str]]:
-    """The role's volumes, grouped by having to share a node."""
+    """Return the role's volumes, grouped by having to share a node."""
     per_node = _per_node_volumes(this)
     return placement.merge_groups(set(binding_volumes(this, setup)) - per_node for _, setup in setups_of(this))
 

@@ -77,7 +77,10 @@ def _begin(this: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:
 
 
 def _keep_longer_baseline(watch: Watch, earlier: Baseline) -> None:
-    """Soon after a rollback, the old release has served too little again to be a yardstick."""
+    """Use the earlier baseline if it covers more time.
+
+    Soon after a rollback, the old release has served too little again to be a yardstick.
+    """
     own = watch.baseline
     if earlier.counts and earlier.until_ts - earlier.since_ts > own.until_ts - own.since_ts:
         watch.baseline = replace(earlier, down=own.down)
@@ -93,7 +96,10 @@ def _restarted_daemons(this: RoleRound) -> list[str]:
 
 
 def _take_over(watch: Watch, previous: Watch) -> None:
-    """A release that looks bad is no yardstick and no fallback. One that is not judged yet stays under watch."""
+    """Carry an unfinished or bad verdict over to the next watch.
+
+    A release that looks bad is no yardstick and no fallback. One that is not judged yet stays under watch.
+    """
     verdict = previous.verdict
     if verdict.outcome not in ("worse", "superseded") or previous.fallback.version == watch.verdict.version:
         return

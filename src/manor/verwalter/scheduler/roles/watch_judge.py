@@ -32,7 +32,7 @@ class _Finding(NamedTuple):
 
 
 def judge_release(this: RoleRound, roles: Iterable[RoleRound], died: Mapping[str, int]) -> None:
-    """`died`: when each dead node was found so."""
+    """Judge the watched release. `died` says when each dead node was found so."""
     watch = this.state.watch
     if watch is None or watch.verdict.outcome != "watching":
         return
@@ -56,7 +56,7 @@ def judge_release(this: RoleRound, roles: Iterable[RoleRound], died: Mapping[str
 
 
 def gather_evidence(this: RoleRound, watch: Watch) -> list[Evidence] | None:
-    """Of the services that the release can affect. None if metrics are missing."""
+    """Return evidence about the services that the release can affect; None if metrics are missing."""
     old = watch.baseline.counts
     new = watch_queries.current_counts(this, watch)
     if old is None or new is None:
@@ -66,7 +66,7 @@ def gather_evidence(this: RoleRound, watch: Watch) -> list[Evidence] | None:
 
 
 def why_undecided(this: RoleRound) -> str | None:
-    """Why a canary must not spread yet, although its time is up."""
+    """Return why a canary must not spread yet, although its time is up."""
     watch = this.state.watch
     if watch is None or watch.verdict.outcome != "watching" or watch.verdict.version != this.incoming_version:
         return None
@@ -159,7 +159,7 @@ def _exposure(this: RoleRound) -> float:
 
 
 def _fails_elsewhere(this: RoleRound, watch: Watch) -> bool:
-    """Whether a service that the release cannot affect has begun to fail too, as when a shared dependency does."""
+    """Return whether a service that the release cannot affect now fails too, as when a shared dependency does."""
     old = watch.baseline.counts or {}
     new = watch_queries.current_counts(this, watch) or {}
     others = new.keys() - watch_pauses.affected_daemons(this, watch.changed)
@@ -187,7 +187,7 @@ def _react(this: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[
 
 
 def _obstacle(this: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
-    """Why the release is not rolled back."""
+    """Return why the release is not rolled back."""
     if this.state.update is None and not rollback.can_return_to(this, fallback.version):
         return f"the nodes no longer keep {fallback.version}"
     if obstacle := rollback.volume_obstacle(this, fallback.version):
@@ -204,7 +204,10 @@ def _why_only_reported(role: RoleRound, watch: Watch, fallback: Fallback) -> str
 
 
 def _new_restart_loops(this: RoleRound, watch: Watch) -> Iterator[str]:
-    """Exits with status 0 are no crashes, yet a server that keeps exiting has not passed."""
+    """Yield the changed daemons that have begun to restart in a loop.
+
+    Exits with status 0 are no crashes, yet a server that keeps exiting has not passed.
+    """
     slot = watch_queries.watched_slot(this, watch)
     for daemon in sorted(this.state.slots[slot].daemons.keys() & set(watch.changed) - set(watch.baseline.restarted)):
         if any(instance.get("crash_loop") for _, instance in reported_instances(this, daemon, slot)):
@@ -219,20 +222,35 @@ def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
     if is_unmeasured:
         until += _METRICS_AWAITED_MS
     elif evidence is None or watch.suspected_ts is not None:
-        until = min(max(until, watch.suspected_ts or 0), until + _METRICS_AWAITED_MS) + _OVERTIME_MS
+        suspected_at = max(until, watch.suspected_ts or 0)
+        overtime_begins_at = min(suspected_at, until + _METRICS_AWAITED_MS)
+        until = overtime_begins_at + _OVERTIME_MS
     this.wake(until)
     if this.now < until:
         return
-    doubt = watch.verdict.reason or watch.doubt or ("metrics are missing" if evidence is None else None)
-    if this.now - (watch.requests_ts or this.now) < watch.settings.seconds * 1000 * _COUNTED_SHARE_MIN:
-        doubt = doubt or "it was interrupted until shortly before the end"
-    if repeating := next(filter(rule.has_more_repeats, evidence or ()), None):
-        doubt = doubt or f"{repeating.service} also failed {repeating.new.repeats} repeats of a client's failing URLs"
-    if doubtful := next(filter(rule.is_doubtful, evidence or ()), None):
-        doubt = f"too little evidence against {doubtful.service}"
-    if looping := next(_new_restart_loops(this, watch), None):
-        doubt = doubt or f"{looping} keeps restarting"
-    if hanging := next(filter(rule.has_more_abandoned, evidence or ()), None):
-        doubt = f"clients gave up on {hanging.new.abandoned} of {hanging.new.requests} requests to {hanging.service}"
-    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured, hangs=hanging is not None)
+    doubt = _find_doubt(this, watch, evidence)
+    hangs = any(map(rule.has_more_abandoned, evidence or ()))
+    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured, hangs=hangs)
     conclude(this, watch, "inconclusive" if doubt else "passed", doubt, evidence)
+
+
+def _find_doubt(role: RoleRound, watch: Watch, evidence: Sequence[Evidence] | None) -> str | None:
+    """Return the strongest reason why a release has not passed its watch, or None."""
+    hanging = next(filter(rule.has_more_abandoned, evidence or ()), None)
+    if hanging is not None:
+        return f"clients gave up on {hanging.new.abandoned} of {hanging.new.requests} requests to {hanging.service}"
+    doubtful = next(filter(rule.is_doubtful, evidence or ()), None)
+    if doubtful is not None:
+        return f"too little evidence against {doubtful.service}"
+    recorded = watch.verdict.reason or watch.doubt
+    if recorded:
+        return recorded
+    if evidence is None:
+        return "metrics are missing"
+    counted_ms = role.now - (watch.requests_ts or role.now)
+    if counted_ms < watch.settings.seconds * 1000 * _COUNTED_SHARE_MIN:
+        return "it was interrupted until shortly before the end"
+    repeating = next(filter(rule.has_more_repeats, evidence), None)
+    if repeating is not None:
+        return f"{repeating.service} also failed {repeating.new.repeats} repeats of a client's failing URLs"
+    return next((f"{daemon} keeps restarting" for daemon in _new_restart_loops(role, watch)), None)

@@ -15,7 +15,7 @@ _COUNTED_WITHIN_MS: Final = 3_000  # until the last refused request is in the me
 
 
 def reachable_roles(this: RoleRound, roles: Iterable[RoleRound]) -> list[RoleRound]:
-    """The role itself, and those that it may depend on."""
+    """Return the role itself, and those that it may depend on."""
     linked = {this.name, *(partner.name for partner in this.partners)}
     return [role for role in roles if role.name in linked or set(role.role.networks) & set(this.role.networks)]
 
@@ -29,7 +29,7 @@ def down_daemons(roles: Iterable[RoleRound]) -> list[str]:
 
 
 def has_all_reports(this: RoleRound, roles: Sequence[RoleRound]) -> bool:
-    """Not so under a new leader, which cannot tell yet what is down."""
+    """Return whether the roles' live nodes have reported. Until then, a new leader cannot tell what is down."""
     return all(this.nodes[host].reported or this.nodes[host].state != "alive" for host in _hosts(this, roles))
 
 
@@ -77,7 +77,10 @@ def _outside_causes(
 
 
 def _downtime_causes(this: RoleRound, watch: Watch, down: Iterable[str]) -> Iterator[str]:
-    """Downtime is no error of the release: it may be a stop-first update, a backup, or an operator's doing."""
+    """Yield the reasons why services are down.
+
+    Downtime is no error of the release: it may be a stop-first update, a backup, or an operator's doing.
+    """
     if this.state.maintenance.services:
         yield "maintenance mode is on"
     if this.state.version not in (watch.verdict.version, watch.verdict.compared_with):

@@ -49,7 +49,7 @@ def measure_baseline(this: RoleRound, baseline: Baseline) -> None:
 
 
 def current_counts(this: RoleRound, watch: Watch) -> dict[str, Counts] | None:
-    """None if metrics are missing."""
+    """Return the release's counts so far; None if metrics are missing."""
     return _read(this, _current(this, watch), watched_slot(this, watch)) or None
 
 
@@ -101,12 +101,12 @@ def _crashes(this: RoleRound, period: _Period) -> dict[str, str]:
 
 
 def _name(this: RoleRound, kind: str, period: _Period) -> str:
-    """With the period, so that a round which changes it cannot read the previous one's result."""
+    """Return a query's name. It includes the period, so that a new period cannot get the previous one's result."""
     return f"{OPTIONAL_QUERY}{this.name}.{kind}.{period.since}.{period.until}"
 
 
 def _read(this: RoleRound, queries: dict[str, str], slot: str | None) -> dict[str, Counts] | None:
-    """None unless all results are complete. With `slot`, only the crashes of its instances count."""
+    """Return the counts, or None unless all results are complete. With `slot`, only its instances' crashes count."""
     if any(name not in this.values or name in this.troubles for name in queries):
         return None
     totals = defaultdict[str, Counter[str]](Counter)
