@@ -10,10 +10,10 @@ import pytest
 
 from manor.delivery.progress import QuietDisplay
 from manor.deployment.build_images import build as build_images
+from manor.deployment.executables import require_executables
 from manor.deployment.file_times import image_times, mounted_paths
 from manor.deployment.lacking_files import find_lacking_files
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.programs import require_programs
 from manor.deployment.release import DeployFailed, release_of
 from manor.deployment.shipped_notices import record_file_counts, review_shipped_files
 from manor.deployment.start_times import record_base_images
@@ -134,7 +134,7 @@ def test_a_program_that_the_image_lacks_is_refused_at_its_line(project, monkeypa
         for name, text in compiled.files.items():
             (project.root / name).write_text(text)
         project.out("_build", "--layered", "shop-web")
-        require_programs(compiled.project, release_of(project.root, "shop", ProjectRole(**compiled.native.role)))
+        require_executables(compiled.project, release_of(project.root, "shop", ProjectRole(**compiled.native.role)))
 
     check()
     check("command: /data/app", "volumes: [/data]")

@@ -30,12 +30,12 @@ from manor.deployment.cached_reads import CachedReads
 from manor.deployment.change import apply_changes, deployment_of
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.directory_lock import lock_generated_files
+from manor.deployment.executables import require_executables
 from manor.deployment.host_access import record_host_access
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan import Plan
 from manor.deployment.preflight import check_native_roles, check_project, require_right_to_deploy
-from manor.deployment.programs import require_programs
 from manor.deployment.published_routes import check_routes
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
 from manor.deployment.safeguard import Safeguard, choose_reaction, confirm_hazards
@@ -228,7 +228,7 @@ def deploy_compose(
 
     releases = [compose.build_release(build_here, display)]
     adjust(releases[0])
-    require_programs(compose.project, releases[0])
+    require_executables(compose.project, releases[0])
     safeguard.check_releases(releases)
     return _roll_out(options, session, releases, compose, lock.close)
 

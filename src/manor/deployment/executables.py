@@ -19,7 +19,7 @@ from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.process_config import ContainerConfig
 
 
-def require_programs(project: Project, release: Release) -> None:
+def require_executables(project: Project, release: Release) -> None:
     """Raise DeployFailed if a service or job of a release that was built here cannot be executed."""
     if SETUP_KEY in release.metadata:  # it starts only some of them
         return
