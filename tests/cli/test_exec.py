@@ -82,3 +82,8 @@ def test_arguments_output_and_status_pass_through(machine, tmp_path, monkeypatch
     assert capfd.readouterr().out == "".join(processes[0]["command"]) + "\n"
     assert kill.main(["store/web", "-s", "cont"]) == 0
     assert capfd.readouterr().out == "store/web: sent SIGCONT to 1 instance\n"
+
+
+def test_a_signal_to_the_connection_gives_the_status_of_a_shell(monkeypatch):
+    monkeypatch.setattr(manor_exec, "instance_command", lambda *_, **__: list)
+    assert manor_exec.main(["store/web", "--", "sh", "-c", "kill -PIPE $$"]) == 141

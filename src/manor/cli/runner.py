@@ -134,6 +134,8 @@ class Command:
             if advice:
                 print(f"{parser.prog}: interrupted; {advice}", file=sys.stderr)
             return INTERRUPTED
+        if status < 0:  # a signal has killed the program that it ran, such as ssh
+            return 128 - status
         return status
 
     def parser(self) -> Parser:
