@@ -1,4 +1,7 @@
-"""The guide to a major upgrade of PostgreSQL, followed on a real node while a client writes."""
+"""The guide to a major upgrade of PostgreSQL, followed on a real node while a client writes.
+
+Versions 15 and 16 stand in for the images of `db` and `db17`.
+"""
 
 import re
 from pathlib import Path
@@ -36,13 +39,13 @@ def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
         project / "new", files_layer(Path("/"), *(f"{prefix}/{name}"[1:] for name in (*NEW_FILES, "bin/pg_isready")))
     )
     (project / ".env").write_text("DB_PASSWORD=secret\nKEEP=3\n")
-    documented = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", guide)[1])["services"]["db16"]
+    documented = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", guide)[1])["services"]["db17"]
     old = documented | {"image": "oci:old", "volumes": ["data:/var/lib/postgresql/data"]}
     path = {"PATH": f"{prefix}/bin:/usr/local/bin:/usr/sbin:/usr/bin:/bin"}
     new = documented | {"image": "oci:new", "environment": documented["environment"] | path}
 
     def write_project(host, **services):
-        volumes = {"data": {}, "data16": {}, "acks": {}}
+        volumes = {"data": {}, "data17": {}, "acks": {}}
         if host:
             services["app"] = {
                 "image": "oci:old",
@@ -53,8 +56,8 @@ def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
                 "depends_on": [host],
                 "volumes": ["acks:/acks"],
             }
-        if host == "db16":
-            volumes["data16"] = {"x-manor": {"backup": {"schedule": "0 0 1 1 *", "keep": "${KEEP}"}}}
+        if host == "db17":
+            volumes["data17"] = {"x-manor": {"backup": {"schedule": "0 0 1 1 *", "keep": "${KEEP}"}}}
         (project / "compose.yaml").write_text(yaml.safe_dump({"services": services, "volumes": volumes}))
 
     with machines(1) as cluster:
@@ -74,22 +77,22 @@ def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
         write_project(None, db=old)
         user.manor("deploy")
         user.manor("exec", "db", "psql", "-U", "shop", "-c", "create table t (n serial primary key)")
-        write_project("db", db=old, db16=new)
+        write_project("db", db=old, db17=new)
         user.manor("deploy")
         wait_until("writes", lambda: len(acknowledged()) > 10, within_s=120)
 
         follow("Lock the clients out")
         follow("Copy the data")
         before = acknowledged()
-        write_project("db16", db16=new)
+        write_project("db17", db17=new)
         follow("Switch")
         wait_until("new writes", lambda: len(acknowledged()) > len(before), within_s=120)
         rows = acknowledged()
         assert len(set(rows)) == len(rows)  # the number of a lost row would be used again
-        assert set(rows) <= set(query("db16", "select n from t"))
+        assert set(rows) <= set(query("db17", "select n from t"))
 
-        write_project("db16", db=old, db16=new)
+        write_project("db17", db=old, db17=new)
         user.manor("deploy")
         follow("Return to the old version")
         assert set(before) <= set(query("db", "select n from t"))
-        assert [query(host, "show server_version_num")[0][:2] for host in ("db", "db16")] == ["15", "16"]
+        assert [query(host, "show server_version_num")[0][:2] for host in ("db", "db17")] == ["15", "16"]

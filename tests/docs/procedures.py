@@ -12,7 +12,14 @@ from pathlib import Path
 
 from tests.docs.pages import DOCS
 
-PAGES = ("operations.md", "howto/teams.md")
+PAGES = (
+    "operations.md",
+    "howto/nodes.md",
+    "howto/reboot.md",
+    "howto/recovery.md",
+    "howto/teams.md",
+    "howto/upgrade.md",
+)
 _HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]*)$|^ *(`{3,}|~{3,})([^\n]*)\n(.*?)^ *\2$", re.MULTILINE | re.DOTALL)
 
 

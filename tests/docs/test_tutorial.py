@@ -37,7 +37,7 @@ def shows(text: str, *names: str) -> Callable[[Cluster], bool]:
 DOES: Mapping[str, Callable[[Cluster], bool]] = {
     "manor deploy": shows("Guest book", "node1", "node2", "node3"),
     "manor deploy site": shows("Our visitors", "node1", "node2", "node3"),
-    "manor deploy --rollback site": shows("Guest book", "node1", "node2", "node3"),
+    "manor rollback -p site": shows("Guest book", "node1", "node2", "node3"),
     "manor setup root@10.0.0.4": shows("Guest book", "node4"),
 }
 

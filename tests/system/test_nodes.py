@@ -1,4 +1,4 @@
-"""The procedures of docs/operations.md, run as they are written, on real nodes with a database."""
+"""The procedures of docs/operations.md and its guides, run as they are written, on real nodes with a database."""
 
 import json
 import re
@@ -92,7 +92,7 @@ def inspect(operator):
     assert re.search("node2: .*(bwrap|bubblewrap)", failed.stderr) and ": ready" not in failed.stdout
     operator.cluster.run("node2", "mv", "/usr/bin/bwrap.hidden", "/usr/bin/bwrap")
     assert re.findall(r"(?m)^lacking +(\S+ \S+)", report) == ["node2: bubblewrap", "node2: container"], report
-    (listing,) = operator.follow("Nodes")
+    (listing,) = operator.follow("Listing the nodes")
     assert re.search(r"(?m)^node3 +alive.* shop/data$", listing)
 
 
@@ -129,12 +129,12 @@ def reboot(operator):
 
 
 def drain(operator):
-    assert "node2 is drained" in operator.follow("Maintenance")[0]
+    assert "node2 is drained" in operator.follow("Draining a node")[0]
 
 
 def back_up(operator):
     operator.database("echo january > /data/row")
-    operator.follow("Backups")
+    operator.follow("What to keep outside the cluster")
 
 
 def remove(operator):
@@ -156,7 +156,7 @@ def remove(operator):
 
 def add_again(operator):
     starts = operator.database("cat /data/starts")
-    operator.follow("Adding a node again")
+    operator.follow("Adding a node")
     operator.wait_for_nodes(node1="alive", node2="alive", node3="alive")
     assert operator.database("cat /data/starts") == starts
 

@@ -95,7 +95,7 @@ def deployed_by(release, home, nodes=2):
 def upgrade_without_a_restart(wiki, home, words="one\n"):
     containers = wiki.containers()
     sandboxes = wiki.on_each_node("cat", SANDBOX)
-    Computer(wiki.cluster, home).follow("Upgrades")
+    Computer(wiki.cluster, home).follow("Upgrading the nodes")
     assert set(wiki.on_each_node("dpkg-query", "-Wf${Version}", "manor")) == {package_version()}
     wiki.old_manor("deploy")  # a colleague who has not upgraded; nothing has changed
     assert wiki.fetch_everywhere("http://db/words") == {words}
