@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 import msgspec
 
 from manor.config.units import Pattern
+from manor.kernel.file_systems import sync_file_system
 from manor.kernel.holes import sha256_of
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.oci_layout import Layout, read_layout
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 IMPORT_FORMAT: Final = 2  # part of the cache key; increment when the same image unpacks differently
 PARTS_MAX: Final = 16  # an overlay takes a limited number of layers, so the lowest ones share a part
 SPLIT_LAYERS_MAX: Final = 10  # of the topmost ones, which may each become two
+EARLY_FLUSH_BYTES_MIN: Final = 64 << 20
 TEMPORARY: Final = ("/tmp", "/var/tmp")
 EXPORT_LABELS: Final = frozenset({"name", "version", "identity"})  # those of `vagga _pack_image`
 
@@ -107,12 +109,18 @@ def split_import(directory: Path, architecture: str | None, *, for_lithos: bool 
 
 
 def _split_layer(layout: Layout, index: int) -> Parts:
-    """Return a layer's parts. It is verified on another core meanwhile, before anything is unpacked or reused."""
+    """Return a layer's parts. It is verified on another core meanwhile, before anything is unpacked or reused.
+
+    Committing the image waits for all that the builder has written, so for a large layer that flush starts here.
+    """
     layer = layout.layers[index]
-    with ThreadPoolExecutor(1) as pool:
-        verification = pool.submit(_verify_layer, layout, index)
+    with ThreadPoolExecutor() as pool:
+        tasks = [pool.submit(_verify_layer, layout, index)]
+        if layer.stat().st_size >= EARLY_FLUSH_BYTES_MIN:
+            tasks.append(pool.submit(sync_file_system, layer.parent))
         split = split_layer(layer)
-        verification.result()
+    for task in tasks:
+        task.result()
     if split is None:
         return [], partial(_unpack_verified, layout, range(index, index + 1))
     inputs = {"format": IMPORT_FORMAT, "dependencies": split.digest}
