@@ -89,6 +89,17 @@ def test_what_the_service_deleted_stays_deleted_in_a_copy_which_still_gets_new_f
         assert not (holder.top / "setup").exists()
 
 
+def test_a_backup_of_an_earlier_release_gets_the_present_code_but_keeps_what_the_service_wrote(node, copy_of):
+    names = ["index", "settings", "copied"]
+    node.deploy(dict.fromkeys(names, b"1"), tracked=names)
+    (node.top / "settings").write_bytes(b"own")
+    (node.top / "copied").rename(node.top / "new")
+    restored = copy_of(node)
+    update = restored.deploy(dict.fromkeys(["index", "settings", "new"], b"2"), tracked=names)
+    assert read(restored.top) == {"index": b"2", "settings": b"own", "new": b"1"}
+    assert update.conflicts == ["new", "settings"]
+
+
 def test_a_volume_of_an_older_lithos_is_marked_without_a_restart(node, copy_of):
     release = {"index": b"", "install": b""}
     node.deploy(release)

@@ -223,6 +223,8 @@ class Update:
             return
         if self.is_written and wanted.is_same(present):  # the service may have it open
             return
+        if before is None and present is not None and ShippedMarks(self.target).has_content(path, present.content):
+            before = present  # an earlier release's file, in a restored or moved volume
         is_replaceable = present is None or (
             present.kind != "directory" and (_has_content(present, before) or _has_content(present, wanted))
         )

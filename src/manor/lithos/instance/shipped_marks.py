@@ -2,6 +2,8 @@
 
 Each shipped directory has an extended attribute with short digests of its shipped entries. Moves, archives and backups
 carry it, and the service sees no extra file. A container can change it, which affects only that volume's updates.
+
+A tracked file has an attribute with a digest of what was shipped, so that a copy also knows that it is unchanged.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from typing import Final
 from manor.lithos.instance.live_tree import opened_path
 
 _ATTRIBUTE: Final = "user.manor.shipped"
+_CONTENT_ATTRIBUTE: Final = "user.manor.content"
 _LISTED: Final = b"1"  # the digests follow
 _TOO_MANY: Final = b"*"
 _DIGEST_BYTES: Final = 4
@@ -59,6 +62,21 @@ class ShippedMarks:
         if value:
             self._replace(directory, value, _digests(value) - {_digest(path)})
 
+    def add_content(self, path: str, content: str) -> None:
+        """Record the checksum with which a file was shipped."""
+        if self.has_content(path, content):
+            return
+        with contextlib.suppress(OSError), opened_path(self._top, path) as fd:
+            if fd is not None and os.path.isfile(fd):
+                os.setxattr(f"/proc/self/fd/{fd}", _CONTENT_ATTRIBUTE, _content_digest(path, content))
+
+    def has_content(self, path: str, content: str) -> bool:
+        """Return whether a file was shipped to this path with this checksum."""
+        with contextlib.suppress(OSError), opened_path(self._top, path) as fd:
+            if fd is not None and os.path.isfile(fd):
+                return os.getxattr(f"/proc/self/fd/{fd}", _CONTENT_ATTRIBUTE) == _content_digest(path, content)
+        return False
+
     def _read(self, directory: str) -> bytes:
         with contextlib.suppress(OSError), opened_path(self._top, directory or ".") as fd:
             if fd is not None and os.path.isdir(fd):
@@ -78,6 +96,11 @@ class ShippedMarks:
 
 def _digest(path: str) -> bytes:
     return hashlib.blake2b(os.fsencode(path), digest_size=_DIGEST_BYTES).digest()
+
+
+def _content_digest(path: str, content: str) -> bytes:
+    """Return a digest that includes the path, because the service may copy a file with its attributes."""
+    return hashlib.blake2b(os.fsencode(f"{content}/{path}"), digest_size=16).digest()
 
 
 def _digests(value: bytes) -> set[bytes]:

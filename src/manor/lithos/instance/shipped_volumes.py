@@ -144,7 +144,9 @@ class _ShippedVolume:
             )
             record.shipped = update.run(record.shipped, list_tree(source))
             newly_left = [path for path in update.left.keys() - record.left.keys() if _has_file(target, path)]
-        record.tracked = user.tracked(record.shipped)
+            record.tracked = user.tracked(record.shipped)
+            for path in record.tracked:
+                ShippedMarks(target).add_content(path, record.shipped[path].content)
         record.left = update.left
         record.is_updating = False
         self.write(record)
