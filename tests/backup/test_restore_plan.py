@@ -81,6 +81,15 @@ def test_a_lost_volume_starts_empty_only_if_it_is_excluded_or_that_is_allowed():
         plan(facts(snapshots, pins))
 
 
+def test_old_backups_of_an_excluded_volume_are_never_denied():
+    with pytest.raises(NoBackup, match="shop/data is no longer backed up; name that volume"):
+        plan(facts([taken(2)], {DATA: pin()}, excluded=[DATA]))
+    lost = facts([taken(2, pin("dead"))], {DATA: pin("dead")}, excluded=[DATA])
+    assert describe_step(plan(lost).steps[0], lost, None).endswith("is excluded from backups")
+    assert "has backups from before it was excluded" in plan(lost).warnings[0]
+    assert steps(lost, DATA) == {DATA: ("dead2", "a")}
+
+
 def test_a_project_is_restored_without_outdated_backups_and_names_what_it_leaves():
     cluster = facts(
         [taken(2, volume=CACHE), taken(9)], dict.fromkeys([DATA, CACHE, "shop/new"], pin()), excluded=[CACHE]

@@ -115,6 +115,9 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
         if snapshot is not None or _starts_empty(source, bool(own), request, facts, plan):
             chosen[request.target_of(source)] = snapshot
     if not chosen:
+        excluded = sorted({snapshot.volume for snapshot in snapshots}.intersection(facts.excluded) - {request.name})
+        if excluded:
+            raise NoBackup(f"{excluded[0]} is no longer backed up; name that volume to restore an old backup")
         raise NoBackup(f"no backup of `{request.name}` matches")
     for key, node in sorted(_place(chosen, request, facts).items()):
         snapshot = chosen[key]
@@ -285,6 +288,8 @@ def _starts_empty(
     is_excluded = source in facts.excluded
     if facts.condition(key) == "lost" and facts.inventory.volumes[key].users:
         if is_excluded or request.allow_empty or not (facts.pins[key].has_existed or facts.pins[key].restored):
+            if is_excluded and has_backups:
+                plan.warnings.append(f"{source} has backups from before it was excluded; name that volume to use one")
             return True
         raise UnclearChoice(
             f"{lack}, and is lost; fill it with `manor volumes load {key} SOURCE --node NODE`, "
@@ -331,7 +336,8 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     """Return one paragraph of the plan, as the command prints it."""
     snapshot = step.snapshot
     if snapshot is None:
-        return f"{step.volume} on {step.node}\n  starts empty: it is lost, and has no backup"
+        cause = "is excluded from backups" if step.volume in facts.excluded else "has no backup"
+        return f"{step.volume} on {step.node}\n  starts empty: it is lost, and {cause}"
     place = f"stored on {snapshot.node}" if snapshot.method == STORED else "off-site"
     if snapshot.cluster != facts.id:
         place += f", cluster {snapshot.cluster[:8]}"

@@ -27,7 +27,9 @@ def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
             snapshot = BackupNodes(transfer).back_up(key)
         except ManorError as error:
             raise ManorError(f"nothing was deployed, because the backup of {key} failed: {error}") from error
-        if snapshot is not None:
+        if snapshot is None:
+            transfer.say(f"{key}: excluded")
+        else:
             transfer.say(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})")
 
 
