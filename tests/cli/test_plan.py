@@ -266,6 +266,17 @@ def test_a_service_that_returns_on_another_volume_is_a_hazard(left, is_hazard):
     assert [(hazard.service, hazard.volume) for hazard in plan.hazards] == [("db", "old")] * is_hazard
 
 
+@pytest.mark.parametrize(("second", "hazards"), [("/data/a", [("db2", "data")]), ("/data/b", [])])
+def test_two_servers_on_one_directory_are_a_hazard(second, hazards):
+    def server(directory):
+        mounts = {"/data": {"volume": "data", "databases": [directory]}}
+        return {"image": "i", "named_volumes": ["data"], "volume_mounts": mounts}
+
+    release = {"daemons": {"db": server("/data/a"), "db2": server(second)}}
+    plan = planner.make_plan(ProjectState(name="shop"), Wanted(release=release))
+    assert [(hazard.service, hazard.volume) for hazard in plan.hazards] == hazards
+
+
 def skip_the_plan(context, planned, *_):
     send_counts(context.agent, "shop", planned.wanted.counts)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import PurePosixPath
 from typing import Any
 
 import msgspec
@@ -283,10 +284,22 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
         state.sandbox, state.release, wanted.release, state.volumes, is_rollback=is_rollback, orphans=wanted.orphans
     ):
         yield Hazard(hazard.message, hazard.service, hazard.volume)
+    yield from _shared_database_hazards(wanted.release)
     if state.declares_itself and not is_rollback:
         yield from _idle_volume_hazards(state, wanted.release)
     if state.version and not is_rollback:
         yield from find_lacking_files(state.release, wanted.release, state.volumes)
+
+
+def _shared_database_hazards(release: Mapping[str, Any]) -> Iterator[Hazard]:
+    """Yield a hazard for each service whose database server would wait for that of another service."""
+    owners: dict[PurePosixPath, str] = {}
+    for service, mounts in sorted(read_mounts(release).items()):
+        for source in filter(None, map(mounts.source_at, mounts.databases)):
+            volume = source.parts[0]
+            if mounts.may_write(volume) and owners.setdefault(source, service) != service:
+                consequence = f"`{owners[source]}` and `{service}` would open one database, so only one could start"
+                yield Hazard(f"{consequence}; give one of them another volume than `{volume}`", service, volume)
 
 
 def _idle_volume_hazards(state: ProjectState, release: Mapping[str, Any]) -> Iterator[Hazard]:
