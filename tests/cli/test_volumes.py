@@ -18,6 +18,7 @@ from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
 from manor.volume_operations import legacy
+from manor.volume_operations.load import LoadRequest, prepare_load
 from manor.volume_operations.save import _new_file
 from manor.volume_operations.sources import stage
 from manor.volumes.disk.volume import Volume
@@ -240,6 +241,13 @@ def test_a_mounted_volume_is_not_removed(tmp_path, subpath):
             Volume(data).remove()
     Volume(data).remove()
     assert not data.exists()
+
+
+def test_a_volume_is_not_loaded_from_itself(tmp_path):
+    nodes = Nodes(tmp_path)
+    with pytest.raises(ManorError, match="is site/data itself"):
+        prepare_load(nodes, LoadRequest(name=KEY, source=Path(f"n1:/var/lib/manor/volumes/{KEY}/")))
+    nodes.assert_serves_all_rows_on("n1")
 
 
 def test_a_backup_is_not_taken_for_a_user(tmp_path):

@@ -12,7 +12,7 @@ from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
-from manor.volume_operations.sources import stage
+from manor.volume_operations.sources import live_volume_at, stage
 from manor.volume_operations.usage import check_upload, require_used
 from manor.volume_operations.verify import verify_volume
 from manor.volumes.operation import Operation, Step
@@ -42,6 +42,7 @@ def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
     node = request.node or live_node(inventory, volume)
     if node != volume.node:
         _check_other_node(access, volume, node)
+    _check_live_source(access, volume, live_volume_at(request.source, inventory))
     stage(access, volume.name, node, request.source, is_replicated=volume.replicated)
     doubt = check_upload(access, volume.name, node)
     surprise = doubt
@@ -76,6 +77,16 @@ def _pin_if_unwritten(access: VolumeAccess, inventory: Inventory, request: LoadR
         if request.name in (key, key.partition("/")[2]):
             node = request.node or min(hosts & inventory.live_nodes or inventory.live_nodes)
             inventory.volumes[key] = VolumeInfo(key, access.pin_shipped(key, node).host)
+
+
+def _check_live_source(access: VolumeAccess, volume: VolumeInfo, source: VolumeInfo | None) -> None:
+    """Refuse to load a volume from itself, which would only drop the writes during the copy. Warn of another."""
+    if source is None or not source.users:
+        return
+    if source.name == volume.name:
+        raise ManorError(f"that directory is {volume.name} itself, so nothing was loaded; name a copy of it")
+    services = ", ".join(source.users)
+    access.say(f"warning: this copy is consistent only if {services} is stopped; `manor volumes save` sees to that")
 
 
 def _check_other_node(access: VolumeAccess, volume: VolumeInfo, node: str) -> None:

@@ -13,6 +13,7 @@ from typing import Final
 from manor.config.errors import ManorError
 from manor.config.program_errors import first_errors
 from manor.shell import shell_script
+from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.archives import check_archive
 from manor.volume_operations.node_streams import run_on
@@ -43,6 +44,16 @@ def stage(transfer: VolumeAccess, key: str, node: str, source: Path, *, is_repli
             run_on(node, transfer.remote(node).command(shlex.join(words)), watch=transfer.watch(key, node))
         except ManorError as error:
             raise ManorError(f"cannot copy {source}: {error}; {_REMEDY}") from error
+
+
+def live_volume_at(source: Path, inventory: Inventory) -> VolumeInfo | None:
+    """Return the volume whose live copy a source names, as `NODE:DIRECTORY`."""
+    node, _, directory = str(source).partition(":")
+    for key, volume in inventory.volumes.items():
+        live_copy = attached_path(key) if volume.replicated else default_local_path(key)
+        if volume.node == node and not volume.lost and Path(directory) == live_copy:
+            return volume
+    return None
 
 
 def _after_conversion(key: str, node: str, source: Path) -> Path:
