@@ -71,7 +71,8 @@ def test_a_declared_command_is_the_backup_and_restore_reads_it(machine, node, mo
         take.back_up(node, KEY)
     declare(node, ["/bin/sh", "-c", "busybox cat rows; echo $SECRET"])
     take.back_up(node, KEY)
-    [snapshot] = (taken for taken in node.restic().snapshots(KEY) if not taken.spare)
+    spare, snapshot = node.restic().snapshots(KEY)
+    assert (spare.method, spare.spare) == ("live", True)
     assert (snapshot.method, snapshot.service) == ("command", "app")
 
     for words, message in (((), "knows no client"), (["/bin/sh", "-c", "exit 4"], "`restore` failed with status 4")):

@@ -186,7 +186,7 @@ def expired(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, 
     stale = [snapshot for snapshot in own if snapshot.stale and not snapshot.spare]
     kept = _kept_by_policy(valid, keep) | _kept_by_policy(stale, keep) | _ends_of_generations(valid)
     kept |= {earlier.id for later, earlier in pairwise(own) if earlier.spare and later.id in kept}
-    kept |= {newest.id for newest in own[:1]}  # a spare whose backup has failed
+    kept |= {newest.id for newest in own[:1]}  # a spare whose backup is unfinished
     return {snapshot.id for snapshot in own} - kept
 
 

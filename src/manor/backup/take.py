@@ -80,13 +80,25 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
         mount=None if pin is None else pin.mount,
         size=Volume(target.path).size(),
     )
-    for capture in methods.captures(target, work):
-        snapshot = replace(snapshot, time=now_ms(), method=capture.method, service=capture.service, spare=capture.spare)
-        snapshot_id = _store(node, snapshot, capture, work, place, reads_all=is_repository_damaged)
-        snapshot = replace(snapshot, id=snapshot_id)
-    if is_repository_damaged:
-        damage.require_readable(node, key, snapshot.id)
+    with contextlib.ExitStack() as undo:
+        for capture in methods.captures(target, work):
+            snapshot = replace(
+                snapshot, time=now_ms(), method=capture.method, service=capture.service, spare=capture.spare
+            )
+            snapshot_id = _store(node, snapshot, capture, work, place, reads_all=is_repository_damaged)
+            snapshot = replace(snapshot, id=snapshot_id)
+            if snapshot.spare:
+                undo.callback(_forget_spare, node, snapshot_id)
+        if is_repository_damaged:
+            damage.require_readable(node, key, snapshot.id)
+        undo.pop_all()
     return snapshot
+
+
+def _forget_spare(node: Node, snapshot_id: str) -> None:
+    """Forget the spare of a failed backup, which restic and older clients would take for the latest one."""
+    with contextlib.suppress(BackupFailed):  # the backup's own failure is reported
+        node.restic().run_unlocking(["forget", snapshot_id])
 
 
 def _store(node: Node, snapshot: Snapshot, capture: Capture, work: Path, place: Path, *, reads_all: bool) -> str:
