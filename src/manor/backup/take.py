@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from manor.backup import damage, methods
-from manor.backup.model import BackupFailed, Capture, Snapshot, failure_of
+from manor.backup.model import BackupFailed, Capture, Snapshot, Target, failure_of
 from manor.backup.node import Node, now_ms
 from manor.backup.restic import Restic, tags_of
 from manor.backup.volume_mount import mount_privately
@@ -56,6 +56,7 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
     """Store each of the volume's captures, and return the snapshot that a restore uses."""
     target = node.target(key)
     status = node.status(key)
+    restic = node.restic()
     pin = read_pins(target.schedule).get(key)
     if pin is not None:
         require_current(target.path, pin.oldest_copy)
@@ -85,27 +86,27 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
             snapshot = replace(
                 snapshot, time=now_ms(), method=capture.method, service=capture.service, spare=capture.spare
             )
-            snapshot_id = _store(node, snapshot, capture, work, place, reads_all=is_repository_damaged)
+            snapshot_id = _store(restic, target, snapshot, capture, work, place, reads_all=is_repository_damaged)
             snapshot = replace(snapshot, id=snapshot_id)
             if snapshot.spare:
-                undo.callback(_forget_spare, node, snapshot_id)
+                undo.callback(_forget_spare, restic, snapshot_id)
         if is_repository_damaged:
             damage.require_readable(node, key, snapshot.id)
         undo.pop_all()
     return snapshot
 
 
-def _forget_spare(node: Node, snapshot_id: str) -> None:
+def _forget_spare(restic: Restic, snapshot_id: str) -> None:
     """Forget the spare of a failed backup, which restic and older clients would take for the latest one."""
     with contextlib.suppress(BackupFailed):  # the backup's own failure is reported
-        node.restic().run_unlocking(["forget", snapshot_id])
+        restic.run_unlocking(["forget", snapshot_id])
 
 
-def _store(node: Node, snapshot: Snapshot, capture: Capture, work: Path, place: Path, *, reads_all: bool) -> str:
+def _store(
+    restic: Restic, target: Target, snapshot: Snapshot, capture: Capture, work: Path, place: Path, *, reads_all: bool
+) -> str:
     """Upload a capture, and return its id. `place` is where the volume's path led when the backup began."""
-    target = node.target(snapshot.volume)
-    restic = node.restic()
-    words = ["backup", "--json", "--quiet", f"--host={node.name}", f"--tag={','.join(tags_of(snapshot))}"]
+    words = ["backup", "--json", "--quiet", f"--host={snapshot.node}", f"--tag={','.join(tags_of(snapshot))}"]
     if reads_all:
         words.append("--force")  # read unchanged files too
     if capture.stream is not None:
