@@ -220,7 +220,7 @@ def test_an_update_of_libc_on_all_nodes_at_once_fails_no_request(user, project, 
     holder = storage.holder()
     ledger = storage.runs_app(holder)
     with (
-        orders.traffic(sites(user), program, per_second=2) as requests,
+        orders.traffic(sites(user), program, per_second=5) as requests,
         storage.traffic.running(),
         ThreadPoolExecutor() as pool,
     ):
