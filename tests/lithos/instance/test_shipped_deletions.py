@@ -115,3 +115,28 @@ def test_loaded_content_gets_the_files_of_the_release(node):
     write(node.volume.named, {"sub/upload": b""})
     node.deploy({"sub/index": b""})
     assert read(node.top).keys() == {"sub/index", "sub/upload"}
+
+
+@pytest.mark.parametrize("loads", [1, 2])
+def test_content_without_marks_inherits_the_history_of_what_it_replaces(node, copy_of, loads):
+    deleted = ["install", "lib/install", "setup/run"]
+    names = [*deleted, "logo", "conf", "lib/code", "returned"]
+    node.deploy(dict.fromkeys(names, b"1"), tracked=names)
+    for path in (*deleted, "returned"):
+        (node.top / path).unlink()
+    (node.top / "setup").rmdir()
+    _check(node.volume)
+    volume = Volume(node.top)
+    for _ in range(loads):
+        with volume.staging("load") as staged:
+            write(staged, {"logo": b"1", "conf": b"edited", "returned": b"1", "upload": b"own"})
+        volume.swap_in(volume.set_aside(staged))
+        _check(node.volume)
+    expected = {"logo": b"2", "conf": b"edited", "returned": b"2", "upload": b"own", "lib/code": b"2"}
+    update = node.deploy(dict.fromkeys(names, b"2"), tracked=names)
+    assert read(node.top) == expected
+    assert update.conflicts == ["conf", *deleted]
+
+    moved = copy_of(node)
+    moved.deploy(dict.fromkeys(names, b"2"), tracked=names)
+    assert read(moved.top) == expected

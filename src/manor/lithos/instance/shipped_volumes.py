@@ -95,7 +95,24 @@ class _ShippedVolume:
             self.directory.chmod(0o755)
             record.inode = 0
         inode = self.directory.stat().st_ino
-        return record if record.inode == inode else _Record(inode=inode)
+        if record.inode == inode:
+            return record
+        return _Record(inode=inode, left=self._inherited_files(record))
+
+    def _inherited_files(self, previous: _Record) -> Listing:
+        """Return the files that count as shipped to loaded content without marks: those of the content it replaced.
+
+        A file that only the new content lacks is left out, because the service did not delete it.
+        """
+        kept = self.named.parent.glob(f".replaced/{self.named.name}.*")
+        replaced = next((path for path in kept if path.lstat().st_ino == previous.inode), None)
+        if replaced is None:
+            return {}
+        with closing_fd(os.open(replaced, os.O_PATH)) as old, closing_fd(os.open(self.directory, os.O_PATH)) as new:
+            if ShippedMarks(new).exist():
+                return {}
+            shipped = previous.left | previous.shipped
+            return {path: entry for path, entry in shipped.items() if _has_path(new, path) or not _has_path(old, path)}
 
     def write(self, record: _Record) -> None:
         text = json.dumps(msgspec.to_builtins(record))  # msgspec refuses file names that are not UTF-8
@@ -160,6 +177,11 @@ class _ShippedVolume:
             left=_first_paths(newly_left),
             left_count=len(newly_left),
         )
+
+
+def _has_path(top: int, path: str) -> bool:
+    with opened_path(top, path) as fd:
+        return fd is not None
 
 
 def _has_file(top: int, path: str) -> bool:
