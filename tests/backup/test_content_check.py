@@ -12,7 +12,7 @@ import pytest
 
 from manor.backup import restore, stored, take
 from manor.backup.content_check import check_staged, require_used
-from manor.backup.dump_coverage import dumps_whole_server, has_more_than_a_database, require_covered
+from manor.backup.dump_coverage import has_more_than_a_database, require_covered
 from manor.backup.model import BackupFailed
 from manor.config.errors import ManorError
 from manor.verwalter.projects.volumes import VolumeInfo, users_of
@@ -125,34 +125,36 @@ def test_a_dump_never_stands_for_what_is_beside_its_database(machine, node, requ
     database.restore(spare)
     assert "billing" in database.query("select datname from pg_database")
 
-    (node.target(KEY).path / "upload.jpg").write_text("kept")
+    declare(node, ["pg_dumpall", "-U", "shop"])
+    take.back_up(node, KEY)
+    spare = node.restic().snapshots(KEY)[-2]
+    assert b"trust" in node.restic().run(["dump", spare.id, "/files/pg/pg_hba.conf"])
 
+    (node.target(KEY).path / "upload.jpg").write_text("kept")
     take.back_up(node, KEY)
     taken = [(snapshot.method, snapshot.spare) for snapshot in node.restic().snapshots(KEY)]
-    assert taken == [("paused", True), ("command", False), ("command", True), ("paused", False)]
+    assert taken == 2 * [("paused", True), ("command", False)] + [("command", True), ("paused", False)]
     with pytest.raises(BackupFailed, match=r"restoring it would remove 'upload\.jpg'"):
         restore.stage(node, dump, KEY, "transfer")
 
 
 @pytest.mark.parametrize(
-    ("command", "files", "is_whole", "has_more"),
+    ("command", "files", "has_more"),
     [
-        ("pg_dumpall -U shop --clean", ["global/pg_control"], True, False),
-        ("pg_dumpall --globals-only", ["global/pg_control"], False, False),
-        ("pg_dump shop", ["global/pg_control"], False, False),
-        ("mongodump --archive -d shop", ["db/WiredTiger", "a.png"], False, True),
-        ("sqlite3 app.db .dump", ["app.db", "app.db-wal"], False, False),
-        ("sqlite3 app.db .dump", ["app.db", "uploads/a.png"], False, True),
-        ("wiki export", ["app.db", "uploads/a.png"], False, False),
+        ("pg_dump shop", ["global/pg_control"], False),
+        ("mongodump --archive -d shop", ["db/WiredTiger", "a.png"], True),
+        ("sqlite3 app.db .dump", ["app.db", "app.db-wal"], False),
+        ("sqlite3 app.db .dump", ["app.db", "uploads/a.png"], True),
+        ("wiki export", ["app.db", "uploads/a.png"], False),
     ],
 )
-def test_what_a_declared_command_covers(tmp_path, command, files, is_whole, has_more):
+def test_what_a_declared_command_covers(tmp_path, command, files, has_more):
     bare_node = make_node(tmp_path)
     declare(bare_node, command.split(), ["load"])
     target = bare_node.target(KEY)
     for name in files:
         create(target.path / name)
-    assert (dumps_whole_server(target), has_more_than_a_database(target)) == (is_whole, has_more)
+    assert has_more_than_a_database(target) == has_more
 
 
 @pytest.mark.system

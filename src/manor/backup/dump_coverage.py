@@ -16,8 +16,6 @@ from manor.backup.paused_copy import find_sqlite_files
 
 _RESTORE_FILES: Final = "choose a backup of the files with --snapshot"
 _DATABASE_TOOL: Final = re.compile(r"pg_dump|mysqldump|mariadb-dump|mongodump|sqlite")
-_WHOLE_SERVER: Final = re.compile(r"pg_dumpall|--all-databases|mongodump")
-_SELECTION: Final = re.compile(r"-only|--(exclude|ignore|filter|where|no-data|no-role|db\b|uri)|\s-[adgrst]\b")
 
 
 def files_beside(volume: Path, data_directories: Collection[str]) -> Iterator[str]:
@@ -34,7 +32,8 @@ def files_beside(volume: Path, data_directories: Collection[str]) -> Iterator[st
 
 def has_more_than_a_database(target: Target) -> bool:
     """Return whether the volume's `command` dumps one database, and the volume has other files too."""
-    if _has_restore_command(target) and not _DATABASE_TOOL.search(_command_of(target)):
+    command = " ".join((target.declared("backup_commands") or {}).get("command", ()))
+    if _has_restore_command(target) and not _DATABASE_TOOL.search(command):
         return False  # an application's own export
     servers = list(find_servers(target.path))
     if servers:
@@ -43,16 +42,6 @@ def has_more_than_a_database(target: Target) -> bool:
     if not sqlite_files:
         return False
     return any(not path.startswith(sqlite_files[0]) for path in files_beside(target.path, ()))
-
-
-def dumps_whole_server(target: Target) -> bool:
-    """Return whether the volume's `command` plainly dumps all of its server. If in doubt, return False."""
-    command = _command_of(target)
-    return bool(_WHOLE_SERVER.search(command) and not _SELECTION.search(command) and find_servers(target.path))
-
-
-def _command_of(target: Target) -> str:
-    return " ".join((target.declared("backup_commands") or {}).get("command", ()))
 
 
 def require_covered(target: Target, loaded: Path, dump: Path, taken_at_ms: int = 0) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from manor.backup import dumps, redis
 from manor.backup.databases import find_servers
-from manor.backup.dump_coverage import dumps_whole_server, has_more_than_a_database
+from manor.backup.dump_coverage import has_more_than_a_database
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, Target, excluded_volumes
 from manor.backup.paused_copy import CannotCopy, copy_server, copy_sqlite, copy_volume
@@ -22,17 +22,16 @@ def is_excluded(target: Target) -> bool:
 def captures(target: Target, work: Path) -> Iterator[Capture]:
     """Yield what one backup stores: a spare, if there is one, and then the capture that a restore uses.
 
-    A declared `command` adds a dump. It takes the place of manor's own method only if it leaves nothing out.
+    A declared `command` adds a dump to the files. It cannot replace them: even `pg_dumpall` leaves out `pg_hba.conf`.
     """
     declared = dumps.by_declared_command(target)
     if declared is None:
-        yield capture(target, work)
+        yield _by_content(target, work)
     elif has_more_than_a_database(target):
         yield replace(declared, spare=True)
         yield _by_content(target, work)
     else:
-        if not dumps_whole_server(target):
-            yield from _spare_files(target, work)
+        yield from _spare_files(target, work)
         yield declared
 
 
