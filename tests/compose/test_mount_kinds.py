@@ -93,6 +93,15 @@ def test_a_wrong_setting_is_refused_at_its_line(project, extension, problem):
         project(services, ["data/a", "app.ini"], extension=extension)
 
 
+@pytest.mark.parametrize(
+    ("path", "files", "warns"),
+    [("./data", [], False), ("./data", ["data/.gitkeep"], False), ("./data", ["data/a"], True), ("/srv/a", [], True)],
+)
+def test_declared_data_gets_a_warning_only_if_files_may_be_left_behind(project, path, files, warns):
+    compiled = project({"app": [f"{path}:/data"]}, files, extension=f"{{data: [{path}]}}")
+    assert ("starts empty" in compiled.warnings) == warns
+
+
 def test_the_setting_may_name_a_mount_of_another_profile(project):
     services = APP | {"tool": "[./cache:/cache], profiles: [tools]"}
     assert kinds(project(services, extension="{data: [./cache]}")) == {"data": "data"}

@@ -79,11 +79,14 @@ class Volumes:
 
     def cancel(self, options: argparse.Namespace) -> None:
         id, operation = self._operation_of(options.name)
+        if operation.phase == Phase.FAILED:
+            print(f"nothing to cancel; {describe(operation)}")
+            return
         if not operation.has_ended:
             operation = self._access.operations.cancel(id)
         if operation.phase != Phase.FAILED:
             raise ManorError(f"it is too late to cancel; {describe(operation)}")
-        print(describe(operation))
+        print(f"{', '.join(operation.volumes)}: {operation.reason} is cancelled, and nothing was changed")
 
     def _row(self, volume: VolumeInfo) -> list[str]:
         nodes = []

@@ -179,6 +179,15 @@ class BindSources:
     def is_declared(self, source: Source) -> bool:
         return source.path in self._declared
 
+    def is_empty(self, source: Source) -> bool:
+        """Return whether a directory has nothing to load. One outside the project may have data on a node."""
+        if not source.path.is_relative_to(self._root):
+            return False
+        try:
+            return set(os.listdir(source.path)) <= PLACEHOLDERS
+        except OSError as error:
+            return isinstance(error, FileNotFoundError)
+
     def is_guessed(self, source: Source) -> bool:
         """Return whether this deployment is the one that guesses a source's kind."""
         if source.is_volume:

@@ -127,6 +127,8 @@ class Binds:
             service.warn(key, f"{shown} is shipped with each release, because {cause}")
 
     def _explain_new_data(self, key: KeyPath, source: Source, owner: Source) -> None:
+        if self._sources.is_declared(owner) and self._sources.is_empty(owner):
+            return
         sign = self._sources.sign_of_data(owner.path)
         what = "the" if owner == source else "a part of the"
         fate = f"it becomes {what} volume `{owner.volume}`, which starts empty"

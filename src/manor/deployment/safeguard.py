@@ -53,7 +53,7 @@ def confirm_hazards(found: list[str], reaction: OnHazard, say: Callable[[str], N
     verb = "deploy" if is_deployment else "continue"
     refusal = "nothing was deployed" if is_deployment else "nothing was changed"
     if reaction is OnHazard.REFUSE:
-        remedy = f"leave it out to {verb} anyway, and try that with --dry-run, which shows any further warnings"
+        remedy = f"leave it out to {verb} anyway, or to let a dry run show all warnings"
         raise DeployFailed(f"{refusal}, because of --strict; {remedy}")
     with contextlib.suppress(EOFError):
         if is_confirmed(say, question=f"{verb.capitalize()} anyway?"):

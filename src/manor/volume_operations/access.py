@@ -135,7 +135,7 @@ class VolumeAccess:
 
         await_runs(self.agent, keys, self.say)
         try:
-            self.say(f"stopping the users of {', '.join(keys)}")
+            self.say(f"stopping the services of {', '.join(keys)}")
             for key in keys:
                 self.act("lock_volume", key, reason=reason)
             threading.Thread(target=keep_renewing, daemon=True).start()

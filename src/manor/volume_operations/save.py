@@ -101,7 +101,7 @@ def write_archive(access: VolumeAccess, key: str, node: str, output: IO[bytes]) 
     """Archive the stopped volume. If the node can store it, the services start again before the download."""
     is_spooled = _can_spool(access, key, node)
     if not is_spooled:
-        access.say(f"{node} cannot store the archive, so the users of {key} stay stopped during the download")
+        access.say(f"{node} cannot store the archive, so the services of {key} stay stopped during the download")
     command = access.command(node, "archive-spooled" if is_spooled else "archive", key)
     chunks = capture(command, watch=access.watch(key, node), silence_max_s=math.inf)  # spooling is silent
     with contextlib.closing(chunks):

@@ -26,10 +26,10 @@ _REMEDY: Final = "nothing was loaded; check that the directory exists and is rea
 
 def stage(transfer: VolumeAccess, key: str, node: str, source: Path, *, is_replicated: bool = False) -> None:
     """Upload a volume's new content to its node, for `load.activate`. Raises ManorError, OSError."""
-    transfer.say(f"uploading to {node}")
     if not is_replicated:
         source = _after_conversion(key, node, source)
     on_node = None if source.exists() else re.fullmatch("([^/:]+):(/.*)", str(source), re.DOTALL)
+    transfer.say(f"uploading to {node}" if on_node is None else f"copying {source}")
     if on_node is None and source.is_dir():
         _pipe(transfer, key, node, [*_PACK, "-C", str(source.absolute()), "."], str(source))
     elif on_node is None:

@@ -162,7 +162,7 @@ class Coordinator:
         if all(pin.lock is not None and pin.lock.stopped for pin in self._pins_of(operation).values()):
             return self._enter(operation, Phase.SEALING)
         if self._is_older(operation, STOP_WITHIN_MS):
-            return self._abort(operation, "its users did not stop; is a job running, or the node in maintenance?")
+            return self._abort(operation, "its services did not stop; is a job running, or the node in maintenance?")
         return operation
 
     # The decision.

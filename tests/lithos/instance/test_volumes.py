@@ -179,7 +179,7 @@ def test_a_database_with_a_read_only_mount_of_its_own_is_updated_without_a_warni
         ship(machine, "first", dict.fromkeys(("app.db", "cities.db"), version))
         assert run(machine, "cd /site; touch upload; cat app.db cities.db", options)[-1] == f"1{version}"
     (notice,) = deployment_notices(machine, began)
-    assert "`app.db` is not updated, because it is a database" in notice
+    assert "`app.db` stays as it is, because it is a database" in notice
 
 
 def test_an_update_writes_through_no_symlink(machine):

@@ -22,7 +22,7 @@ def test_the_last_copy_is_neither_served_nor_backed_up_until_it_is_promoted(play
     settle(play)
     disks["n1"].add("data")
     assert "the live copy of site/data is on n2" in volume_action(play, "promote_volume", node="n1")["error"]
-    assert "the users of site/data wait" in lose(play, "n2")
+    assert "the services of site/data wait" in lose(play, "n2")
     backups = pin(play).get("backups")
     wait = {"cause": "gone", "volume": "site/data", "node": "n2", "stale": ["n1"]}
     assert role(after(play, 3))["volume_waits"] == {"db": wait}

@@ -38,7 +38,7 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
     def describe_skipped(self) -> Iterator[str]:
         for path in self.databases:
             subject = "the directory" if path == "." else f"`{path}`"
-            yield f"{subject} is not updated, because it is a database; if the service only reads it, mount it `:ro`"
+            yield f"{subject} stays as it is, because it is a database; if the service only reads it, mount it `:ro`"
         for path in self.conflicts:
             yield f"`{path}` is not updated, because the service or a restore has changed it; `manor cp` replaces it"
         if self.unlisted:

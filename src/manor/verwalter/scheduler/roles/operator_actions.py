@@ -321,7 +321,7 @@ def apply_to_cluster(cluster: ClusterState, nodes: Mapping[str, Node], action: A
             raise ActionRefused(f"{host} is alive; stop its verwalter first, or use `manor node remove`")
         cluster.forget(nodes[host].names, now)
         if volumes := ", ".join(cluster.volumes_on(host)):
-            return f"{host} is forgotten; the users of {volumes} wait until you restore the data"
+            return f"{host} is forgotten; the services of {volumes} wait until you restore the data"
         return f"{host} is forgotten"
     if name == "drain_node":
         mode = Mode(mode="drain", ts=now, until_ts=_time(action.get("deadline"), now), by=by)
