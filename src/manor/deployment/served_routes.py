@@ -205,24 +205,32 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
     return survey
 
 
-def wait_for_withdrawal(agent: Client, warn: Callable[[str], None]) -> None:
-    """Wait until no node serves a route that the schedule no longer has."""
+def _poll_reports(agent: Client, find_behind: Callable[[dict[str, NodeReport]], list[str]]) -> list[str]:
+    """Poll the live nodes' reports until none is behind, and return those that still are at the deadline."""
     deadline = time.monotonic() + CONFIRMED_WITHIN_S
     while True:
-        try:
-            nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
-            scheduled = scheduled_routes(schedule_of(agent.get("/v1/schedule")))
-        except ClientError as error:
-            warn(visible(_describe_unknown(error)))
-            return
+        nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
         reports = {name: node.report for name, node in nodes.items() if node.state == "alive" and node.report}
-        behind = [name for name, report in reports.items() if not _is_current(report, scheduled)]
-        if not behind:
-            return
-        if time.monotonic() > deadline:
-            warn(f"{name_nodes(behind)} may still serve removed ports and domains; see `manor status`")
-            return
+        behind = find_behind(reports)
+        if not behind or time.monotonic() > deadline:
+            return behind
         time.sleep(POLL_S)
+
+
+def wait_for_withdrawal(agent: Client, warn: Callable[[str], None]) -> None:
+    """Wait until no node serves a route that the schedule no longer has."""
+
+    def find_behind(reports: dict[str, NodeReport]) -> list[str]:
+        scheduled = scheduled_routes(schedule_of(agent.get("/v1/schedule")))
+        return [name for name, report in reports.items() if not _is_current(report, scheduled)]
+
+    try:
+        behind = _poll_reports(agent, find_behind)
+    except ClientError as error:
+        warn(visible(_describe_unknown(error)))
+        return
+    if behind:
+        warn(f"{name_nodes(behind)} may still serve removed ports and domains; see `manor status`")
 
 
 def wait_for_maintenance(agent: Client, role: str, daemons: Collection[str], *, is_on: bool) -> None:
@@ -236,21 +244,14 @@ def wait_for_maintenance(agent: Client, role: str, daemons: Collection[str], *, 
         services &= {f"{role}/{daemon}" for daemon in daemons}
     wanted = services if is_on else set()
 
-    def is_behind(node: NodeInfo) -> bool:
-        ingress = node.report.ingress if node.state == "alive" and node.report else None
-        if ingress is None or ingress.in_maintenance is None:
+    def is_behind(report: NodeReport) -> bool:
+        if report.ingress is None or report.ingress.in_maintenance is None:
             return False
-        return services.intersection(ingress.in_maintenance) != wanted
+        return services.intersection(report.ingress.in_maintenance) != wanted
 
-    deadline = time.monotonic() + CONFIRMED_WITHIN_S
-    while True:
-        nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
-        behind = [name for name, node in nodes.items() if is_behind(node)]
-        if not behind:
-            return
-        if time.monotonic() > deadline:
-            raise DeployFailed(f"{role}: {name_nodes(behind, 'has', 'have')} not applied it yet; see `manor status`")
-        time.sleep(POLL_S)
+    behind = _poll_reports(agent, lambda reports: [name for name in reports if is_behind(reports[name])])
+    if behind:
+        raise DeployFailed(f"{role}: {name_nodes(behind, 'has', 'have')} not applied it yet; see `manor status`")
 
 
 def _is_current(report: NodeReport | None, scheduled: Sequence[Route]) -> bool:
