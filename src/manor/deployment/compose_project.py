@@ -41,11 +41,12 @@ from manor.deployment.image_pins import ImagePins
 from manor.deployment.image_sources import image_source, known_images
 from manor.deployment.image_volumes import find_image_volumes
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.mount_records import fetch_pins, known_mounts, mounted_volumes
+from manor.deployment.mount_records import fetch_pins, known_mounts
 from manor.deployment.node_features import nodes_without
 from manor.deployment.options import DeployOptions
 from manor.deployment.published_routes import is_in_roles_file, refuse_routes_of_orphans, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
+from manor.deployment.safeguard import volumes_of
 from manor.deployment.shipped_notices import record_file_counts, review_shipped_files
 from manor.deployment.start_times import extend_up_timeout, limit_patience, record_base_images
 from manor.deployment.stored_release import fetch_release_file
@@ -141,7 +142,7 @@ class ComposeDeployment:
             own_sandbox=facts.own_sandbox,
             allowances=facts.allowances,
             volumes=facts.volumes,
-            mounted_volumes=mounted_volumes(facts.current),
+            mounted_volumes=volumes_of(facts.current) | volumes_of(facts.current, "shipped_volumes"),
             mounts=facts.mounts,
             kept_hostnames=facts.kept_hostnames,
             check_routes=check_routes,

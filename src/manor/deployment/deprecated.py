@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from manor.delivery.progress import Display
 from manor.deployment.change import apply_changes, rollback_of
 from manor.deployment.formats import FORMAT_KEY
-from manor.deployment.hazards import name_volumes
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan import Wanted
 from manor.deployment.planner import make_plan
@@ -28,6 +27,7 @@ from manor.http.client import Client
 from manor.lithos.formats.container import DataVolume
 from manor.provision.clusters import Cluster
 from manor.verwalter.scheduler.versions import Version
+from manor.volumes.mounts import name_volumes
 
 
 def wait_until_ready(agent: Client, users: Sequence[str], say: Callable[[str], None] = lambda _: None) -> None:

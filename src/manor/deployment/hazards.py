@@ -7,6 +7,7 @@ from collections.abc import Collection
 from datetime import UTC, datetime
 
 from manor.delivery.origin import Origin
+from manor.volumes.mounts import name_volumes
 
 Distance = tuple[int, int] | None  # commits that only we have, and that only they have; None if we lack their commit
 
@@ -95,7 +96,3 @@ def _deployed(origin: Origin) -> str:
 
 def _commit(origin: Origin) -> str:
     return f"{(origin.commit or '')[:7]} ({origin.subject})"
-
-
-def name_volumes(names: Collection[str]) -> str:
-    return f"the volume{'s' * (len(names) > 1)} {', '.join(f'`{name}`' for name in sorted(names))}"

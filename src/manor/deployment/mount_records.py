@@ -33,11 +33,3 @@ def known_mounts(
 def mounts_of(release: Mapping[str, Any]) -> list[MountRecord]:
     section = read_project_section(release.get(PROJECT_KEY))
     return [] if section is None else section.mounts
-
-
-def mounted_volumes(release: Mapping[str, Any]) -> set[str]:
-    """Return the volumes that a release's daemons and commands mount."""
-    volumes: set[str] = set()
-    for process in (*(release.get("daemons") or {}).values(), *(release.get("commands") or {}).values()):
-        volumes.update(process.get("named_volumes", ()), process.get("shipped_volumes", ()))
-    return volumes

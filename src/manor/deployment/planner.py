@@ -15,9 +15,7 @@ import msgspec
 
 from manor.config.errors import ConfigError
 from manor.deployment.guarantees import facts_of
-from manor.deployment.hazards import name_volumes
 from manor.deployment.lacking_files import find_lacking_files
-from manor.deployment.mount_records import mounted_volumes
 from manor.deployment.plan import (
     Action,
     Hazard,
@@ -41,8 +39,8 @@ from manor.verwalter.scheduler.roles.releases import declared_role
 from manor.verwalter.scheduler.roles.role import daemon_setup
 from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot
 from manor.verwalter.scheduler.versions import Process, Version, read_versions, version_key
-from manor.volumes.hazards import find_hazards
-from manor.volumes.mounts import NETWORK_ANCHOR_SUFFIX, read_mounts
+from manor.volumes.hazards import find_hazards, find_idle_volume_hazards
+from manor.volumes.mounts import read_mounts
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,7 +284,8 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
         yield Hazard(hazard.message, hazard.service, hazard.volume)
     yield from _shared_database_hazards(wanted.release)
     if state.declares_itself and not is_rollback:
-        yield from _idle_volume_hazards(state, wanted.release)
+        for hazard in find_idle_volume_hazards(state.release, wanted.release, state.volumes):
+            yield Hazard(hazard.message, hazard.service, hazard.volume)
     if state.version and not is_rollback:
         yield from find_lacking_files(state.release, wanted.release, state.volumes)
 
@@ -300,21 +299,6 @@ def _shared_database_hazards(release: Mapping[str, Any]) -> Iterator[Hazard]:
             if mounts.may_write(volume) and owners.setdefault(source, service) != service:
                 consequence = f"`{owners[source]}` and `{service}` would open one database, so only one could start"
                 yield Hazard(f"{consequence}; give one of them another volume than `{volume}`", service, volume)
-
-
-def _idle_volume_hazards(state: ProjectState, release: Mapping[str, Any]) -> Iterator[Hazard]:
-    """Yield a hazard for each added service that starts empty beside data that an earlier release has left behind."""
-    mounted = mounted_volumes(state.release) | mounted_volumes(release)
-    idle = [volume for volume in state.volumes - mounted if not volume.endswith(NETWORK_ANCHOR_SUFFIX)]
-    if not idle:
-        return
-    known = read_mounts(state.release)
-    for service, mounts in sorted(read_mounts(release).items()):
-        created = mounts.volumes - mounts.shipped - state.volumes
-        if created and service not in known:
-            consequence = f"`{service}` would start on the empty volume `{min(created)}`"
-            remedy = "if its data is there, mount that by name; otherwise see `manor volumes remove`"
-            yield Hazard(f"{consequence}, while nothing mounts {name_volumes(idle)}; {remedy}", service, min(idle))
 
 
 def _sharing_hazards(state: ProjectState, counts: Mapping[str, int | None]) -> Iterator[Hazard]:

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from manor.volumes.mounts import ServiceMounts, per_node_volumes, read_mounts
+from manor.volumes.mounts import NETWORK_ANCHOR_SUFFIX, ServiceMounts, name_volumes, per_node_volumes, read_mounts
 
 
 class HazardKind(StrEnum):
@@ -28,7 +28,7 @@ class HazardKind(StrEnum):
 
 class VolumeHazard(msgspec.Struct, frozen=True, kw_only=True):
     kind: HazardKind
-    service: str  # as the running release names it; for DELETED, as the wanted one does
+    service: str  # as the running release names it; for DELETED and an added service, as the wanted one does
     volume: str  # that has the data, or had it
     consequence: str
     remedy: str
@@ -63,6 +63,29 @@ def find_hazards(
     for hazard in (*change.hazards(), *spread):
         hazards.setdefault((hazard.service, hazard.volume), hazard)
     return list(hazards.values())
+
+
+def find_idle_volume_hazards(
+    current: Mapping[str, Any], wanted: Mapping[str, Any], existing: Collection[str]
+) -> Iterator[VolumeHazard]:
+    """Yield a hazard for each added service that starts empty beside data that an earlier release has left behind."""
+    before = read_mounts(current)
+    after = read_mounts(wanted)
+    mounted = {volume for mounts in (*before.values(), *after.values()) for volume in mounts.volumes}
+    idle = [volume for volume in existing if volume not in mounted and not volume.endswith(NETWORK_ANCHOR_SUFFIX)]
+    if not idle:
+        return
+    for service, mounts in sorted(after.items()):
+        created = mounts.volumes.difference(mounts.shipped, existing)
+        if created and service not in before:
+            start = f"`{service}` would start on the empty volume `{min(created)}`"
+            yield VolumeHazard(
+                kind=HazardKind.EMPTY,
+                service=service,
+                volume=min(idle),
+                consequence=f"{start}, while nothing mounts {name_volumes(idle)}",
+                remedy="if its data is there, mount that by name; otherwise see `manor volumes remove`",
+            )
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Any, Final
@@ -101,6 +101,10 @@ def per_node_volumes(release: Mapping[str, Any]) -> set[str]:
     counts = {name: (declared.get(name) or {}).get("instances") for name in daemons}
     per_node = [name for name, count in counts.items() if isinstance(count, Mapping) and "per-node" in count]
     return unpinned_volumes(((name, mounts.volumes) for name, mounts in daemons.items()), per_node)
+
+
+def name_volumes(names: Collection[str]) -> str:
+    return f"the volume{'s' * (len(names) > 1)} {', '.join(f'`{name}`' for name in sorted(names))}"
 
 
 def _service_mounts(process: Mapping[str, Any]) -> ServiceMounts:
