@@ -15,27 +15,11 @@ from manor.vagga.image_store.buildah_history import BUILDS_KEPT, BUILDS_MAX
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture
 from manor.vagga.inputs.build_credentials import VARIABLE, BuildCredentials
 from manor.vagga.steps.dockerfile import COMMITTED
-from tests.demo.docker import with_debian_13_buildah
 from tests.vagga.dockerfiles import cases
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
 from tests.vagga.oci_images import layer, write_layout
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
-
-
-@pytest.fixture(params=["installed", "debian-13"] if "MANOR_TARGETS" in os.environ else ["installed"])
-def build(request, project):
-    write_project(project.root)
-    project.settings = f"{{ build-secrets: {{ token: {project.root}/token }} }}"
-    if request.param == "debian-13":
-        project.before = with_debian_13_buildah()
-
-    def build(**step):
-        project.config(f"containers: {{ c: {{ setup: [!Dockerfile {json.dumps({'context': 'app'} | step)}] }} }}")
-        project.out("_build", "c")
-        return project.image("c")
-
-    return build
 
 
 def test_files_owners_modes_and_settings_are_those_of_the_recording(build):

@@ -4,6 +4,7 @@ import pytest
 
 from manor.vagga.errors import ConfigurationError
 from manor.vagga.image_store.runtime_config import RuntimeConfig
+from manor.vagga.inputs.buildah_keys import KEY_VARIABLE
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerfile_translation import Translation
 from manor.vagga.inputs.dockerfile_words import expand
@@ -23,7 +24,8 @@ def translate(tmp_path):
         parsed = ParsedDockerfile(f"FROM base AS first\nFROM first\n{text}", "Dockerfile", None, {})
         staged = StagedContext(tmp_path / "context", tmp_path / "staged")
         translation = Translation(parsed, {BaseImage("base"): BASE}, staged, version)
-        return parsed.render({}, str, rewriter=translation).splitlines()[-1], translation.volumes
+        last_line = parsed.render({}, str, rewriter=translation).splitlines()[-1]
+        return KEY_VARIABLE.sub(b"", last_line.encode()).decode(), translation.volumes
 
     return translate
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -22,6 +23,7 @@ INDEX: Final = "application/vnd.oci.image.index.v1+json"
 PLAIN: Final = "application/vnd.oci.image.layer.v1.tar"
 GZIPPED: Final = "application/vnd.oci.image.layer.v1.tar+gzip"
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386"}
+_EPOCH: Final = "1970-01-01T00:00:00Z"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,17 +63,24 @@ def read_layout(place: Path, architecture: str | None = None) -> Layout:
     return Layout(layers, config.env or [], config)
 
 
-def link_for_buildah(place: Path, architecture: str | None, to: Path) -> None:
+def link_for_buildah(place: Path, architecture: str | None, to: Path, args: Mapping[str, str] = {}) -> None:
     """Hard-link an image into a new `dir:` directory, without its volumes, whose changes older buildah discards.
 
-    A history is optional in OCI, but buildah fails without one.
+    A history is optional in OCI, but buildah fails without one. Its cache tells images with the same layers apart only
+    by their history, so that gets a digest of the config, and of the build's `args` that the image's ONBUILD names.
     """
     layers = read_layout(place, architecture).layers
     manifest = _read_manifest(place, architecture or host_architecture())
     document = _read(place, manifest["config"])
-    (document.get("config") or {}).pop("Volumes", None)
+    config = document.get("config") or {}
+    config.pop("Volumes", None)
     if sum(not entry.get("empty_layer") for entry in document.get("history") or ()) != len(layers):
-        document["history"] = [{"created": "1970-01-01T00:00:00Z"}] * len(layers)
+        document["history"] = [{"created": _EPOCH}] * len(layers)
+    trigger_words = re.findall(r"\w+", str(config.get("OnBuild") or ""))
+    inputs = [config, document.get("architecture"), [args.get(word) for word in trigger_words]]
+    digest = hashlib.sha256(msgspec.json.encode(inputs, order="sorted")).hexdigest()
+    key_entry = {"created": _EPOCH, "created_by": f"vagga {digest}", "empty_layer": True}
+    document["history"] = [*(document.get("history") or ()), key_entry]
     link_image(place, architecture, msgspec.json.encode(document), to)
 
 

@@ -359,8 +359,10 @@ def _go_duration(text: str) -> float:
 def _bind_sources(flags: str) -> Iterator[str | None]:
     for mount in (flag.partition("=")[2].replace('"', "") for flag in split(flags) if flag.startswith("--mount=")):
         options = dict(option.partition("=")[::2] for option in mount.split(","))
-        if options.get("type", "bind") == "bind":
-            yield None if "from" in options else options.get("source") or options.get("src") or "."
+        if "from" in options:  # also a cache that starts with a stage's files
+            yield None
+        elif options.get("type", "bind") == "bind":
+            yield options.get("source") or options.get("src") or "."
 
 
 def _inline_heredocs(instruction: Instruction) -> Instruction:

@@ -14,6 +14,7 @@ from typing import Final
 from manor.vagga.errors import ConfigurationError
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.inputs import dockerfile_words as words
+from manor.vagga.inputs.buildah_keys import keyed_argument, with_cache_key
 from manor.vagga.inputs.dockerfile_mounts import BadMount, mount_options
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, Instruction, ParsedDockerfile, heredoc_files
 from manor.vagga.inputs.mount_guard import LINKS, TARGETS_KEPT_SINCE, link_script, redirect_mounts
@@ -99,16 +100,18 @@ class Translation:
             if (architecture := base.architecture or given.get("TARGETARCH")) != given.get("BUILDARCH"):
                 return [f"ARG VAGGA_FOR_{architecture}=1"]  # or buildah would reuse another architecture's steps
         # Docker passes them on to a stage that is built on another.
-        return [f"ARG {self._argument(name)}" for name in self._scope.arguments]
+        return [f"ARG {keyed_argument(self._argument(name))}" for name in self._scope.arguments]
 
     def end_stage(self) -> list[Instruction]:
         restored, self._scope.shadowed = self._scope.shadowed, {}
         self._scope.environment |= restored
-        return [*self._create_workdir(), *(_env(name, value) for name, value in restored.items())]
+        steps = [*self._create_workdir(), *(_env(name, value) for name, value in restored.items())]
+        return [with_cache_key(step, {}) for step in steps]
 
     def rewrite(self, one: Instruction) -> list[Instruction]:
+        variables = self._parsed.given_args | self._scope.variables  # buildah declares some arguments by itself
         try:
-            return self._rewrite(one)
+            return [with_cache_key(step, variables) for step in self._rewrite(one)]
         except (CannotStage, BadMount, words.MissingVariable) as error:
             raise self._parsed.error(one.line, str(error)) from None
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 import signal
 import stat
@@ -299,16 +300,24 @@ class BuildRoot:
         os.close(ours)
 
     def run_on_host(
-        self, words: Sequence[str], *, environ: Mapping[str, str] = {}, observe: Callable[[bytes], None] | None = None
+        self,
+        words: Sequence[str],
+        *,
+        environ: Mapping[str, str] = {},
+        observe: Callable[[bytes], None] | None = None,
+        hide: re.Pattern[bytes] | None = None,
     ) -> None:
-        """Run a host program in the build's user namespace, in a PID namespace that dies with this process."""
+        """Run a host program in the build's user namespace, in a PID namespace that dies with this process.
+
+        What matches `hide` is left out of its output.
+        """
         wrapped = [*DIES_WITH_CALLER, *words]
         variables = {"PATH": PATH, "HOME": "/", "LANG": "C.UTF-8", **self.proxies(), **environ}
         with subprocess.Popen(
             wrapped, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables
         ) as process:
             assert process.stdout is not None
-            last = self._relay(os.dup(process.stdout.fileno()), observe)
+            last = self._relay(os.dup(process.stdout.fileno()), observe, hide)
         _check(words, process.returncode, last)
 
     def environment(self) -> dict[str, str]:
@@ -390,13 +399,16 @@ class BuildRoot:
         except OSError:
             return False
 
-    def _relay(self, output: int, observe: Callable[[bytes], None] | None = None) -> list[str]:
+    def _relay(
+        self, output: int, observe: Callable[[bytes], None] | None = None, hide: re.Pattern[bytes] | None = None
+    ) -> list[str]:
         """Copy output to stderr and the log with secrets masked, and return its last lines. `observe` gets it too."""
         last: deque[str] = deque(maxlen=LAST_LINES)
         rest = b""
         redactor = Redactor(read_secrets(map(expanded, self.settings.build_secrets.values())))
         with open(output, "rb", buffering=0) as stream:
-            for block in redactor.stream(iter(lambda: stream.read(BLOCK_BYTES), b"")):
+            for masked in redactor.stream(iter(lambda: stream.read(BLOCK_BYTES), b"")):
+                block = hide.sub(b"", masked) if hide else masked
                 self._log.write(block)
                 if observe is not None:
                     observe(block)

@@ -13,6 +13,7 @@ from manor.config.program_errors import without_middle
 from manor.container.launch import BWRAP
 from manor.vagga.errors import StepFailed
 from manor.vagga.image_store.buildah_history import step_ids
+from manor.vagga.inputs.buildah_keys import KEY_VARIABLE
 from manor.vagga.steps.build_root import DIES_WITH_CALLER, HOST_FILES, PATH, BuildRoot
 
 CA_BUNDLE: Final = "/dev/.ca-bundle"  # RUN sees the sandbox's /dev, so no mount point is left in the image
@@ -58,6 +59,7 @@ def run_sandboxed(
             _sandboxed(cache, job, commands, mounts),
             environ=environ,
             observe=lambda lines: steps.extend(step_ids(lines)),
+            hide=KEY_VARIABLE,
         )
     except StepFailed as error:
         causes = re.findall(r"(?m)^Error: (.*)", error.output) or error.output.splitlines() or ["no output"]

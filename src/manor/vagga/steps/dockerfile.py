@@ -31,6 +31,7 @@ from manor.vagga.image_store.layer_holes import restore_holes
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_as_layout, link_for_buildah, read_layout
 from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
+from manor.vagga.inputs.buildah_keys import KEY_FORMAT
 from manor.vagga.inputs.context_reads import ContextReads
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
@@ -121,12 +122,11 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         built = {image.name: step.counts(files) for image, step in self._built(parsed).items()}
         return {
             "format": IMPORT_FORMAT,
+            "step keys": KEY_FORMAT,
             "dockerfile": self.text or files.content(files.behind_links(self.file)),
             "target": self.target,
             "args": {name: hashlib.sha256(value.encode()).hexdigest() for name, value in self.args.items()},
             "architecture": self.architecture,
-            # Without this, an image that was cached with the builder's own TARGETARCH would be used again.
-            **({"cross": True} if self.architecture not in (None, host_architecture()) else {}),
             **({} if self.lithos_config else {"lithos_config": False}),
             **({"pins": " ".join(pin.id for pin in self.pins)} if self.pins else {}),
             **({"built": built} if built else {}),
@@ -268,7 +268,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
         commands, names, linked = [], {}, guest.own_directory(job.parent)
         for number, (image, place) in enumerate(bases.items()):
-            link_for_buildah(place, image.architecture or self.architecture, linked / str(number))
+            link_for_buildah(place, image.architecture or self.architecture, linked / str(number), self.args)
             names[image] = f"localhost/{number}-{'-'.join(re.findall('[a-z0-9]+', image.name.lower()[:80]))}"
             commands.append(["skopeo", "copy", "--quiet", f"dir:/bases/{number}", f"containers-storage:{names[image]}"])
         options, shared = _credential_options(guest, self._ssh_paths(guest.settings, parsed), uses_ssh=parsed.uses_ssh)
