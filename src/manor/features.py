@@ -19,6 +19,7 @@ class Feature(StrEnum):
     EARLIER_CONTENT = "earlier-content"  # it deletes `.replaced/` with a volume
     LISTENERS = "listeners"  # `/v1/listeners`
     MAINTENANCE = "maintenance"
+    MANUAL_RUNS = "manual-runs"  # `manor run JOB` counts as a run of that job
     ONE_OFF = "one-off"  # `lithos_cmd --one-off`, and its options for the process
     ONE_WRITER = "one-writer"  # it locks databases, and stops a renamed daemon before its successor starts
     PAUSED_JOBS = "paused-jobs"

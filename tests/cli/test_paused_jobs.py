@@ -1,11 +1,10 @@
-"""`manor stop` pauses a schedule, and `manor start` resumes it. A run by hand delays it."""
+"""`manor stop` pauses a schedule, and `manor start` resumes it."""
 
 import pytest
 
-from manor.cli import run
 from manor.deployment.scaling import describe_manual_counts
 from tests.cli.scheduled_cluster import ScheduledCluster
-from tests.verwalter.scheduler.simulated_cluster import changes, edit_input, release
+from tests.verwalter.scheduler.simulated_cluster import changes, release
 
 ROLES = """schema: 1
 roles:
@@ -62,35 +61,6 @@ def test_an_older_node_prevents_a_pause_but_no_stop(cluster):
     output = cluster.manor("stop")
     assert "site/web: stopped" in output
     assert "scheduled jobs still run: migrate" in output
-
-
-def report_container(cluster, **fields):
-    """Let n1 report a container of the job, until the returned mapping is cleared."""
-    containers = {"site/cmd.migrate.7": {"since": cluster.play.now, **fields}}
-    edit_input(cluster.play, lambda document: document["nodes"]["n1"]["report"].update(commands=dict(containers)))
-    return containers
-
-
-def test_a_scheduled_run_starts_when_a_run_by_hand_ends(cluster):
-    containers = report_container(cluster, label="migrate-run-1")
-    assert count_runs(cluster) == 0
-    containers.clear()
-    assert any("run migrate on" in line for line in changes(cluster.play.rounds(1)))
-
-
-def test_a_forgotten_shell_does_not_stop_a_schedule(cluster):
-    report_container(cluster, since=cluster.play.now - 3_600_000)
-    assert count_runs(cluster) == 2
-
-
-def test_a_run_by_hand_warns_of_a_scheduled_one(cluster, monkeypatch):
-    monkeypatch.setattr(run, "reachable_hosts", lambda _: dict.fromkeys(cluster.play.machines))
-    for function in ("_run_container", "_run_on_old_node"):
-        monkeypatch.setattr(run, function, lambda *_: 0)
-    report_container(cluster, job="site.migrate.1")
-    list(cluster.play.rounds(1))
-    for command in ("run migrate", "run site migrate"):
-        assert "`migrate` is already running on n1" in cluster.manor(command)
 
 
 def test_ps_names_a_schedule_that_never_matches(monkeypatch, capsys):

@@ -22,6 +22,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.deployment.dependencies import dependency_graph, plan_dependencies, start_dependencies
+from manor.deployment.manual_runs import JobBusy, claim_run, wait_for_run
 from manor.deployment.one_off import deployed_setup, per_node_volumes, plan_one_off
 from manor.deployment.options import DeployOptions
 from manor.deployment.services import ClusterView
@@ -65,6 +66,15 @@ def _without_separator(words: list[str]) -> list[str]:
 def _run(context: Context) -> int:
     _take_late_cluster(context.options)
     apply_input_option(context.options)
+    while True:
+        try:
+            return _plan_and_run(context)
+        except JobBusy as busy:  # plan again afterwards: the release or the node of a volume may have changed
+            context.warn(f"{busy}; waiting for that run to end")
+            wait_for_run(context.agent, busy.project, busy.run_id)
+
+
+def _plan_and_run(context: Context) -> int:
     options = context.options
     view = ClusterView.fetch(context.agent)
     flags = process_flags(options) + ([] if options.entrypoint is None else [f"--entrypoint={options.entrypoint}"])
@@ -98,12 +108,12 @@ def _run(context: Context) -> int:
         view = ClusterView.fetch(context.agent)
     if view.is_setup_only(project):
         view = wait_for_pins(context.agent, project, set(setup.volumes) - per_node_volumes(view, project))
-    if not options.words:
-        _warn_of_running_job(context, view, project, service)
     plan = plan_one_off(view, project, service, setup, reachable_hosts(context))
     words = [*flags, *plan.words, *options.words]
     if not tracks_runs(view, plan.node):
         return _run_on_old_node(context, plan.node, f'{REQUIRE_NEW_NODE}exec lithos_cmd --one-off "$@"', ["sh", *words])
+    if not options.words and options.entrypoint is None:
+        words = [*claim_run(context.agent, view, project, service, plan.node), *words]
     attached = [] if options.detach else ["--attached"]  # a declared command, such as a migration, outlives its reader
     status = _run_container(context, project, service, plan.node, [*attached, "--one-off", *words])
     if deployed is not None and status == 0:
@@ -120,13 +130,6 @@ def _select_service(context: Context, view: ClusterView) -> tuple[str, str]:
         if len(owners) == 1:
             return owners[0], text
     return context.project.service(text)
-
-
-def _warn_of_running_job(context: Context, view: ClusterView, project: str, service: str) -> None:
-    for run in view.runs(project):
-        if run.is_job and run.service == service:
-            remedy = f"`manor stop {project}/{run.name}` ends that run"
-            context.warn(f"warning: `{service}` is already running on {run.node}; {remedy}")
 
 
 def _warn_of_local_changes(context: Context, view: ClusterView, local: Project, service: str, image: str) -> None:
@@ -188,13 +191,13 @@ def _run_declared_command(context: Context, view: ClusterView, role: str, words:
     if node is None:
         known = sorted({command for node in hosts for command in _commands(view, node, role)})
         raise ManorError(f"`{role}` has no command `{words[0]}`; it has {', '.join(known) or 'none'}")
-    if role in view.projects:
-        _warn_of_running_job(context, view, role, words[0])
     sandbox = str(found_at(view.schedule, "roles", role, "sandbox") or role)
     if not tracks_runs(view, node):
         return _run_on_old_node(context, node, shell_script("run_declared"), [role, sandbox, *words])
-    tee = [] if context.options.detach else ["--tee"]
-    return _run_container(context, role, words[0], node, [*tee, sandbox, *words])
+    flags = [] if context.options.detach else ["--tee"]
+    if len(words) == 1:
+        flags += claim_run(context.agent, view, role, words[0], node)
+    return _run_container(context, role, words[0], node, [*flags, sandbox, *words])
 
 
 def _deliver_undeployed(context: Context, view: ClusterView, project: str, service: str) -> Setup:

@@ -31,6 +31,7 @@ from manor.lithos.formats.bound_secrets import bind_secret, encrypt_secret
 from manor.lithos.formats.container import ContainerConfig, SecretEnviron
 from manor.lithos.formats.field_types import InstanceName, is_plain_name, is_process_name
 from manor.lithos.formats.ingress_ports import INGRESS_PORTS_FILE, IngressPort
+from manor.lithos.formats.job_results import read_job_result
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
 from manor.lithos.formats.output import PARTS_MAX, Line, OutputReader, Written, first_time, output_files
 from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, name_problems
@@ -113,6 +114,7 @@ __all__ = [
     "parse_service_port",
     "read_container",
     "read_default_sandbox",
+    "read_job_result",
     "read_master",
     "read_processes",
     "read_sandbox",

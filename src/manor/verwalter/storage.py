@@ -77,6 +77,7 @@ class JobRun(msgspec.Struct, frozen=True, kw_only=True):
     started: int = 0
     ended: int | None = None
     deadline: int | None = None  # of a container, which outlives the daemon
+    is_manual: bool = False  # `manor run` starts it
 
 
 class Storage:

@@ -20,7 +20,7 @@ import pytest
 from manor.kernel import mounts
 from manor.lithos.formats.state import RecordStore
 from manor.lithos.instance.start import is_alive
-from manor.lithos.process_config import Places, read_master
+from manor.lithos.process_config import Places, read_job_result, read_master
 from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell, wait_until
 from tests.ports import free_port
 
@@ -244,6 +244,15 @@ def test_a_job_is_resumed_after_its_lithos_cmd_was_killed(machine, ends_meanwhil
     assert second.wait(PATIENCE_S) == 7
     assert (machine.said("up"), machine.groups()) == (1, [])
     assert subprocess.run([*words, "--resume=nightly.1"]).returncode == 125
+
+
+@pytest.mark.parametrize(("words", "status"), [("shop fail", 3), ("--detach shop fail", 3), ("shop missing", 1)])
+def test_a_result_is_kept_on_request(machine, words, status):
+    commands(machine, fail=shell("exit 3"))
+    results = Places.of(read_master(machine.config).value, machine.config).job_results
+    subprocess.run([BIN / "lithos_cmd", "--master", machine.config, "--job=nightly.1", "--keep-result", *words.split()])
+    wait_until(lambda: read_job_result(results, "nightly.1") is not None)
+    assert read_job_result(results, "nightly.1") == status
 
 
 def test_a_one_off_container_is_like_its_daemon_but_runs_another_command(machine: Machine) -> None:

@@ -25,6 +25,7 @@ from manor.lithos.commands.overrides import Overrides, add_override_options, fin
 from manor.lithos.commands.stop import stop_commands, stop_on_hangup, was_stopped
 from manor.lithos.errors import Fatal, StartRefused
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
+from manor.lithos.formats.job_results import write_job_result
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
 from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.processes import entry_of_instance
@@ -90,6 +91,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     made.add_argument("--tee", action="store_true", help="print the command's output as well as logging it")
     made.add_argument("--batch", action="store_true", help="ignore `interactive: true`: no stdin, output to the log")
     made.add_argument("--job", metavar="ID", help="name this run, for --resume")
+    made.add_argument("--keep-result", action="store_true", help="with --job: store the exit status for verwalter")
     made.add_argument("--resume", metavar="ID", help="start nothing, but wait for a run whose lithos_cmd was killed")
     made.add_argument("--name", metavar="LABEL", help="a second name for the container, for --stop")
     mode = made.add_mutually_exclusive_group()
@@ -117,6 +119,8 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         made.error("--env, --workdir and --user need --in or --one-off")
     if not options.one_off and (options.copy_from or options.copy_to):
         made.error("--copy-from and --copy-to need --one-off")
+    if options.keep_result and (not options.job or "/" in options.job):
+        made.error("--keep-result needs --job, with an ID that has no slash")
     if options.signal and not options.stop:
         made.error("--signal needs --stop")
     if options.detach and options.tee:
@@ -143,7 +147,20 @@ def run(options: argparse.Namespace) -> int:
         for name in stop_commands(places, options.stop, options.signal):
             print(name)
         return 0
-    return _run_container(options, config, places)
+    status = 1  # of a container that cannot start
+    try:
+        status = _run_container(options, config, places)
+    finally:
+        if vars(options).get("keep_result"):  # callers from before this option do not set it
+            _keep_result(places, options.job, status)
+    return status
+
+
+def _keep_result(places: Places, job: str, status: int) -> None:
+    try:
+        write_job_result(places.job_results, job, status)
+    except OSError as error:  # keep the exit status
+        log.error("Cannot store the result of job %s: %s", job, error)
 
 
 def _run_container(options: argparse.Namespace, config: MasterConfig, places: Places) -> int:

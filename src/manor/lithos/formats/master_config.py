@@ -168,6 +168,10 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def records(self) -> Path:
         return self.runtime / "containers"
 
+    @property
+    def job_results(self) -> Path:
+        return self.runtime / "job-results"
+
     @cached_property
     def notify(self) -> Path:
         return self.runtime / "notify"

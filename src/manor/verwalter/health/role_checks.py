@@ -351,6 +351,7 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
             continue
         if _is_removed(snapshot, name, command) or (job.next_at is None and _is_dismissed(snapshot, name, run.ended)):
             continue
+        next_run = "run" if job.schedule else "run that is not a `manor run`"
         outcome = "was interrupted" if run.exit is None else f"failed with exit status {run.exit}"
         yield snapshot.problem(
             Kind.JOB_FAILED,
@@ -360,7 +361,7 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
             subject=command,
             nodes=[run.node],
             since=run.ended,
-            remedy="Find the cause in its output; the next successful run clears this, but `manor run` does not.",
+            remedy=f"Find the cause in its output; the next successful {next_run} clears this.",
             command=logs_command(snapshot, name),
         )
 

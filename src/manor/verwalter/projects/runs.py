@@ -23,7 +23,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
     node: str
     instance: str  # its name in lithos
     since: int
-    is_job: bool  # the scheduler started it
+    is_job: bool  # the scheduler counts it as a run of a job
 
 
 def run_name(service: str, number: int) -> str:

@@ -32,6 +32,7 @@ from manor.config.errors import ManorError
 from manor.verwalter.backup_store import BackupStore
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.logs import DeploymentLogs
+from manor.verwalter.render.manual_runs import wait_for_result
 from manor.verwalter.render.protocol import (
     OTHERS,
     PENDING,
@@ -176,6 +177,7 @@ class Deployer:
         self._wanted: Envelope | None = None
         self._forced: set[str] = set()
         self._busy: dict[str, asyncio.Task[None]] = {}
+        self._manual_runs: dict[str, asyncio.Task[None]] = {}  # a stopping daemon leaves these to the next
         self._rendering: dict[str, RoleWork] = {}
         self._scheduled: set[str] = set()  # the roles to render or remove; an orphan is not retried
         self._places = asyncio.Semaphore(options.settings.render.parallel)
@@ -259,6 +261,8 @@ class Deployer:
                 if self._wanted is not None:
                     await self._reconcile(self._wanted)
         finally:
+            for task in self._manual_runs.values():
+                task.cancel()
             if self._busy:
                 await asyncio.wait(self._busy.values())
             await self._renderer.close()
@@ -485,6 +489,10 @@ class Deployer:
             id, sandbox, command = (job.get(key, "") for key in ("id", "sandbox", "command"))
             if id in self.jobs or JOB_ID.fullmatch(id) is None or self._options.dry_run:
                 continue
+            if job.get("manual"):
+                self._record_job(id, JobRun(started=_now_ms(), deadline=int(job.get("deadline", 0)), is_manual=True))
+                self._manual_runs[id] = asyncio.create_task(self._follow_manual_run(id))
+                continue
             of_sandbox = [
                 role
                 for role, part in (envelope.data.get("roles") or {}).items()
@@ -509,7 +517,11 @@ class Deployer:
     def _resume_jobs(self) -> None:
         """Follow the containers that a killed daemon left running, so that their next run waits for them."""
         for id, job in self.jobs.items():
-            if job.status == "running" and not self._options.dry_run:
+            if job.status != "running" or self._options.dry_run:
+                continue
+            if job.is_manual:
+                self._manual_runs[id] = asyncio.create_task(self._follow_manual_run(id))
+            else:
                 order = self._job_request(id, job.deadline or 0, resume=True)
                 self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, "", order, None))
 
@@ -568,9 +580,22 @@ class Deployer:
             status, exit_status, last_line = "failed", None, str(error)
         finally:
             del self._busy[f"job {id}"]
-        self.jobs[id] = msgspec.structs.replace(
+        self._end_job(id, status, exit_status, last_line)
+
+    async def _follow_manual_run(self, id: str) -> None:
+        exit_status = await wait_for_result(Path(self._options.settings.lithos.master), id)
+        del self._manual_runs[id]
+        status = {0: "done", None: "unknown"}.get(exit_status, "failed")
+        self._end_job(id, status, exit_status, "started by `manor run`")
+
+    def _end_job(self, id: str, status: str, exit_status: int | None, last_line: str) -> None:
+        run = msgspec.structs.replace(
             self.jobs[id], status=status, exit=exit_status, last_line=last_line[:500], ended=_now_ms()
         )
+        self._record_job(id, run)
+
+    def _record_job(self, id: str, run: JobRun) -> None:
+        self.jobs[id] = run
         ended = [name for name, job in self.jobs.items() if job.ended is not None]
         for name in ended[: max(0, len(ended) - JOBS_KEPT)]:
             del self.jobs[name]

@@ -3,6 +3,8 @@
 A run is released to its node only once a majority has stored it, so the next leader does not repeat it elsewhere. A
 node that seems dead may only be partitioned. Its run is therefore kept as abandoned, and holds up the next one, until
 the node reports its end, the node is forgotten, or the timeout has passed.
+
+`manor run JOB` claims a run here, and then starts the container itself, because it needs its input and output.
 """
 
 from __future__ import annotations
@@ -43,10 +45,8 @@ def start(
     declared, setup = this.role.commands[command], this.state.slots[slot].commands.get(command)
     if setup is None:
         return None
-    seconds = (this.now if at is None else at) // 1000
     suffix = f".{host}" if host is not None and declared.on == "each" else ""
-    while (id := f"{this.name}.{command}.{seconds}{suffix}") in this.state.runs:
-        seconds += 1
+    id = _unused_id(this, command, this.now if at is None else at, suffix)
     allowed = this.nodes.values() if host is None else filter(None, [this.nodes.get(host)])
     able = [node for node in allowed if _is_able(node, this, setup.image)]
     able = [node for node in able if node.container_format >= this.container_format(slot)]
@@ -68,6 +68,31 @@ def start(
         this.wake(this.now + CONFIRM_EVERY_MS)
     this.state.runs = {**this.state.runs, id: run}
     this.say(f"run {command} on {chosen.host}")
+    return id
+
+
+def claim(role: RoleRound, command: str, host: str, user: str) -> str:
+    """Record a run that the user is about to start on this node, and return its id."""
+    at = role.now
+    while _unused_id(role, command, at) in role.nodes[host].jobs:  # a run has begun and ended within this second
+        at += 1000
+    id = _unused_id(role, command, at)
+    run = Run(
+        command=command,
+        host=host,
+        started_ts=role.now,
+        deadline_ts=role.now + int(role.role.commands[command].timeout * 1000),
+        slot=role.state.slot,
+        started_by=user,
+    )
+    role.state.runs = {**role.state.runs, id: run}
+    return id
+
+
+def _unused_id(role: RoleRound, command: str, at: int, suffix: str = "") -> str:
+    seconds = at // 1000
+    while (id := f"{role.name}.{command}.{seconds}{suffix}") in role.state.runs:
+        seconds += 1
     return id
 
 
@@ -103,11 +128,18 @@ def unfinished_run(this: RoleRound, command: str) -> str | None:
 
 def _may_be_running(this: RoleRound, id: str, run: Run) -> bool:
     node = this.nodes.get(run.host)
-    if node is None or this.now > run.deadline_ts + DEADLINE_GRACE_MS:
+    if node is None or _is_overdue(id, run, node, this.now):
         return False
     if id in node.jobs:
         return node.jobs[id]["status"] not in ENDED
     return not (run.abandoned and run.host in this.up_to_date)
+
+
+def _is_overdue(id: str, run: Run, node: Node, now: int) -> bool:
+    """Return whether a run is given up. No timeout stops a manual run, so it counts while its node may report it."""
+    if run.started_by is not None and node.state != "dead" and (id in node.jobs or not node.reported):
+        return False
+    return now > run.deadline_ts + DEADLINE_GRACE_MS
 
 
 def why_not_startable(this: RoleRound, command: str, slot: str) -> str:
@@ -135,7 +167,7 @@ def outcome(this: RoleRound, id: str) -> Outcome | None:
         return Outcome(
             False, f"exit status {job['exit']}{said}" if job["status"] == "failed" else f"{run.host} was restarted"
         )
-    if this.now > run.deadline_ts + DEADLINE_GRACE_MS:
+    if _is_overdue(id, run, node, this.now):
         return Outcome(False, f"{run.host} has not answered in time")
     return None
 
@@ -174,12 +206,13 @@ def start_due(this: RoleRound) -> None:
             continue
         run = None
         if known is not None and not is_paused:
+            blocker = blocking_run(this, name)
             if this.now - due > command.start_deadline * 1000:
                 this.say(f"{name} missed its time")
-            elif command.overlap == "forbid" and any(_blocks(one, name, command) for one in this.state.runs.values()):
+            elif blocker is not None and this.state.runs[blocker].started_by is None:
                 this.say(f"{name} skipped, the previous run has not finished")
-            elif command.overlap == "forbid" and _is_run_by_hand(this, name, command):
-                due -= 1  # it stays due: that may be only a look at its files
+            elif blocker is not None:
+                due -= 1  # it stays due: a manual run may have other variables, so it replaces no scheduled one
                 if known.last_ts != due:
                     this.say(f"{name} waits for the end of `manor run`")
             else:
@@ -195,24 +228,18 @@ def start_due(this: RoleRound) -> None:
         this.state.cron = {**this.state.cron, name: Cron(last_ts=due, run=run)}
 
 
-def _is_run_by_hand(this: RoleRound, name: str, command: Command) -> bool:
-    """Return whether `manor run` has a container of the command. A forgotten one counts only until the timeout."""
-    earliest = this.now - command.timeout * 1000
-    return any(
-        instance.rpartition(".")[0] == f"{this.sandbox}/cmd.{name}"
-        for node in this.nodes.values()
-        if node.state != "dead"
-        for instance, container in node.commands.items()
-        if container.get("job") is None and container["since"] > earliest
-    )
-
-
-def _blocks(run: Run, name: str, command: Command) -> bool:
-    """Return whether a run holds up the command's next one.
+def blocking_run(role: RoleRound, name: str) -> str | None:
+    """Return the id of a run that holds up the command's next one, whether that is scheduled or manual.
 
     A command that runs on each node goes on without the dead ones.
     """
-    return run.command == name and not (run.abandoned and command.on == "each")
+    command = role.role.commands[name]
+    if command.overlap == "allow":
+        return None
+    for id, run in role.state.runs.items():
+        if run.command == name and not (run.abandoned and command.on == "each"):
+            return id
+    return None
 
 
 def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:
@@ -227,6 +254,7 @@ def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:
                 "args": run.args,
                 "deadline": run.deadline_ts,
                 **({"backup": run.backup} if run.backup is not None else {}),
+                **({"manual": True} if run.started_by is not None else {}),
             }
             found.setdefault(run.host, []).append(job)
     return found

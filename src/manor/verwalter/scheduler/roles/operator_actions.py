@@ -34,6 +34,14 @@ class HazardsNotAccepted(ActionRefused):
         self.hazards = hazards
 
 
+class JobIsRunning(ActionRefused):
+    """Adds `running`, the id of that run, to the response. The client may repeat the action when it has ended."""
+
+    def __init__(self, text: str, run_id: str) -> None:
+        super().__init__(text)
+        self.run_id = run_id
+
+
 def apply(this: RoleRound, action: Action) -> str:
     """Change the role's state; the text for the answer and the change log. Raises ActionRefused."""
     name = action.get("action")
@@ -275,6 +283,24 @@ def _run(this: RoleRound, action: Action) -> str:
     return id
 
 
+def _claim_run(role: RoleRound, action: Action) -> str:
+    """Reserve a job for a run that the client starts with `lithos_cmd --job=ID --keep-result`. Return that id."""
+    command = action.get("command")
+    host = action.get("node")
+    if command not in role.role.commands:
+        raise ActionRefused(f"unknown command `{command}`; known are {', '.join(role.role.commands) or 'none'}")
+    if host not in role.nodes:
+        raise ActionRefused(f"unknown node `{host}`")
+    blocker = jobs.blocking_run(role, command)
+    if blocker is None:
+        return jobs.claim(role, command, host, str(action.get("by") or "another user"))
+    run = role.state.runs[blocker]
+    text = f"{run.started_by or 'the scheduler'} has started `{command}` on {run.host}"
+    if run.host in role.nodes and role.nodes[run.host].state == "dead":
+        text += f", which is down (if it is gone for good: `manor node forget {run.host}`)"
+    raise JobIsRunning(text, blocker)
+
+
 def _usable(this: RoleRound, version: object) -> str:
     if isinstance(version, str) and version in this.versions.usable:
         if this.is_setup_release(version) and not this.is_setup_release(this.state.version):
@@ -300,6 +326,7 @@ _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
     "restart": _restart,
     "remove": _remove,
     "run": _run,
+    "claim_run": _claim_run,
 }
 
 

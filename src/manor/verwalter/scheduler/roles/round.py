@@ -294,6 +294,8 @@ class _Round:
                     self.answers[key] = self._respond(given[key])
                 except operator_actions.HazardsNotAccepted as refused:
                     self.answers[key].update(error=str(refused), hazards=refused.hazards)
+                except operator_actions.JobIsRunning as refused:
+                    self.answers[key].update(error=str(refused), running=refused.run_id)
                 except ActionRefused as refused:
                     self.answers[key]["error"] = str(refused)
 

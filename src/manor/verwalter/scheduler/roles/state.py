@@ -194,6 +194,7 @@ class Run(_Fixed, frozen=True, kw_only=True):
     backup: dict[str, Any] | None = None  # a `BackupJob`, in place of a command of the image
     stored_by: list[str] | None = None  # until a majority has stored it and it may start: the nodes that have
     abandoned: bool = False  # it counts as failed and must not start any more, but it may still be running
+    started_by: str | None = None  # the user who starts it with `manor run`; its node only reports the result
 
 
 class Cron(_Fixed, frozen=True, kw_only=True):

@@ -1,0 +1,51 @@
+"""Have the scheduler count `manor run JOB` as a run of that job, so that no other run overlaps with it."""
+
+from __future__ import annotations
+
+import time
+
+from manor.config.errors import ManorError
+from manor.deployment.scaling import POLL_S
+from manor.deployment.services import ClusterView, role_state, schedule_of
+from manor.features import Feature, has_feature
+from manor.http.client import Client
+from manor.provision.clusters import act
+
+
+class JobBusy(ManorError):
+    """Another run of the job is in progress. The message says who started it."""
+
+    def __init__(self, text: str, project: str, run_id: str) -> None:
+        super().__init__(text)
+        self.project = project
+        self.run_id = run_id
+
+
+def claim_run(agent: Client, view: ClusterView, project: str, service: str, node: str) -> list[str]:
+    """Reserve a scheduled job, and return the options for `lithos_cmd`. Raises JobBusy, ManorError.
+
+    There are none for any other service, or while a node is too old.
+    """
+    if project not in view.projects or service not in view.scheduled_jobs(project):
+        return []
+    reports = [member.report for member in view.nodes.values() if member.report is not None]
+    if not all(has_feature(report, Feature.MANUAL_RUNS) for report in reports):
+        return []
+    response = act(agent, role=project, action="claim_run", command=service, node=node)
+    if "running" in response:
+        raise JobBusy(response["error"], project, response["running"])
+    if not response.get("ok"):
+        remedy = f"to run it regardless, give its command: `manor run {project}/{service} COMMAND`"
+        raise ManorError(f"cannot tell whether `{service}` is running: {response.get('error')}; {remedy}")
+    return [f"--job={response['message']}", "--keep-result"]
+
+
+def wait_for_run(agent: Client, project: str, run_id: str) -> None:
+    """Return once the schedule no longer has this run. Raises ManorError if the project is removed."""
+    while True:
+        time.sleep(POLL_S)
+        state = role_state(schedule_of(agent.get("/v1/schedule")), project)
+        if state is None or state.removed is not None:
+            raise ManorError(f"`{project}` was removed meanwhile, so the job was not run")
+        if run_id not in state.runs:
+            return

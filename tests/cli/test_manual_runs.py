@@ -1,0 +1,129 @@
+"""`manor run JOB` is a run of that job: it overlaps with no other, and its result is the job's last."""
+
+import time
+
+import pytest
+
+from manor.cli import run
+from manor.deployment import manual_runs
+from tests.cli.scheduled_cluster import ScheduledCluster
+from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input
+
+ROLES = """schema: 1
+roles:
+  site:
+    daemons: {web: {instances: 1}}
+    commands: {migrate: {schedule: every 10m}}
+"""
+
+
+class JobCluster(ScheduledCluster):
+    """A run lasts until `end` gives it an exit status. While `manor run` waits, `meanwhile` is called."""
+
+    def __init__(self, roles, monkeypatch, capsys):
+        super().__init__(roles, monkeypatch, capsys)
+        self.statuses = {}
+        self.started = []  # for each container of `manor run`: the id of its run, or None
+        self.meanwhile = lambda: pytest.fail("`manor run` waits")
+        edit_input(self.play, self._report_statuses)
+        monkeypatch.setenv("COMPOSE_PROJECT_NAME", "site")
+        monkeypatch.setattr(run, "reachable_hosts", lambda _: dict.fromkeys(self.play.machines))
+        monkeypatch.setattr(run, "tracks_runs", lambda *_: True)
+        monkeypatch.setattr(run, "_run_container", self._start_container)
+        monkeypatch.setattr(manual_runs, "time", self)
+
+    def _report_statuses(self, document):
+        for node in document["nodes"].values():
+            for id, job in node["report"]["jobs"].items():
+                job["status"] = "running"
+                if id in self.statuses:
+                    status = self.statuses[id]
+                    job.update(status="failed" if status else "done", exit=status, ended=int(time.time() * 1000))
+
+    def _start_container(self, _context, _project, _service, _node, words):
+        self.started.append(next((word.removeprefix("--job=") for word in words if word.startswith("--job=")), None))
+        return 0
+
+    def sleep(self, _seconds):
+        self.meanwhile()
+
+    def running(self):
+        return [id for machine in self.play.machines.values() for id in machine.jobs if id not in self.statuses]
+
+    def pass_minutes(self, minutes):
+        list(self.play.rounds(minutes))
+
+    def end(self, status=0):
+        (id,) = self.running()
+        self.statuses[id] = status
+        self.play.round()
+
+
+@pytest.fixture
+def cluster(monkeypatch, capsys):
+    return JobCluster(ROLES, monkeypatch, capsys)
+
+
+@pytest.mark.parametrize("words", ["migrate", "-e A=1 migrate", "site migrate"])
+def test_it_waits_for_a_scheduled_run_and_its_success_replaces_that_failure(cluster, words):
+    cluster.pass_minutes(10)
+    cluster.meanwhile = lambda: cluster.end(3)
+    assert "the scheduler has started `migrate` on n" in cluster.manor(f"run {words}")
+    assert cluster.running() == cluster.started
+    assert "running; failed" in cluster.manor("ps migrate")
+    cluster.end(0)
+    assert " done " in cluster.manor("ps migrate")
+
+
+def test_it_waits_for_another_users_run(cluster):
+    assert answer_to(cluster.play, role="site", action="claim_run", command="migrate", node="n2", by="ann")["ok"]
+    cluster.meanwhile = cluster.end
+    assert "ann has started `migrate` on n2; waiting" in cluster.manor("run migrate")
+    assert cluster.running() == cluster.started
+
+
+def test_a_scheduled_run_waits_for_it_even_beyond_the_timeout(cluster):
+    cluster.manor("run migrate")
+    cluster.pass_minutes(70)
+    assert cluster.running() == cluster.started
+    assert [job["manual"] for jobs in cluster.play.schedule["jobs"].values() for job in jobs] == [True]
+    cluster.end()
+    assert len(cluster.running()) == 1
+
+
+def test_on_a_dead_node_it_holds_up_the_job_until_the_timeout(cluster):
+    claim = {"role": "site", "action": "claim_run", "command": "migrate"}
+    answer_to(cluster.play, **claim, node="n2")
+    cluster.play.machines["n2"].off_since = cluster.play.now
+    cluster.pass_minutes(50)
+    assert len(cluster.running()) == 1
+    assert "`manor node forget n2`" in answer_to(cluster.play, **claim, node="n1")["error"]
+    cluster.pass_minutes(20)
+    assert len(cluster.running()) == 2
+
+
+@pytest.mark.parametrize("words", ["migrate sh", "--entrypoint sh migrate", "site migrate --list", "web"])
+def test_another_command_is_no_run_of_the_job(cluster, words):
+    cluster.pass_minutes(10)
+    cluster.manor(f"run {words}")
+    assert cluster.started == [None]
+
+
+def test_an_older_node_gets_a_one_off_container(cluster):
+    cluster.features = []
+    cluster.manor("run migrate")
+    assert cluster.started == [None]
+
+
+def test_a_job_may_allow_overlaps(monkeypatch, capsys):
+    cluster = JobCluster(ROLES.replace("every 10m", "every 10m, overlap: allow"), monkeypatch, capsys)
+    cluster.pass_minutes(10)
+    cluster.manor("run migrate")
+    assert len(cluster.running()) == 2
+
+
+def test_it_does_not_start_in_a_project_that_was_removed_meanwhile(cluster):
+    cluster.pass_minutes(10)
+    cluster.meanwhile = lambda: answer_to(cluster.play, role="site", action="remove")
+    assert "was removed meanwhile" in cluster.manor("run migrate", status=1)
+    assert cluster.started == []
