@@ -4,7 +4,7 @@ import pytest
 
 from manor.backup.model import excluded_volumes
 from manor.verwalter.scheduler.roles.state import Parent, merge_cluster
-from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle
+from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle, simulate
 from tests.verwalter.scheduler.test_releases import DECLARATION, database, deploy, disks, pin, play, volume_action
 
 __all__ = ["disks", "play"]  # fixtures
@@ -51,6 +51,21 @@ def test_the_last_release_decides_whether_a_removed_projects_volume_is_backed_up
     for _ in play.rounds(3):
         assert excluded_volumes(play.schedule) == excluded
     assert not running(play)
+
+
+def test_a_role_keeps_the_exclusion_of_another_in_its_sandbox():
+    roles = """schema: 1
+roles:
+  site: {sandbox: site, no-backup: [data], daemons: {web: {volumes: [data]}}}
+  tools: {sandbox: site, runtime: site, daemons: {web: {}}}
+"""
+    play = simulate(roles)
+    after(play, 2)
+    assert pin(play).get("no_backup")
+    for name in ("site", "tools"):
+        play.act(role=name, action="remove")
+        after(play, 2)
+    assert excluded_volumes(play.schedule) == {"site/data"}
 
 
 def test_a_backup_in_a_replaced_repository_is_no_longer_listed(play, disks):

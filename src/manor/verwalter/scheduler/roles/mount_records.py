@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from manor.delivery.project_section import read_project_section
 from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.volumes import setups_of
 from manor.volumes.pin import VolumePin
 
 
@@ -20,9 +23,15 @@ def record_mounts(role: RoleRound, pins: dict[str, VolumePin]) -> None:
             pins[key] = replace(pins[key], mount=record)
 
 
-def record_backup_exclusions(role: RoleRound, pins: dict[str, VolumePin]) -> None:
-    for key, pin in pins.items():
-        sandbox, _, name = key.partition("/")
-        is_excluded = name in role.role.no_backup
-        if sandbox == role.sandbox and pin.no_backup != is_excluded:
-            pins[key] = replace(pin, no_backup=is_excluded)
+def record_backup_exclusions(roles: Iterable[RoleRound], pins: dict[str, VolumePin]) -> None:
+    """Flag the volumes that any role excludes. One that no role mounts or lists keeps its flag."""
+    excluded = set[str]()
+    mounted = set[str]()
+    for role in roles:
+        excluded.update(f"{role.sandbox}/{name}" for name in role.role.no_backup)
+        for _, setup in setups_of(role):
+            mounted.update(f"{role.sandbox}/{name}" for name in (*setup.volumes, *setup.shipped_volumes))
+    for key in (excluded | mounted) & pins.keys():
+        is_excluded = key in excluded
+        if pins[key].no_backup != is_excluded:
+            pins[key] = replace(pins[key], no_backup=is_excluded)

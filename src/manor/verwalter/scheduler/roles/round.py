@@ -388,6 +388,7 @@ class _Round:
             self._for_each(dependencies_first, phase)
         self._for_each(self.names, self._place)
         if self.majority:
+            record_backup_exclusions(self.rounds.values(), self.cluster.volumes)
             self.rebalancer.plan(self.rounds.keys() - self._frozen, self.wake)
 
     def _replicate_volumes(self) -> None:
@@ -447,7 +448,6 @@ class _Round:
             deleted=self.cluster.deleted_volumes,
         )
         record_mounts(this, self.cluster.volumes)
-        record_backup_exclusions(this, self.cluster.volumes)
         if state.preparing_ts is None:
             jobs.start_due(this)
         placed = self.allocator.place(this)
