@@ -54,17 +54,7 @@ class _Log:
 class LogSearch:
     """One client's position in the logs of a sandbox."""
 
-    def __init__(
-        self,
-        directory: Path,
-        sandbox: str,
-        query: OutputQuery,
-        *,
-        rotations_kept: int | None,
-        skipped_entry: str | None = None,
-    ) -> None:
-        """`skipped_entry` is a SANDBOX/PROCESS that the query would select by mistake."""
-        self._skipped_entry = skipped_entry
+    def __init__(self, directory: Path, sandbox: str, query: OutputQuery, *, rotations_kept: int | None) -> None:
         self.resume_at = query.since  # no line before this time is still to be sent
         self.warnings: list[str] = []
         self._directory, self._sandbox, self._query, self._rotations_kept = directory, sandbox, query, rotations_kept
@@ -97,8 +87,6 @@ class LogSearch:
     def _read_to_end(self, files: list[lithos.Written]) -> Iterator[OutputLine | None]:
         last, self._last, started_at = self._last, None, time.time_ns() // 1_000_000
         for file in files:
-            if file.name.rpartition(".")[0] == self._skipped_entry:
-                continue
             if file.name not in self._logs and self._query.selects(file.name):
                 self._logs[file.name] = _Log(file, self._query, last)
                 self._truncated |= self._logs[file.name].reader.skipped

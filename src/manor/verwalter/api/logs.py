@@ -24,7 +24,7 @@ from manor.verwalter.api.output_page import CONTEXT_MAX, LINES_MAX, OutputPage, 
 from manor.verwalter.election.node import Node
 from manor.verwalter.ingress.access_log import ROTATIONS_KEPT
 from manor.verwalter.render.logs import DeploymentLogs
-from manor.verwalter.schedule import ENTRY_SUFFIX, found_at
+from manor.verwalter.schedule import found_at
 
 LINES: Final = 200
 FOLLOWERS_MAX: Final = 200  # searches kept for clients that continue with a cursor
@@ -80,12 +80,8 @@ class LogHandlers:
         master, after = Path(self._node.settings.lithos.master), request.query.get("after")
         if not master.exists() or not lithos.is_plain_name(sandbox):
             return OutputPage([], "0-0", filtered=True)
-        skipped = None
-        if re.search(f"{ENTRY_SUFFIX}$", query.process) and self._has_service(
-            request.parameters["role"], query.process
-        ):
-            skipped = f"{sandbox}/{query.process}"  # the entry `web-a` belongs to the service `web`
-        return self._next_page(sandbox, after, lambda: _start_search(master, sandbox, query, after, skipped))
+        query = msgspec.structs.replace(query, is_service=self._has_service(request.parameters["role"], query.process))
+        return self._next_page(sandbox, after, lambda: _start_search(master, sandbox, query, after))
 
     def access(self, request: Request) -> OutputPage:
         """Search or follow the requests that this node's ingress has served for a role."""
@@ -149,9 +145,7 @@ def _resume(query: OutputQuery, expired_cursor: str | None) -> tuple[OutputQuery
     return query, []
 
 
-def _start_search(
-    master: Path, sandbox: str, query: OutputQuery, expired_cursor: str | None, skipped_entry: str | None
-) -> LogSearch:
+def _start_search(master: Path, sandbox: str, query: OutputQuery, expired_cursor: str | None) -> LogSearch:
     places = lithos.Places.of(lithos.read_master(master).value, master)
     query, warnings = _resume(query, expired_cursor)
     rotations_kept = None
@@ -160,7 +154,7 @@ def _start_search(
         rotations_kept = config.output_count
         if config.output_to == "journal":
             warnings.append(f"sandbox `{sandbox}` has `output-to: journal`; use journalctl on the node")
-    search = LogSearch(places.output, sandbox, query, rotations_kept=rotations_kept, skipped_entry=skipped_entry)
+    search = LogSearch(places.output, sandbox, query, rotations_kept=rotations_kept)
     search.warnings += warnings
     return search
 

@@ -80,13 +80,16 @@ class OutputQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     context: int = 0
     last: int | None = None
     per_instance: bool = False  # `last` counts the lines of each instance
+    is_service: bool = False  # `process` names a service, even if it looks like another one's entry
 
     def selects(self, instance: str) -> bool:
         """Return whether the log `SANDBOX/NAME` is wanted.
 
-        The process `web` includes `web-a`, `web-b` and `cmd.web`.
+        The process `web` includes `web-a`, `web-b` and `cmd.web`. So a service `web-a` does not include `web-a`.
         """
         name = instance.partition("/")[2]
+        if self.is_service and name.rpartition(".")[0] == self.process and re.search(f"{ENTRY_SUFFIX}$", self.process):
+            return False
         pattern = rf"(cmd\.)?{re.escape(self.process)}({ENTRY_SUFFIX})?(\.[0-9]+)?"
         return self.instance in ("", instance, name) and (not self.process or re.fullmatch(pattern, name) is not None)
 
