@@ -17,6 +17,7 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, release_of
 from manor.deployment.shipped_notices import record_file_counts, review_shipped_files
 from manor.deployment.start_times import record_base_images
+from manor.deployment.unknown_accounts import require_accounts
 from manor.deployment.volume_notices import review_volumes
 from tests.compose.test_compiler import Compiled
 from tests.vagga.conftest import project, tiny  # noqa: F401 (fixtures)
@@ -146,3 +147,29 @@ def test_a_program_that_the_image_lacks_is_refused_at_its_line(project, monkeypa
     }.items():
         with pytest.raises(DeployFailed, match=f"^compose.yaml:{expected}"):
             check(option)
+
+
+@pytest.mark.system
+def test_an_account_that_the_image_lacks_is_named_at_its_line(project, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    for name, value in project.environ.items():
+        monkeypatch.setenv(name, value)
+    files = layer("bin/app", ("etc/passwd", b"app:x:7:7::/:/bin/app\n", 0o644, 0))
+    write_layout(project.root / "image", [files], Cmd=["/bin/app"])
+    write_layout(project.root / "newer", [files, layer("more")], Cmd=["/bin/app"])
+
+    def write(option, image="image"):
+        (project.root / "vagga.yaml").unlink(missing_ok=True)
+        compiled = Compiled(project.root, f"services:\n  web:\n    image: oci:{image}\n    {option}")
+        for name, text in compiled.files.items():
+            (project.root / name).write_text(text)
+        return compiled.project, compiled.native, project.root / "vagga.yaml"
+
+    write("user: apq")
+    with pytest.raises(DeployFailed):
+        build_images(project.root, ["shop-web"], QuietDisplay(Mock()), ["_build", "--layered"])
+    for option, account in {"user: apq": "user `apq`", "group_add: [staff]": "group `staff`"}.items():
+        with pytest.raises(DeployFailed, match=f"^compose.yaml:4:5: web: the image's {account}"):
+            require_accounts(*write(option))
+    require_accounts(*write("user: app"))
+    require_accounts(*write("user: apq", image="newer"))  # it is not built

@@ -226,7 +226,13 @@ def deploy_compose(
         build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file)
         return role
 
-    releases = [compose.build_release(build_here, display)]
+    try:
+        releases = [compose.build_release(build_here, display)]
+    except DeployFailed:
+        from manor.deployment.unknown_accounts import require_accounts
+
+        require_accounts(compose.project, compose.native, compose.vagga_file)
+        raise
     adjust(releases[0])
     require_executables(compose.project, releases[0])
     safeguard.check_releases(releases)

@@ -111,6 +111,11 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
         show_row(display, "build", f"ready ({', '.join(sorted(builders))})" if builders else "ready")
 
 
+def is_up_to_date(directory: Path, file: Path, container: str) -> bool:
+    command = [_vagga(), "--file", str(file), "_build", "--layered", "--explain", container]
+    return subprocess.run(command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True).returncode == 0
+
+
 def show_progress(display: Display, line: str) -> None:
     if sys.stdout.isatty():
         show_row(display, "build", line[:100])
