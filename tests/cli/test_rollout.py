@@ -47,6 +47,13 @@ def test_an_update_shows_each_change_of_a_changed_service_once():
     assert (rollout.left, rollout.results) == ({}, {"shop": "v2, 3 of 3 ready"})
 
 
+def test_a_project_of_jobs_counts_no_instances():
+    rollout = Rollout({"shop": "v1"}, 0)
+    jobs = {"clean": {"schedule": "@daily", "next_at": 5}, "migrate": {}}
+    observe(rollout, 1, {"version": "v1", "rollback_to": None, "jobs": jobs})
+    assert rollout.results == {"shop": "v1, only scheduled jobs"}
+
+
 def test_a_first_deployment_waits_for_a_long_restore_until_that_fails():
     rollout = Rollout({"shop": "v1"}, 0)
     role = {"version": "v1", "wanted": 1, "volume_waits": {"db": {"cause": "locked", "volume": "shop/data"}}}

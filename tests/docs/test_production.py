@@ -112,4 +112,6 @@ def test_a_critical_problem_of_manor_status_fails_the_check(site, capsys, monkey
     problem = SimpleNamespace(kind="node_dead", severity=severity, message="node2 is dead", remedy="", command=None)
     monkeypatch.setattr(problems, "fetch_problems", lambda _: SimpleNamespace(problems=[problem]))
     assert doctor.main(["--cluster", cluster]) == status
-    assert "node2 is dead" in capsys.readouterr().out
+    assert re.search(f"(?m)^{severity} .*node2 is dead", capsys.readouterr().out)
+    doctor.main(["--cluster", cluster, "--json"])
+    assert ('"verdict": "lacking"' in capsys.readouterr().out) == bool(status)

@@ -253,6 +253,8 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = (), *,
     is_crashing = any(one.kind == Kind.CRASH_LOOP for one in problems)  # it may be ready between two crashes
     if role.ready < role.wanted or is_crashing or (not role.wanted and role.rollback_to is UNSET):
         return Progress(f"{role.ready} of {role.wanted} ready{trouble}", 100 * role.ready // max(1, role.wanted))
+    if not role.wanted and any(job.schedule for job in role.jobs.values()):
+        return Progress(f"{version}, only scheduled jobs", 100, done=True)
     completed = f" ({role.completed} completed)" if role.completed else ""
     return Progress(f"{version}, {role.ready} of {role.wanted} ready{completed}{missing}", 100, done=True)
 

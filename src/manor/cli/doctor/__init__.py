@@ -29,7 +29,7 @@ def _run(context: Context) -> int:
     else:
         width = max(len(finding.what) for finding in findings)
         for finding in findings:
-            print(f"{finding.verdict.value:<8} {finding.what:<{width}} {finding.text}")
+            print(f"{finding.label:<8} {finding.what:<{width}} {finding.text}")
         if not arguments.hosts and arguments.cluster is None:
             _mention_clusters(context)
     if any(finding.verdict is Verdict.LACKING for finding in findings):

@@ -12,7 +12,7 @@ from typing import Final
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.addresses import check_encryption, lost_addresses, stale_endpoints
 from manor.cli.doctor.backups import check_backups
-from manor.cli.doctor.finding import Finding, Verdict
+from manor.cli.doctor.finding import Finding, Outage, Verdict
 from manor.cli.doctor.problems import check_problems
 from manor.cli.doctor.production import check_production
 from manor.cli.doctor.self_test import SKIP_VARIABLE, check_members
@@ -58,7 +58,7 @@ def _remote_findings(remote: Remote) -> Iterator[Finding]:
     try:
         output = remote.run(shell_script("doctor"), f"{SKIP_VARIABLE}=1")
     except ManorError as error:
-        yield Finding(remote.login, Verdict.LACKING, str(error))
+        yield Outage(remote.login, str(error))
         return
     findings = json.loads(output)
     if findings is None:

@@ -17,3 +17,19 @@ class Finding:
     what: str
     verdict: Verdict
     text: str
+
+    @property
+    def label(self) -> str:
+        """Return the word that starts its line. JSON has the verdict."""
+        return self.verdict.value
+
+
+class Outage(Finding):
+    """Something is down, not missing. It is labelled as in `manor status`."""
+
+    def __init__(self, what: str, text: str) -> None:
+        super().__init__(what, Verdict.LACKING, text)
+
+    @property
+    def label(self) -> str:
+        return "critical"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from manor.cli.clusters import Cluster, Remote
-from manor.cli.doctor.finding import Finding, Verdict
+from manor.cli.doctor.finding import Finding, Outage, Verdict
 from manor.config.errors import ManorError, visible
 from manor.http.client import NoConnection
 from manor.verwalter.health.client import fetch_problems, format_remedy
@@ -18,14 +18,16 @@ def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Find
         problems = fetch_problems(cluster.any_agent()).problems
     except NoConnection as error:
         remedy = "check `systemctl status verwalter`, and that `sshd -T` allows TCP forwarding"
-        yield Finding("cluster", Verdict.LACKING, f"health is unknown: {error}; {remedy}")
+        yield Outage("cluster", f"health is unknown: {error}; {remedy}")
         return
     except ManorError as error:
-        yield Finding("cluster", Verdict.LACKING, f"health is unknown: {error}")
+        yield Outage("cluster", f"health is unknown: {error}")
         return
     for problem in problems:
         text = visible(f"{problem.message}. {format_remedy(problem, cluster.name)}")
-        verdict = Verdict.LACKING if problem.severity == "critical" else Verdict.WARNING
-        yield Finding(f"cluster: {problem.kind}", verdict, text)
+        if problem.severity == "critical":
+            yield Outage(f"cluster: {problem.kind}", text)
+        else:
+            yield Finding(f"cluster: {problem.kind}", Verdict.WARNING, text)
     if not problems:
         yield Finding("cluster", Verdict.GOOD, "no problems")
