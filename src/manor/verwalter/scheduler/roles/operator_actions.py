@@ -289,7 +289,7 @@ def _claim_run(role: RoleRound, action: Action) -> str:
     host = action.get("node")
     if command not in role.role.commands:
         raise ActionRefused(f"unknown command `{command}`; known are {', '.join(role.role.commands) or 'none'}")
-    if host not in role.nodes:
+    if host is None or host not in role.nodes:
         raise ActionRefused(f"unknown node `{host}`")
     blocker = jobs.blocking_run(role, command)
     if blocker is None:
