@@ -12,9 +12,10 @@ from http.server import HTTPServer, SimpleHTTPRequestHandler
 import pytest
 
 from manor.vagga.image_store.buildah_history import BUILDS_KEPT, BUILDS_MAX
+from manor.vagga.image_store.buildah_storage import COMMITTED
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture
+from manor.vagga.image_store.sparse import size_of
 from manor.vagga.inputs.build_credentials import VARIABLE, BuildCredentials
-from manor.vagga.steps.dockerfile import COMMITTED
 from tests.vagga.dockerfiles import cases
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
 from tests.vagga.oci_images import layer, write_layout
@@ -132,7 +133,7 @@ def test_a_cache_above_the_limit_is_emptied_after_the_build(project, command, su
     result = project.run("_build", "c")
     assert (result.returncode == 0) == succeeds and b"STEP 1" in result.stderr
     [stamp] = project.root.glob(".vagga/.cache/buildah/*/measured")
-    assert not stamp.with_name("data").exists()
+    assert size_of(stamp.parent) < 1000
     assert not succeeds or (project.image("c") / "bin/busybox").stat().st_size > 100_000
 
 

@@ -32,7 +32,7 @@ from manor.vagga.image_store.store import (
     rename_for_deletion,
 )
 from manor.vagga.settings import LAYERS_MAX_BYTES
-from manor.vagga.steps.buildah_cache import trim_cache
+from manor.vagga.steps.buildah_cache import clean_cache, trim_cache
 from manor.vagga.steps.dockerfile import Dockerfile
 
 if TYPE_CHECKING:
@@ -97,17 +97,19 @@ def _size_limit(images: Images) -> int:
 def trim_buildah_caches(images: Images, names: Iterable[str]) -> None:
     """Trim the caches of these containers' Dockerfiles. That can take many seconds, so no image waits for it."""
 
-    def trim(name: str, file: str) -> None:
-        path, limit = images.project.root / file, _size_limit(images)
+    def trim(name: str, step: Dockerfile) -> None:
+        path, limit = images.project.root / step.file, _size_limit(images)
         try:
             run_in_user_namespace(images.maps(name), lambda _: trim_cache(images.store, path, limit))
         except ManorError as error:
-            warn(f"cannot trim the build cache of {file}: {error}")
+            warn(f"cannot trim the build cache of {step.file}: {error}")
+        for base in step.built_contexts.values():
+            trim(name, base)
 
     for name in names if (images.store.cache / "buildah").exists() else ():
         for step in images.project.containers[name].setup:
             if isinstance(step, Dockerfile):
-                trim(name, step.file)
+                trim(name, step)
 
 
 def evict_layers(images: Images) -> None:
@@ -187,6 +189,9 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
     if "everything" not in actions and any(path.parent == store.roots for path in reasons):
         reasons |= dict.fromkeys(unused_layers(images, set(reasons)), "made none of the images left")
     doomed = [Removal(str(path), size_of(path), reason) for path, reason in sorted(reasons.items())]
+    if "unused" in actions and "everything" not in actions:
+        caches = [path for path in _below(store.cache / "buildah") if path not in reasons and not path.is_symlink()]
+        doomed += _clean_buildah_caches(images, caches, before, dry_run=dry_run)
     if as_json:
         print(msgspec.json.format(msgspec.json.encode(doomed)).decode())
     elif dry_run:
@@ -205,6 +210,18 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
         in_use = f", {len(kept)} kept because in use" if kept else ""
         print(f"{len(doomed) - len(failures)} removed, {size / 1e6:.1f} MB{in_use}")
     return 3 if failures else 0
+
+
+def _clean_buildah_caches(images: Images, caches: Iterable[Path], before: float, *, dry_run: bool) -> list[Removal]:
+    """Sweep the caches that no build has used since `before`, and return what is deleted."""
+    idle = [path for path in caches if (path / "data").is_dir() and path.stat().st_mtime < before]
+    if not idle:
+        return []
+    results = run_in_user_namespace(
+        widest_maps(images), lambda _: [clean_cache(path, dry_run=dry_run) for path in idle]
+    )
+    reason = "the Dockerfile's last build did not need it"
+    return [Removal(path, size, reason) for sizes in results for path, size in sizes.items()]
 
 
 def _old(images: Images) -> Iterator[tuple[Path, str]]:

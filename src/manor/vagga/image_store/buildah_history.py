@@ -66,7 +66,12 @@ def forget_old_builds(cache: Path) -> list[str]:
     for builds in due:
         del builds[:-BUILDS_KEPT]
     write_whole(cache.with_name(HISTORY_FILE), msgspec.json.encode(history))
-    used = {step for builds in history.values() for build in builds for step in build}
+    return unused_images(cache, BUILDS_MAX)
+
+
+def unused_images(cache: Path, builds_kept: int) -> list[str]:
+    """Return the images that are in none of the last `builds_kept` builds of any variant."""
+    used = {step for builds in _read_history(cache).values() for build in builds[-builds_kept:] for step in build}
     try:
         images = msgspec.json.decode(
             (cache / "storage/overlay-images/images.json").read_bytes(), type=list[_StoredImage]

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from manor.kernel.files import remove_tree
-from manor.vagga.image_store.buildah_history import forget_old_builds, is_due_for_measuring
+from manor.vagga.image_store.buildah_history import forget_old_builds, is_due_for_measuring, unused_images
+from manor.vagga.image_store.buildah_storage import COMMITTED, Sweep
 from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import LAST_USE, Store, exclusive_lock, in_cache, locked
 from manor.vagga.steps.build_root import BuildRoot
-from manor.vagga.steps.buildah_sandbox import delete_images
 
 
 def _entry_name(dockerfile: Path) -> str:
@@ -23,34 +23,53 @@ def _entry_name(dockerfile: Path) -> str:
 
 @contextlib.contextmanager
 def locked_cache(guest: BuildRoot, file: str) -> Iterator[Path]:
+    """Lock a Dockerfile's cache for a build, and delete what an interrupted one has left."""
     name = _entry_name(guest.files.root / file)
     with exclusive_lock(guest.cache(name) / LAST_USE, f"builds {file}"):
-        yield guest.cache(f"{name}/data/tmp").parent
-
-
-@contextlib.contextmanager
-def scratch_directory(path: Path) -> Iterator[None]:
-    """Create an empty directory in a locked cache, replacing that of a killed build, and delete it afterwards."""
-    remove_tree(path)
-    path.mkdir()
-    try:
-        yield
-    finally:
-        remove_tree(path)
+        cache = guest.cache(f"{name}/data/tmp").parent
+        Sweep(cache).run()
+        in_cache(cache, COMMITTED)
+        yield cache
 
 
 def trim_cache(store: Store, dockerfile: Path, bytes_max: int) -> None:
-    """Delete old steps, and everything if the rest is too large. A build that uses the cache does this afterwards."""
+    """Delete a build's working containers, and old steps. A build that is using the cache does this afterwards.
+
+    Above `bytes_max` only the last build of each variant stays, and nothing if that is too large as well.
+    """
     name = _entry_name(dockerfile)
     if not (store.cache / name / "data").exists():
         return
     entry = in_cache(store.cache, name)
     with contextlib.suppress(BlockingIOError), locked(entry / LAST_USE, wait=False):
         cache = in_cache(entry, "data")
+        sweep = Sweep(cache)
+        sweep.run()  # first, because the rest needs free space
         try:
-            if unused := forget_old_builds(cache):
-                with store.unfinished(entry.parent) as job:
-                    delete_images(cache, job, unused)
-        finally:  # the above needs free space
-            if bytes_max and is_due_for_measuring(entry) and size_of(entry) > bytes_max:
-                remove_tree(cache)
+            if old_images := forget_old_builds(cache):
+                sweep = Sweep(cache, old_images)
+                sweep.run()
+        finally:
+            if bytes_max:
+                _limit_size(cache, sweep.layer_bytes, bytes_max)
+
+
+def _limit_size(cache: Path, layer_bytes: int, bytes_max: int) -> None:
+    estimate = layer_bytes + size_of(cache / "export")  # cheap, but without the cache mounts
+    if (is_due_for_measuring(cache.parent) or estimate > bytes_max) and size_of(cache) > bytes_max:
+        Sweep(cache, unused_images(cache, builds_kept=1)).run()
+        if size_of(cache) > bytes_max:
+            Sweep(cache).discard_storage()
+            remove_tree(cache)
+
+
+def clean_cache(entry: Path, *, dry_run: bool) -> dict[str, int]:
+    """Reduce an idle cache to the last build of each variant. Returns the size of each deleted path."""
+    with contextlib.suppress(BlockingIOError), locked(entry / LAST_USE, wait=False):
+        cache = entry / "data"
+        sweep = Sweep(cache, unused_images(cache, builds_kept=1))
+        sizes = {str(path): size_of(path) for path in sweep.paths if not path.is_symlink()}
+        if not dry_run:
+            sweep.run()
+        return sizes
+    return {}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -13,8 +12,9 @@ from manor.config.program_errors import without_middle
 from manor.container.launch import BWRAP
 from manor.vagga.errors import StepFailed
 from manor.vagga.image_store.buildah_history import step_ids
+from manor.vagga.image_store.buildah_storage import Sweep
 from manor.vagga.inputs.buildah_keys import KEY_VARIABLE
-from manor.vagga.steps.build_root import DIES_WITH_CALLER, HOST_FILES, PATH, BuildRoot
+from manor.vagga.steps.build_root import HOST_FILES, BuildRoot
 
 CA_BUNDLE: Final = "/dev/.ca-bundle"  # RUN sees the sandbox's /dev, so no mount point is left in the image
 SYSTEM: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/sys", "/etc/ssl/certs", "/etc/ld.so.cache", *HOST_FILES)
@@ -68,10 +68,8 @@ def run_sandboxed(
 
 
 def delete_images(cache: Path, job: Path, images: Sequence[str]) -> None:
-    """Delete cached steps. Errors are ignored: unused parents go with an image, and are then reported as missing."""
-    words = [*DIES_WITH_CALLER, *_sandboxed(cache, job, [["buildah", "rmi", "--", *reversed(images)]], {})]
-    environ = SANDBOX_ENVIRON | {"PATH": PATH}
-    subprocess.run(words, env=environ, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    """Delete cached steps. This is for released callers, and ignores `job`."""
+    Sweep(cache, images).run()
 
 
 def _sandboxed(cache: Path, job: Path, commands: Sequence[Sequence[str]], mounts: dict[str, str]) -> list[str]:

@@ -26,6 +26,7 @@ import msgspec
 from manor.config.units import Pattern
 from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet
 from manor.vagga.image_store.buildah_history import record_build
+from manor.vagga.image_store.buildah_storage import COMMITTED
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import restore_holes
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_as_layout, link_for_buildah, read_layout
@@ -45,7 +46,7 @@ from manor.vagga.inputs.staged_context import StagedContext
 from manor.vagga.redaction import read_secrets
 from manor.vagga.settings import Settings, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, PATH
-from manor.vagga.steps.buildah_cache import locked_cache, scratch_directory
+from manor.vagga.steps.buildah_cache import locked_cache
 from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, run_sandboxed
 from manor.vagga.steps.dockerfile_context import copy_context, require_same_inputs, select_context
 from manor.vagga.steps.files import InputChanged, copy_inputs
@@ -60,7 +61,6 @@ HEREDOCS_SINCE: Final = (1, 33)
 RESULT: Final = "containers-storage:localhost/result"
 # buildah leaves the archive of each layer that it commits in COMMITTED. Those of the result are moved into the kept
 # layout, so skopeo only has to assemble the ones that are still missing. It converts the config, so get the original.
-COMMITTED: Final = "committed"
 EXPORT_SCRIPT: Final = f"""
 skopeo inspect --raw --config {RESULT} > /job/config.json
 mkdir -p /cache/export/{BLOBS}
@@ -291,6 +291,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         options += [f"--build-arg={name}={value}" for name, value in declared.items()]
         options += [f"--arch={self.architecture}"] * bool(self.architecture)
         options += ["--no-cache"] * bool(guest.force or self.rebuild)
+        options += ["--rm=false", "--force-rm=false"]  # `trim_cache` deletes the containers, once the image is ready
         commands += [
             # Only Docker's format has HEALTHCHECK and SHELL.
             ["buildah", "build", "--layers", "--format=docker", "--pull-never", "--network=host", *options,
@@ -301,8 +302,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         result = guest.own_directory(job.parent) / "image"
         with locked_cache(guest, self.file) as cache:
             export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
-            with scratch_directory(cache / COMMITTED):
-                steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
+            steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             refuse_link(job / "config.json")
             config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation.volumes)
             restore_holes(export.take_image(self.architecture, result, config), cache / "storage")

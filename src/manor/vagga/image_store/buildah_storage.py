@@ -1,0 +1,102 @@
+"""Garbage collection in buildah's cache: keep the wanted images, their layers and the cache mounts, and nothing else.
+
+`buildah rm` cannot do this. It misses a container that was killed while it was created, and those of a build with
+secrets, whose records were on a tmpfs. So this edits the lists of containers/storage itself, under the cache's lock.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from manor.kernel.files import remove_tree, write_whole
+from manor.vagga.image_store.store import refuse_link
+
+COMMITTED: Final = "committed"  # where buildah leaves the archive of each layer that it commits
+CACHE_MOUNTS: Final = "buildah-cache"  # the prefix of their directory in `tmp`
+
+_IMAGES: Final = "storage/overlay-images/images.json"
+_LAYERS: Final = "storage/overlay-layers/layers.json"
+_CONTAINER_RECORDS: Final = ("storage/overlay-containers", "storage/overlay-layers/volatile-layers.json")
+_NAMED_BY_ID: Final = ("storage/overlay-images", "storage/overlay-layers", "storage/overlay")
+_SHORT_NAMES: Final = "storage/overlay/l"  # a symlink to each layer
+_ID: Final = re.compile("[0-9a-f]{64}")
+
+Records = dict[str, dict[str, Any]]  # by id; fields that vagga does not know are kept
+
+
+class Sweep:
+    """The garbage in a locked cache, once `unused_images` are gone. A storage with damaged lists is all garbage.
+
+    Attributes:
+        layer_bytes: the size of the layers that stay, by buildah's records, which count holes too.
+    """
+
+    def __init__(self, cache: Path, unused_images: Collection[str] = ()) -> None:
+        for name in ("", "tmp", "storage", *_NAMED_BY_ID, _SHORT_NAMES, _IMAGES, _LAYERS):
+            refuse_link(cache / name)  # the cache may come from an untrusted project
+        self.layer_bytes = 0
+        self._cache = cache
+        self._new_lists: dict[str, Records] = {}
+        self._temporary = [path for path in cache.glob("tmp/*") if not path.name.startswith(CACHE_MOUNTS)]
+        self._temporary += [cache / name for name in (COMMITTED, *_CONTAINER_RECORDS) if (cache / name).exists()]
+        try:
+            self._unreachable = list(self._files_except(self._mark(unused_images)))
+        except (FileNotFoundError, msgspec.MsgspecError, KeyError, TypeError):
+            self._unreachable = list(cache.glob("storage"))
+
+    @property
+    def paths(self) -> list[Path]:
+        """The files and directories that `run` deletes."""
+        return [*self._temporary, *self._unreachable]
+
+    def run(self) -> None:
+        """Delete the garbage. Records go before their files, so that an interrupted sweep leaves only garbage."""
+        for path in self._temporary:
+            remove_tree(path)
+        try:
+            for name, records in self._new_lists.items():
+                write_whole(self._cache / name, msgspec.json.encode([*records.values()]), mode=0o600, durable=True)
+        except OSError:  # such as a full disk
+            self.discard_storage()
+        for path in self._unreachable:
+            remove_tree(path)
+
+    def discard_storage(self) -> None:
+        """Delete all images and layers. Their list goes first, so that no half-deleted one is ever reused."""
+        remove_tree(self._cache / _IMAGES)
+        remove_tree(self._cache / "storage")
+
+    def _mark(self, unused_images: Collection[str]) -> set[str]:
+        """Return the ids of the images and layers that stay."""
+        images = self._read(_IMAGES)
+        layers = self._read(_LAYERS)
+        kept_images = images.keys() - unused_images
+        kept_layers = set[str]()
+        for image_id in kept_images:
+            image = images[image_id]
+            for top in (image.get("layer"), *image.get("mapped-layers", ())):
+                layer_id = top
+                while layer_id and layer_id not in kept_layers:
+                    kept_layers.add(layer_id)
+                    layer_id = layers[layer_id].get("parent")
+        self.layer_bytes = sum(layers[layer_id].get("diff-size", 0) for layer_id in kept_layers)
+        for name, records, kept in ((_IMAGES, images, kept_images), (_LAYERS, layers, kept_layers)):
+            if records.keys() != kept:
+                self._new_lists[name] = {key: record for key, record in records.items() if key in kept}
+        return kept_images | kept_layers
+
+    def _read(self, name: str) -> Records:
+        records = msgspec.json.decode((self._cache / name).read_bytes(), type=list[dict[str, Any]])
+        return {record["id"]: record for record in records}
+
+    def _files_except(self, kept: set[str]) -> Iterator[Path]:
+        for directory in (_SHORT_NAMES, *_NAMED_BY_ID):
+            for path in (self._cache / directory).glob("*"):
+                owner = _ID.search(str(path.readlink()) if path.is_symlink() else path.name)
+                if owner and owner[0] not in kept:
+                    yield path
