@@ -62,3 +62,10 @@ def test_a_base_image_with_the_same_layers_but_another_config_is_a_new_base(buil
     for value in ("1", "2"):
         write_layout(project.root / "other", layers, Env=["PATH=/bin", f"A={value}"])
         assert (build(text="FROM oci:other\nRUN echo $A > /out\n") / "out").read_text() == f"{value}\n"
+
+
+def test_the_build_after_a_forced_one_reuses_its_steps(build):
+    text = "FROM oci:base\nRUN cat /proc/sys/kernel/random/uuid > /once\n"
+    first = (build(text=text) / "once").read_text()
+    forced = (build(text=text, rebuild="now") / "once").read_text()
+    assert (build(text=f"{text}COPY one.txt /\n") / "once").read_text() == forced != first

@@ -22,12 +22,18 @@ def _entry_name(dockerfile: Path) -> str:
 
 
 @contextlib.contextmanager
-def locked_cache(guest: BuildRoot, file: str) -> Iterator[Path]:
-    """Lock a Dockerfile's cache for a build, and delete what an interrupted one has left."""
+def locked_cache(guest: BuildRoot, file: str, *, is_fresh: bool = False) -> Iterator[Path]:
+    """Lock a Dockerfile's cache for a build, and delete what an interrupted one has left.
+
+    `is_fresh` also deletes all steps. After a mere `--no-cache`, the next build would return to the older ones.
+    """
     name = _entry_name(guest.files.root / file)
     with exclusive_lock(guest.cache(name) / LAST_USE, f"builds {file}"):
         cache = guest.cache(f"{name}/data/tmp").parent
-        Sweep(cache).run()
+        sweep = Sweep(cache)
+        sweep.run()
+        if is_fresh:
+            sweep.discard_storage()
         in_cache(cache, COMMITTED)
         yield cache
 

@@ -300,7 +300,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             ["sh", "-ec", EXPORT_SCRIPT],
         ]  # fmt: skip
         result = guest.own_directory(job.parent) / "image"
-        with locked_cache(guest, self.file) as cache:
+        with locked_cache(guest, self.file, is_fresh=bool(guest.force or self.rebuild)) as cache:
             export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
             steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             refuse_link(job / "config.json")
