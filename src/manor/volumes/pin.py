@@ -161,12 +161,9 @@ def cluster_state(schedule: object, table: str) -> object:
 
 
 def excluded_volumes(schedule: Mapping[str, Any]) -> set[str]:
-    """Return the volumes that roles list in `no-backup`, or did until they were removed, as `SANDBOX/NAME`."""
+    """Return the volumes that roles list in `no-backup`, or did while they mounted them, as `SANDBOX/NAME`."""
     roles = (schedule.get("roles") or {}).values()
     excluded = {f"{role.get('sandbox')}/{name}" for role in roles for name in role.get("no_backup", ())}
-    deployed = {role.get("sandbox") for role in roles if role.get("version")}
     with contextlib.suppress(msgspec.ValidationError):
-        for key, pin in read_pins(schedule).items():
-            if pin.no_backup and key.partition("/")[0] not in deployed:
-                excluded.add(key)
+        excluded.update(key for key, pin in read_pins(schedule).items() if pin.no_backup)
     return excluded

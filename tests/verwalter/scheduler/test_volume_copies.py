@@ -53,6 +53,14 @@ def test_the_last_release_decides_whether_a_removed_projects_volume_is_backed_up
     assert not running(play)
 
 
+def test_a_removed_services_volume_stays_excluded(play, disks):
+    deploy(play, "v2", DECLARATION | {"no-backup": ["data"]})
+    settle(play)
+    deploy(play, "v3", {"daemons": {"web": {}}}, db=None)
+    settle(play)
+    assert excluded_volumes(play.schedule) == {"site/data"}
+
+
 def test_a_role_keeps_the_exclusion_of_another_in_its_sandbox():
     roles = """schema: 1
 roles:
@@ -65,7 +73,7 @@ roles:
     for name in ("site", "tools"):
         play.act(role=name, action="remove")
         after(play, 2)
-    assert excluded_volumes(play.schedule) == {"site/data"}
+        assert excluded_volumes(play.schedule) == {"site/data"}
 
 
 def test_a_backup_in_a_replaced_repository_is_no_longer_listed(play, disks):
