@@ -333,6 +333,15 @@ def pin(play):
     return play.schedule["state"]["_cluster"]["volumes"]["site/data"]
 
 
+def test_an_update_does_not_time_out_while_its_volume_is_locked(play):
+    settle(play)
+    assert volume_action(play, "lock_volume")["ok"]
+    deploy(play, "v2", db="db.2")
+    after(play, 60)
+    assert volume_action(play, "unlock_volume")["ok"]
+    assert role(settle(play))["version"] == "v2"
+
+
 def test_a_lock_stops_the_users_until_its_lease_expires(play):
     settle(play)
     assert volume_action(play, "lock_volume")["ok"] and not pin(play)["lock"].get("stopped")

@@ -25,6 +25,7 @@ from manor.verwalter.scheduler.roles.slots import activate, finish
 from manor.verwalter.scheduler.roles.starts import describe_patience, final_failure, initializing_daemon
 from manor.verwalter.scheduler.roles.state import Update
 from manor.verwalter.scheduler.roles.update_health import awaits_health, track_previous_owner, why_unhealthy
+from manor.verwalter.scheduler.roles.volumes import has_locked_volume
 from manor.verwalter.scheduler.roles.watch_judge import why_undecided
 
 IMAGES_WITHIN_MS: Final = 120_000  # then an update does without the nodes that lack the image
@@ -46,11 +47,11 @@ def advance(this: RoleRound) -> None:
         if this.now < ends_at:
             return
         revert_update(this, "it was paused for too long")
+    if has_locked_volume(this):
+        _suspend_timeout(this, update)
     if (daemon := initializing_daemon(this)) is not None:
         this.waits_for = describe_patience(this, daemon)
-        if this.now - update.goal_ts >= settings.up_timeout * 500:  # what follows keeps at least half of its time
-            update.goal_ts = this.now
-        this.wake(update.goal_ts + int(settings.up_timeout * 500) + 1)
+        _suspend_timeout(this, update)
     elif not update.backward and (trouble := final_failure(this, update.target) or why_unhealthy(this)):
         fail_update(this, trouble)
     if this.state.update is None or update.paused_ts is not None or awaits_health(this):
@@ -62,6 +63,14 @@ def advance(this: RoleRound) -> None:
         _go_forward(this, update)
     if update.backward and this.state.update is update and _reached(this, update.source, 100.0):
         finish(this, update.source)
+
+
+def _suspend_timeout(role: RoleRound, update: Update) -> None:
+    """Keep at least half of `up-timeout` for what follows a wait that says nothing against the release."""
+    half_ms = int(role.role.update.up_timeout * 500)
+    if role.now - update.goal_ts >= half_ms:
+        update.goal_ts = role.now
+    role.wake(update.goal_ts + half_ms + 1)
 
 
 def _go_forward(this: RoleRound, update: Update) -> None:

@@ -65,6 +65,12 @@ def _unavailable(this: RoleRound, name: str, *, is_daemon: bool) -> Location | N
     )
 
 
+def has_locked_volume(role: RoleRound) -> bool:
+    """Return whether a move, a restore or a backup keeps some of the role's services stopped."""
+    pins = (role.pins.get(f"{role.sandbox}/{name}") for group in volume_groups(role) for name in group)
+    return any(pin is not None and pin.lock is not None for pin in pins)
+
+
 def _lock_awaits_job(role: RoleRound, pin: VolumePin) -> bool:
     """Return whether a job still uses a volume under the pin's lock. Daemons serve meanwhile, but no job starts."""
     if pin.lock is None or pin.lock.stopped:
