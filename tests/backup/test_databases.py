@@ -158,6 +158,7 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
         assert re.search(r"shop/data: saved as \w+ \(command\)", manor("deploy", "--backup"))
         assert "db became healthy" in manor("backup", "drill")
         assert "loads it when you deploy" in manor("backup", "restore", "shop", "-p", "staging", "--node", second)
+        assert "`manor deploy` creates it" in manor("volumes", "move", "staging/data", third, status=1)
         manor("deploy", "-p", "staging")
         assert manor("exec", "staging/db", "psql", "-U", "shop", "-Atc", "select n from t").strip() == "2"
         manor("remove", "staging")

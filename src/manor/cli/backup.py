@@ -30,7 +30,7 @@ def _now(context: Context) -> int:
     name = selected_name(context, nodes.transfer.pins())
     keys = [key for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name) and not pin.awaits_dump]
     if not keys:
-        raise ManorError("there is no such volume to back up; see `manor volumes`")
+        raise ManorError("there is no such volume to back up; deploy its project first, or see `manor volumes`")
     local = context.project.local_services() if name is None else None
     if local is not None and 0 < sum(is_selected(key, local[0]) for key in keys) < len(keys):
         context.warn(f"this backs up all projects; `manor backup now {local[0]}` backs up only this one")

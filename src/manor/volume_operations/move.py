@@ -9,7 +9,7 @@ from manor.deployment.replicated_volumes import wait_for_volumes
 from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volumes.operation import Operation, Step
-from manor.volumes.pin import VolumePin
+from manor.volumes.pin import State, VolumePin
 from manor.volumes.space import Space, require_space
 from manor.volumes.status import Observation, VolumeStatus
 
@@ -75,9 +75,17 @@ def _plan_copy(access: VolumeAccess, plan: MovePlan, key: str, pin: VolumePin) -
     if on_source == "moved":
         plan.hidden[key] = source
     elif not status.is_live:
-        raise ManorError(f"{key} does not exist on {source}")
+        raise ManorError(f"{key} does not exist on {source}; {_remedy_for_absence(pin)}")
     if source != target:
         plan.copies.append(Step(volume=key, source=source, target=target, generation=pin.generation))
+
+
+def _remedy_for_absence(pin: VolumePin) -> str:
+    if pin.state is State.AWAITING_DUMP:
+        return "`manor deploy` creates it from its restored dump, and then it can move"
+    if pin.has_existed:
+        return "restore it with `manor backup restore --lost`"
+    return "start a service that mounts it, and then it can move"
 
 
 def _run(access: VolumeAccess, plan: MovePlan) -> None:
