@@ -67,7 +67,8 @@ class Cluster:
         (directory / "compose.yaml").write_text(text)
         project = load_project(directory, {}, Selection(name=name), Diagnostics())
         self.said, self.safeguard = [], Safeguard(self, directory, reaction, self)
-        self.safeguard.check_project(compile_project(project, Target(), Diagnostics()), is_named=is_named)
+        native = compile_project(project, Target(), Diagnostics())
+        self.safeguard.check_project(native, is_named=is_named, compose_file="compose.yaml")
         return "\n".join(self.said)
 
     def check_built(self, *volumes):
@@ -153,6 +154,16 @@ def test_a_renamed_project(acme, tmp_path):
     assert "already runs as `shop`" in cluster.check(acme, name="store")
     assert cluster.check(acme, name="staging", is_named=True) == ""
     assert cluster.check(repository(tmp_path / "blog", None), name="blog") == ""
+
+
+def test_a_project_that_is_renamed_together_with_its_volume(acme):
+    cluster = Cluster(acme, volumes=["old"])
+    cluster.check(acme)
+    origin = origin_of(cluster.check_built()[1])
+    cluster.responses["/v1/releases/shop"]["v1"] = origin
+    assert "without the data that `shop` has in the volume `old`" in cluster.check(acme, name="store")
+    cluster.responses["/v1/releases/shop"]["v1"] = msgspec.structs.replace(origin, compose_file="monitoring.yaml")
+    assert cluster.check(acme, name="store") == ""
 
 
 def test_a_project_that_is_renamed_while_it_is_down(acme):

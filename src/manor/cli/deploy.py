@@ -209,7 +209,8 @@ def deploy_compose(
     deployed = [name for name, listed in reads.get("/v1/roles").items() if destination(listed)]
     _review_env_files(options, compose.project, deployed, display)
     safeguard = _safeguard(options, reads, compose.project.directory, display)
-    safeguard.check_project(compose.native, is_named=bool(options.project_name))
+    compose_file = visible(Path(compose.project.file).name)
+    safeguard.check_project(compose.native, is_named=bool(options.project_name), compose_file=compose_file)
     if options.no_build and (options.builder == BuilderKind.NODE or sys.platform != "linux"):
         raise DeployFailed("--no-build needs images on this computer; leave it out: a node builds only what changed")
     if not options.no_build and needs_node(compose.native.containers, options.builder):

@@ -20,6 +20,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         dirty: tracked files had uncommitted changes.
         holds_connections: its manor makes connections wait during a pause, so this release gets that by default.
         root_commit: the first commit, which identifies a repository without a remote.
+        compose_file: the name of the first one, which tells apart the projects of one directory.
         env_files: the paths given with `--env-file`, relative to the project. None if not recorded.
         guarantees: a digest of the project's guarantees at that time, which are shown again when it changes.
     """
@@ -35,6 +36,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     dirty: bool = False
     holds_connections: bool = False
     root_commit: str | None = None
+    compose_file: str | None = None
     env_files: list[str] | None = None
     guarantees: str | None = None
 

@@ -64,8 +64,8 @@ def env_files_changed(name: str, ours: Origin, theirs: Origin) -> str | None:
 
 def project_renamed(name: str, other: str, shared: Collection[str]) -> str:
     return (
-        f"this project already runs as `{other}`. As `{name}` it would run a second time and start "
-        f"{name_volumes(shared)} empty, while the data stays with `{other}`. "
+        f"this project already runs as `{other}`. As `{name}` it would run a second time, "
+        f"without the data that `{other}` has in {name_volumes(shared)}. "
         f"To update that one, write `name: {other}` in the Compose file"
     )
 

@@ -91,8 +91,9 @@ class Safeguard:
         """Check native roles before the build. Only their images tell which volumes they use."""
         self._confirm([hazard for name in names for hazard in self._source_hazards(name, has_volumes=False)])
 
-    def check_project(self, project: NativeProject, *, is_named: bool) -> None:
+    def check_project(self, project: NativeProject, *, is_named: bool, compose_file: str | None = None) -> None:
         """Check a Compose project before the build. `is_named`: on the command line, as for a second environment."""
+        self._origin = msgspec.structs.replace(self._origin, compose_file=compose_file)
         name = project.name
         found = list(self._source_hazards(name, has_volumes=bool(project.volumes)))
         self._confirm(found if is_named else [*found, *self._rename_hazards(name, project.volumes)])
@@ -135,19 +136,22 @@ class Safeguard:
             return
         pins = read_pins(schedule_of(self._reads.get("/v1/schedule")))
         for other, role in self._reads.get("/v1/roles").items():
-            mounted = role.get("volumes") or ()
-            shared = [volume for volume in volumes if volume in mounted or f"{other}/{volume}" in pins]
-            if other == name or not shared:
+            pinned = [key.partition("/")[2] for key in pins if key.startswith(f"{other}/")]
+            left_behind = sorted({*(role.get("volumes") or ()), *pinned})
+            if other == name or not left_behind:
                 continue
             theirs = self._last_origin(other)
             if theirs is None or not self._is_this_project(other, theirs):
                 continue
+            is_same_file = theirs.compose_file is not None and theirs.compose_file == self._origin.compose_file
+            if not is_same_file and set(volumes).isdisjoint(left_behind):
+                continue
             if destination(role):
-                yield hazards.project_renamed(name, other, shared)
+                yield hazards.project_renamed(name, other, left_behind)
                 return
             ours = self._last_origin(name)
             if ours is None or ours.deployed_at < theirs.deployed_at:
-                yield hazards.removed_project_renamed(name, other, shared)
+                yield hazards.removed_project_renamed(name, other, left_behind)
                 return
 
     def _last_origin(self, name: str) -> Origin | None:

@@ -530,6 +530,7 @@ export type Origin = {
   dirty?: boolean
   holds_connections?: boolean
   root_commit?: string | null
+  compose_file?: string | null
   env_files?: Array<string> | null
   guarantees?: string | null
 }
