@@ -288,6 +288,9 @@ def test_a_one_off_container_runs_where_its_volume_is():
     data["state"]["_cluster"]["volumes"]["shop/data"]["lock"] = {"id": "1", "reason": "a move", "until_ts": 0}
     with pytest.raises(ManorError, match=r"locked \(a move\)"):
         plan(data, "db")
+    data["state"]["_cluster"]["volumes"]["shop/data"] = {"host": "b", "ts": 1, "confirmed": True, "awaits_dump": True}
+    with pytest.raises(ManorError, match="run `manor deploy` first"):
+        plan(data, "db")
 
 
 def test_a_one_off_container_follows_a_shipped_volume_that_was_written_to():

@@ -12,6 +12,7 @@ from manor.verwalter.scheduler.roles.nodes import machine_labels
 from manor.verwalter.scheduler.roles.releases import declared_role
 from manor.verwalter.scheduler.roles.state import Setup
 from manor.volumes.mounts import unpinned_volumes
+from manor.volumes.pin import State
 
 
 @dataclass(frozen=True)
@@ -125,6 +126,8 @@ def _volume_node(view: ClusterView, project: str, volumes: Collection[str]) -> s
             raise ManorError(f"the volume `{volume}` is locked ({pin.lock.reason}); try again when that has finished")
         if pin.swap:
             raise ManorError(f"the volume `{volume}` waits for a move or restore on {pin.host}; see `manor volumes`")
+        if pin.state is State.AWAITING_DUMP:
+            raise ManorError(f"the volume `{volume}` is a restored dump that is not loaded; run `manor deploy` first")
         hosts.add(pin.host)
     if len(hosts) > 1:
         raise ManorError(
