@@ -156,6 +156,9 @@ def test_a_migration_does_not_miss_the_final_backup_of_the_old_cluster(rehearsed
         plan(facts(snapshots, {DATA: pin("b", 3)}))
     snapshots.append(taken(7, pin("b", 6), since=3 * HOUR, restored=True))
     assert steps(facts(snapshots, {DATA: pin("b", 6)}))[DATA][0] == "b7"
+    [warning] = plan(facts(snapshots, {DATA: pin("b", 6)})).warnings
+    assert "`--from-cluster old` uses that cluster's last one, of 1970-01-01T05:00:00Z" in warning
+    assert plan(facts(snapshots, {DATA: pin("b", 6)}, now=9000 * HOUR)).warnings == []
 
 
 @pytest.mark.parametrize("method", ["command", "paused"])

@@ -96,7 +96,24 @@ def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, a
     ]
     if chosen is not None and pin is not None and source == cluster and pin.id not in ("", chosen.volume_id):
         warnings.append(f"{short_id(chosen)} is from before {chosen.volume} was deleted and created again")
+    if chosen is not None and at is None and source == cluster:
+        warnings += _describe_previous_cluster(valid, chosen, now)
     return Choice(chosen, warnings)
+
+
+def _describe_previous_cluster(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> list[str]:
+    """Return a warning that names another cluster's recent last backup.
+
+    Times cannot tell whether this cluster has got it: it may have been uploading during a rehearsal's restore.
+    """
+    others = [snapshot for snapshot in snapshots if snapshot.cluster != chosen.cluster]
+    last = max(others, key=lambda snapshot: snapshot.time, default=None)
+    if last is None or last.time > chosen.time or now - last.time >= RECOVERY_WITHIN_MS:
+        return []
+    return [
+        f"{short_id(chosen)} is this cluster's own backup of {chosen.volume}; to finish a migration,"
+        f" `--from-cluster {last.cluster[:8]}` uses that cluster's last one, of {format_time(last.time)}"
+    ]
 
 
 def avoid_rejected(newest: Snapshot, snapshots: Sequence[Snapshot], point: RestorePoint) -> Choice:
