@@ -149,5 +149,9 @@ def test_a_service_is_built_from_others_whose_base_follows_its_tag(team):
 def test_no_cache_runs_the_instructions_at_each_deployment(team):
     write_layout(team.directory / "laptop/base", [busybox_layer()], Env=["PATH=/bin"], Cmd=["sh"])
     text = "FROM oci:base\nRUN cat /proc/sys/kernel/random/uuid > /version"
-    team.services = {"db": {"build": {"dockerfile_inline": text, "no_cache": True}}}
-    assert team.deploy("laptop") != team.deploy("laptop")
+    versions = []
+    for no_cache in (False, True, True, False):
+        team.services = {"db": {"build": {"dockerfile_inline": text, "no_cache": no_cache}}}
+        versions.append(team.deploy("laptop"))
+    assert len(set(versions[:3])) == 3
+    assert versions[3] == versions[2]

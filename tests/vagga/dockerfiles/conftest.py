@@ -1,5 +1,8 @@
 import json
 import os
+import threading
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 
 import pytest
 
@@ -20,3 +23,12 @@ def build(request, project):
         return project.image("c")
 
     return build
+
+
+@pytest.fixture
+def url(project):
+    handler = partial(SimpleHTTPRequestHandler, directory=project.root / "app")
+    with HTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()

@@ -5,9 +5,6 @@ import os
 import re
 import shutil
 import subprocess
-import threading
-from functools import partial
-from http.server import HTTPServer, SimpleHTTPRequestHandler
 
 import pytest
 
@@ -27,15 +24,6 @@ def test_files_owners_modes_and_settings_are_those_of_the_recording(build):
     root = build(args=ARGUMENTS | {"BASE": "oci:base"})
     config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
     assert observations((root / "observed").read_text(), config) == json.loads(RECORDING.read_text())["observations"]
-
-
-@pytest.fixture
-def url(project):
-    handler = partial(SimpleHTTPRequestHandler, directory=project.root / "app")
-    with HTTPServer(("127.0.0.1", 0), handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
 
 
 @pytest.mark.skipif("MANOR_TARGETS" not in os.environ, reason="takes minutes: make test-targets")

@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from manor.vagga.errors import PreparationError
+from manor.vagga.image_store.buildah_history import VARIANTS_MAX, forget_old_builds, record_build
 from manor.vagga.image_store.buildah_storage import Sweep
 from manor.vagga.image_store.store import LAST_USE, locked
 
@@ -74,6 +75,16 @@ def test_the_limit_and_clean_leave_the_last_build(build, project):
     assert stored_versions(project) == ["4"]
     (cache_of(project) / "storage/overlay-layers/layers.json").write_text("[{")
     assert build_version("5") == ["5"]
+
+
+def test_the_container_that_was_built_longest_ago_loses_its_steps(tmp_path):
+    cache = tmp_path / "data"
+    names = [str(number) for number in range(VARIANTS_MAX + 1)]
+    (cache / "storage/overlay-images").mkdir(parents=True)
+    (cache / "storage/overlay-images/images.json").write_text(json.dumps([{"id": name} for name in names]))
+    for name in (*names, "0"):
+        record_build(cache, "target", [name], owner=name)
+    assert forget_old_builds(cache) == ["1"]
 
 
 def test_a_sweep_does_not_follow_a_symlink(tmp_path):

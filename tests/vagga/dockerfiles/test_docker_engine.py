@@ -90,6 +90,32 @@ def test_a_base_is_built_first_and_the_tag_behind_it_is_recorded(build, project,
 
 
 @on_demand
+def test_a_rebuild_text_acts_once_also_on_a_built_base(build, project, engine):
+    def stamps(edit, rebuild):
+        stamp = "RUN cat /proc/sys/kernel/random/uuid >> /stamps"
+        first = {"context": "app", "text": f"FROM base\n{stamp}", "rebuild": rebuild}
+        text = json.dumps(f"FROM first\n{stamp}\nRUN echo {edit}")
+        contexts = f"{{ first: !Dockerfile {json.dumps(first)} }}"
+        build(f"!Dockerfile {{ context: app, text: {text}, built-contexts: {contexts} }}")
+        return set((project.image("c") / "stamps").read_text().split())
+
+    old = stamps(1, "old")
+    assert stamps(2, "old") == old
+    new = stamps(2, "new")
+    assert len(new - old) == 2
+    assert stamps(3, "new") == stamps(4, None) == new
+    assert subprocess.run(["docker", "images", "-q", "manor-build"], env=engine, capture_output=True).stdout == b""
+
+
+@on_demand
+def test_a_refresh_does_not_pull_a_built_base(build, project):
+    contexts = '{ first: !Dockerfile { context: app, text: "FROM scratch\\nCOPY one.txt /" } }'
+    text = json.dumps("FROM first\nCOPY two.txt /")
+    build(f"!Dockerfile {{ context: app, text: {text}, built-contexts: {contexts} }}", "--refresh")
+    assert (project.image("c") / "one.txt").read_text() == "one.txt\n"
+
+
+@on_demand
 def test_an_image_that_only_the_engine_has_is_imported_and_serves_buildah_as_a_base(build, project):
     name = "127.0.0.1:1/base"  # nothing listens there, in the engine's node
     subprocess.run(["docker", "tag", "base", name], env=project.environ, check=True)

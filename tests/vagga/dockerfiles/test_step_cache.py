@@ -1,12 +1,16 @@
 """buildah reuses a step only if its result would be the same."""
 
 import json
+import os
 
 import pytest
 
-from tests.vagga.oci_images import busybox_layer, write_layout
+from tests.vagga.oci_images import busybox_layer, layer, write_layout
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+on_demand = pytest.mark.skipif("MANOR_TARGETS" not in os.environ, reason="make test-targets")
+
+STAMP = "cat /proc/sys/kernel/random/uuid"
 
 # Each has its own stage, because one step that runs again hides the stale keys of all later ones.
 STAGES = {
@@ -64,8 +68,89 @@ def test_a_base_image_with_the_same_layers_but_another_config_is_a_new_base(buil
         assert (build(text="FROM oci:other\nRUN echo $A > /out\n") / "out").read_text() == f"{value}\n"
 
 
-def test_the_build_after_a_forced_one_reuses_its_steps(build):
-    text = "FROM oci:base\nRUN cat /proc/sys/kernel/random/uuid > /once\n"
-    first = (build(text=text) / "once").read_text()
-    forced = (build(text=text, rebuild="now") / "once").read_text()
-    assert (build(text=f"{text}COPY one.txt /\n") / "once").read_text() == forced != first
+@pytest.mark.parametrize(
+    "start", ["FROM oci:base", pytest.param("FROM scratch\nCOPY --from=oci:base / /", marks=on_demand)]
+)
+def test_a_forced_build_runs_its_steps_once_and_later_builds_reuse_them(build, project, start):
+    def stamp(edit, **options):
+        return (build(text=f"{start}\nRUN {STAMP} > /once\n# {edit}", **options) / "once").read_text()
+
+    first = stamp(1)
+    rebuilt = stamp(1, rebuild="now")
+    assert stamp(2, rebuild="now") == stamp(3) == rebuilt != first
+    project.out("_build", "--force", "c")
+    forced = (project.image("c") / "once").read_text()
+    assert stamp(4) == forced != rebuilt
+
+
+def test_a_mounted_stage_counts_with_its_own_inputs(build, project):
+    text = f"""\
+        FROM oci:base AS wheels
+        COPY one.txt /wheels/
+        FROM oci:base
+        RUN --mount=from=wheels,source=/wheels,target=/w --mount=from=oci:base,target=/b cp /w/* /; {STAMP} > /once
+        ARG COMMIT
+        COPY two.txt /
+    """
+    first = (build(text=text, args={"COMMIT": "1"}) / "once").read_text()
+    project.write("app/two.txt", "edited")
+    assert (build(text=text, args={"COMMIT": "2"}) / "once").read_text() == first
+    for content in ("edited", "one.txt\n"):  # the second time, the stage itself is cached
+        project.write("app/one.txt", content)
+        assert (build(text=text) / "one.txt").read_text() == content
+
+
+@on_demand
+def test_each_input_of_a_mounted_stage_reaches_the_result(build, project):
+    stages = {
+        "wildcard": ("scratch", "COPY val?e /v"),
+        "symlink": ("scratch", "COPY pointer /v"),
+        "variable": ("scratch", "ARG FILE=value\nCOPY $FILE /v"),
+        "document": ("scratch", "COPY <<END /v\n@\nEND"),
+        "child": ("wildcard", "COPY one.txt /"),
+        "copied": ("scratch", "COPY --from=wildcard /v /v"),
+        "context": ("scratch", "COPY --from=extra v /v"),
+        "mounted": ("oci:base", "RUN --mount=source=value,target=/m cp /m /v"),
+        "given": ("oci:base", "ARG GIVEN\nRUN echo $GIVEN > /v"),
+        "global": ("oci:base", "ARG GLOBAL\nRUN echo $GLOBAL > /v"),
+        "image": ("oci:moving", "COPY one.txt /"),
+    }
+    origins = [*stages, "extra", "oci:moving"]
+    lines = ["ARG GLOBAL=@", *(f"FROM {base} AS {name}\n{steps}" for name, (base, steps) in stages.items())]
+    for number, origin in enumerate(origins):
+        lines += [f"FROM oci:base AS reader{number}", f"RUN --mount=from={origin},target=/m cp /m/v /{number}"]
+    lines += ["FROM scratch", *(f"COPY --from=reader{number} /{number} /" for number in range(len(origins)))]
+    (project.root / "app/pointer").symlink_to("value")
+    for value in "12":
+        project.write("app/value", value)
+        project.write("extra/v", value)
+        write_layout(project.root / "moving", [layer(("v", value.encode(), 0o644, 0))])
+        root = build(text="\n".join(lines).replace("@", value), args={"GIVEN": value}, contexts={"extra": "extra"})
+        found = {origin: (root / str(number)).read_text().strip() for number, origin in enumerate(origins)}
+        assert found == dict.fromkeys(origins, value)
+
+
+@on_demand
+def test_a_mounted_stage_follows_a_download(build, project, url):
+    text = f"FROM scratch AS file\nADD {url}/one.txt /\nFROM oci:base\nRUN --mount=from=file,target=/m cp /m/one.txt /"
+    for value in "12":
+        project.write("app/one.txt", value)
+        assert (build(text=text) / "one.txt").read_text() == value
+
+
+@pytest.mark.usefixtures("build")
+def test_containers_that_share_a_dockerfile_keep_their_steps(project):
+    project.write("app/Dockerfile", f"FROM oci:base\nARG NAME\nRUN {STAMP} > /once\n")
+
+    def stamps(commit):
+        config = "containers:\n"
+        for name, options in {"a": "", "b": "", "uncached": f"context: app/tree, rebuild: r{commit}"}.items():
+            step = f"path: app/Dockerfile, args: {{ NAME: {name}, COMMIT: c{commit} }}, {options}"
+            config += f"  {name}: {{ setup: [!Dockerfile {{ {step} }}] }}\n"
+        project.config(config)
+        project.out("_build", "a", "b", "uncached")
+        return [(project.image(name) / "once").read_text() for name in "ab"]
+
+    first = stamps(1)
+    project.out("_clean", "--unused")
+    assert stamps(2) == first

@@ -161,6 +161,7 @@ def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
             refresh_before=how.refresh_before,
             builder=how.builder,
             force=how.force,
+            container=name,
         )
 
         def work(ask: CallParent) -> str:

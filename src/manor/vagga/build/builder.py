@@ -353,6 +353,7 @@ class Builder:
             refresh_before=order.refresh_before,
             is_empty=not self._done.layers,
             force=order.force,
+            container=order.name,
         )
 
     def _report(self, text: str, log: BinaryIO) -> None:

@@ -17,6 +17,7 @@ from manor.vagga.image_store.store import refuse_link
 
 BUILDS_KEPT: Final = 2
 BUILDS_MAX: Final = 4  # more than are kept, so that most builds spend no time on deleting
+VARIANTS_MAX: Final = 32  # a container's name can keep changing too, as with a project for each branch
 HISTORY_FILE: Final = "builds.json"  # beside the cache
 MEASURE_EVERY_S: Final = 600
 ID_DIGITS: Final = 11  # buildah prints at least these
@@ -50,10 +51,12 @@ def _read_history(cache: Path) -> dict[str, list[list[str]]]:
         return {}
 
 
-def record_build(cache: Path, variant: str, steps: list[str]) -> None:
-    """Record a successful build. Each target and architecture is a `variant`."""
+def record_build(cache: Path, variant: str, steps: list[str], owner: str = "") -> None:
+    """Record a successful build. Each `owner`, such as a container, has a `variant` per target and architecture."""
     history = _read_history(cache)
-    history[variant] = [*(build for build in history.get(variant, ()) if build != steps), steps]
+    key = f"{variant} {owner}".rstrip()
+    earlier = history.pop(key, None) or history.pop(variant, [])  # earlier releases recorded no owner
+    history[key] = [*(build for build in earlier if build != steps), steps]
     write_whole(cache.with_name(HISTORY_FILE), msgspec.json.encode(history))
 
 
@@ -61,10 +64,11 @@ def forget_old_builds(cache: Path) -> list[str]:
     """Shorten the history if that is due, and return the images to delete."""
     history = _read_history(cache)
     due = [builds for builds in history.values() if len(builds) > BUILDS_MAX and builds[-1]]
-    if not due:
+    if not due and len(history) <= VARIANTS_MAX:
         return []
     for builds in due:
         del builds[:-BUILDS_KEPT]
+    history = dict(list(history.items())[-VARIANTS_MAX:])  # the most recently built come last
     write_whole(cache.with_name(HISTORY_FILE), msgspec.json.encode(history))
     return unused_images(cache, BUILDS_MAX)
 

@@ -63,11 +63,13 @@ def read_layout(place: Path, architecture: str | None = None) -> Layout:
     return Layout(layers, config.env or [], config)
 
 
-def link_for_buildah(place: Path, architecture: str | None, to: Path, args: Mapping[str, str] = {}) -> None:
+def link_for_buildah(
+    place: Path, architecture: str | None, to: Path, args: Mapping[str, str] = {}, rebuild: str = ""
+) -> None:
     """Hard-link an image into a new `dir:` directory, without its volumes, whose changes older buildah discards.
 
     A history is optional in OCI, but buildah fails without one. Its cache tells images with the same layers apart only
-    by their history, so that gets a digest of the config, and of the build's `args` that the image's ONBUILD names.
+    by their history, so that gets a digest of the config, of `rebuild`, and of the `args` that its ONBUILD names.
     """
     layers = read_layout(place, architecture).layers
     manifest = _read_manifest(place, architecture or host_architecture())
@@ -77,11 +79,17 @@ def link_for_buildah(place: Path, architecture: str | None, to: Path, args: Mapp
     if sum(not entry.get("empty_layer") for entry in document.get("history") or ()) != len(layers):
         document["history"] = [{"created": _EPOCH}] * len(layers)
     trigger_words = re.findall(r"\w+", str(config.get("OnBuild") or ""))
-    inputs = [config, document.get("architecture"), [args.get(word) for word in trigger_words]]
+    inputs = [config, document.get("architecture"), [args.get(word) for word in trigger_words], rebuild]
     digest = hashlib.sha256(msgspec.json.encode(inputs, order="sorted")).hexdigest()
     key_entry = {"created": _EPOCH, "created_by": f"vagga {digest}", "empty_layer": True}
     document["history"] = [*(document.get("history") or ()), key_entry]
     link_image(place, architecture, msgspec.json.encode(document), to)
+
+
+def has_triggers(place: Path) -> bool:
+    """Return whether an image in the `dir:` format has ONBUILD instructions."""
+    document = _read(place, _read_manifest(place, host_architecture())["config"])
+    return bool((document.get("config") or {}).get("OnBuild"))
 
 
 def link_image(place: Path, architecture: str | None, config: bytes | None, to: Path) -> None:

@@ -9,17 +9,20 @@ import re
 import stat
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Final
 
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.file_digests import SelectedFile
 from manor.vagga.inputs.file_selection import FileFilter
 
+_NOT_PLAIN: Final = re.compile(r"""[$'"`\[\\]|\*\*""")  # variables, quotes, and patterns that fnmatch reads differently
 
-class ContextReads:
-    """In doubt, every file counts as read: a symlink among the sources may lead to any of them."""
 
-    def __init__(self, parsed: ParsedDockerfile, context: Iterable[SelectedFile]) -> None:
-        self._patterns = [_names(source) for source in parsed.context_sources() or ["."]]
+class ContextPaths:
+    """The paths that `sources` name. In doubt that is all of them: a symlink among the sources may lead to any."""
+
+    def __init__(self, sources: Iterable[str], context: Iterable[SelectedFile]) -> None:
+        self._patterns = [[] if _NOT_PLAIN.search(source) else _names(source) for source in sources]
         symlinks = (_names(file.path) for file in context if file.kind == stat.S_IFLNK)
         if any(
             len(link) <= len(pattern) and _overlap(link, pattern) for link in symlinks for pattern in self._patterns
@@ -28,6 +31,13 @@ class ContextReads:
 
     def __contains__(self, path: str) -> bool:
         return any(not pattern or _overlap(_names(path), pattern) for pattern in self._patterns)
+
+
+class ContextReads(ContextPaths):
+    """The paths that a whole Dockerfile reads."""
+
+    def __init__(self, parsed: ParsedDockerfile, context: Iterable[SelectedFile]) -> None:
+        super().__init__(parsed.context_sources() or ["."], context)
 
 
 class UsableFiles:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import posixpath
@@ -11,7 +12,7 @@ import subprocess
 import sys
 import tarfile
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -48,6 +49,16 @@ class _SavedImage(msgspec.Struct, rename="pascal"):
 def pull_image(name: str, architecture: str | None, to: Path, *, refresh: bool) -> None:
     """Export an image to a new directory. As in Compose, one that the engine has is not pulled again."""
     wanted = architecture or host_architecture()
+    pull_into_engine(name, wanted, refresh=refresh)
+    _export_architecture(name, wanted, to)
+    known_as = _docker("image", "inspect", "--format={{range .RepoDigests}}{{.}} {{end}}", "--", name).stdout.split()
+    if digests := [other.partition("@")[2] for other in known_as if _repository(other) == _repository(name)]:
+        (to / DIGEST_FILE).write_text(digests[0])
+
+
+def pull_into_engine(name: str, architecture: str | None, *, refresh: bool) -> None:
+    """Pull an image that the engine lacks. `refresh` also pulls one that it has from a registry."""
+    wanted = architecture or host_architecture()
     found = _docker("image", "inspect", "--format={{.Architecture}} {{len .RepoDigests}}", "--", name).stdout.split()
     is_present = found[:1] == [wanted]
     is_only_local = is_present and found[1:] == ["0"]
@@ -58,10 +69,6 @@ def pull_image(name: str, architecture: str | None, to: Path, *, refresh: bool) 
             if not (is_present and exports_layouts()):  # that store also gives a digest to what was never pushed
                 raise PreparationError(problem)
             warn(f"{problem}; using the `{name}` that Docker has")
-    _export_architecture(name, wanted, to)
-    known_as = _docker("image", "inspect", "--format={{range .RepoDigests}}{{.}} {{end}}", "--", name).stdout.split()
-    if digests := [other.partition("@")[2] for other in known_as if _repository(other) == _repository(name)]:
-        (to / DIGEST_FILE).write_text(digests[0])
 
 
 def has_image(name: str) -> bool:
@@ -78,6 +85,17 @@ def exports_layouts() -> bool:
     return SNAPSHOTTER in _docker("info", "--format={{range .DriverStatus}}{{index . 1}} {{end}}").stdout.split()
 
 
+def reads_layouts() -> bool:
+    """Return whether an OCI layout can be a build context. The engine's own builder needs the containerd store."""
+    return exports_layouts() or not re.search(r"(?m)^Driver:\s+docker$", _docker("buildx", "inspect").stdout)
+
+
+def builder_identity() -> str:
+    """Return a text that tells the selected builder from others, which have their own caches."""
+    names = re.findall(r"(?m)^Name:\s+(\S+)", _docker("buildx", "inspect").stdout)
+    return " ".join([_docker("info", "--format={{.ID}} {{.Driver}}").stdout.strip(), *names])
+
+
 def build_into_layout(
     arguments: Sequence[str], secret_values: Iterable[str], layout: KeptLayout, architecture: str | None, to: Path
 ) -> None:
@@ -91,10 +109,18 @@ def build_into_layout(
 
 def build_image(arguments: Sequence[str], secret_values: Iterable[str], to: Path) -> None:
     """Run `docker buildx build`, and export the image to a new directory. The engine keeps only its build cache."""
+    with tagged_build(arguments, secret_values, to):
+        pass
+
+
+@contextlib.contextmanager
+def tagged_build(arguments: Sequence[str], secret_values: Iterable[str], to: Path) -> Iterator[str]:
+    """Build and export like `build_image`, and yield the tag that the image has in the engine until the block ends."""
     tag = f"manor-build:{secrets.token_hex(8)}"
     _build(["--load", f"--tag={tag}", *arguments], secret_values)
     try:
         _export(tag, to)
+        yield tag
     finally:
         _docker("image", "rm", tag)
 

@@ -156,14 +156,14 @@ class ParsedDockerfile:
     def render(
         self,
         local_names: Mapping[BaseImage, str],
-        digest: Callable[[str | None], str],
+        digest: Callable[[str | None], str] | None = None,
         prologue: Sequence[str] = (),
         rewriter: Rewriter | None = None,
     ) -> str:
         """Write the needed stages with their images renamed, and `prologue` at the start of each that has a RUN.
 
-        Older buildah leaves bind mounts out of its cache keys, so their `digest` is added as an ARG. It is called
-        with a path of the context, or with None if the source is a stage or an image.
+        `digest` is for a caller whose rewriter gives mounts no cache key. It is called with a mounted path of the
+        context, or with None for a stage or an image, and its result is added as an ARG.
         """
         lines = ["# escape=`"] * (self.escape == "`")
         lines += [f"ARG {one.rest}" for one in self._preamble if rewriter is None]
@@ -190,7 +190,7 @@ class ParsedDockerfile:
             for one in body:
                 flags = re.sub(r"--link(=\w+)?\s+", "", one.flags)  # a caching hint that older buildah rejects
                 flags = _START_INTERVAL.sub("", flags)
-                if digests := [digest(source) for source in _bind_sources(flags)]:
+                if digest and (digests := [digest(source) for source in _bind_sources(flags)]):
                     lines.append(f"ARG VAGGA_MOUNTED={'-'.join(digests)}")
                 lines += [f"{one.keyword} {flags}{one.rest}", *one.heredocs]
         return "\n".join([*lines, ""])

@@ -18,6 +18,7 @@ from manor.vagga.inputs.buildah_keys import keyed_argument, with_cache_key
 from manor.vagga.inputs.dockerfile_mounts import BadMount, mount_options
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, Instruction, ParsedDockerfile, heredoc_files
 from manor.vagga.inputs.mount_guard import LINKS, TARGETS_KEPT_SINCE, link_script, redirect_mounts
+from manor.vagga.inputs.mount_keys import Dependencies, MountKeys, short_digest
 from manor.vagga.inputs.staged_context import CannotStage, StagedContext
 
 STAGED: Final = "vagga-staged"  # the name of the second context
@@ -53,6 +54,7 @@ class _Scope:
     shadowed: dict[str, str] = field(default_factory=dict)  # the image's values of variables that a later ARG hides
     is_workdir_pending: bool = False  # buildah has not created it yet
     has_shell: bool = False  # a RUN has relied on one
+    dependencies: Dependencies = field(default_factory=Dependencies)
 
     @property
     def variables(self) -> dict[str, str]:
@@ -74,7 +76,9 @@ class Translation:
         bases: Mapping[BaseImage, RuntimeConfig],
         staged: StagedContext,
         version: tuple[int, ...],
+        mount_keys: MountKeys | None = None,
     ) -> None:
+        self._mount_keys = mount_keys
         self._parsed, self._bases, self._staged, self._version = parsed, bases, staged, version
         self._scopes: dict[int, _Scope] = {}
         self._scope = _Scope({}, "/", "", set())
@@ -94,6 +98,7 @@ class Translation:
             self._scope = _Scope(
                 config.variables, config.working_dir or "/", config.user or "", set(config.volumes or ()), config.shell
             )
+            self._scope.dependencies.add(self._dependencies_of(base))
         self._scopes[number] = self._scope
         if isinstance(base, BaseImage) and base.name == "scratch":
             given = self._parsed.given_args
@@ -110,6 +115,8 @@ class Translation:
 
     def rewrite(self, one: Instruction) -> list[Instruction]:
         variables = self._parsed.given_args | self._scope.variables  # buildah declares some arguments by itself
+        named = [variables.get(name) for name in re.findall(r"\$\{?(\w+)", one.rest)]
+        self._scope.dependencies.add(Dependencies(short_digest(one._replace(line=0), self._scope.variables, named)))
         try:
             return [with_cache_key(step, variables) for step in self._rewrite(one)]
         except (CannotStage, BadMount, words.MissingVariable) as error:
@@ -200,9 +207,15 @@ class Translation:
         shell = (self._scope.shell or ["sh"])[0]
         self._scope.has_shell |= shell.endswith("sh") and words.json_form(one.rest) is None
         mounts = []
+        mounted = Dependencies()
         for name, value in flags:
             if name == "mount":
-                mounts.append(self._mount(one, self._expand(value)))
+                options = mount_options(self._expand(value))
+                if "from" in options:  # also a cache that starts with a stage's files
+                    mounted.add(self._dependencies_of(BaseImage(options["from"])))
+                elif options["type"] == "bind":
+                    mounted.add(Dependencies(sources={options.get("source") or "."}))
+                mounts.append(self._mount(one, options))
             elif value not in ("default", "host", "sandbox"):
                 raise self._refuse(one, f"`RUN --{name}={value}`", "remove it")
         if one.heredocs:  # a script with its own interpreter; others have become shell commands
@@ -214,7 +227,24 @@ class Translation:
         targets = redirect_mounts(mounts) if self._version < TARGETS_KEPT_SINCE else {}
         texts = (",".join(f"{name}={value}" if value else name for name, value in mount.items()) for mount in mounts)
         one = one._replace(flags=_written([("mount", text) for text in texts]))
-        return [*self._create_links(targets), one] if targets else [one]
+        steps = self._create_links(targets) if targets else []
+        self._scope.dependencies.add(mounted)
+        if self._mount_keys and mounted != Dependencies():
+            steps.append(Instruction(0, "ARG", "", f"VAGGA_MOUNTED={self._mount_keys.key(mounted)}", []))
+        return [*steps, one]
+
+    def _dependencies_of(self, origin: BaseImage) -> Dependencies:
+        """Return the dependencies of a stage, an image or an additional context."""
+        found = self._mount_keys.of_image(origin) if self._mount_keys else Dependencies(is_complete=False)
+        stages = {f"stage{number}": scope.dependencies for number, scope in self._scopes.items()}
+        return stages.get(origin.name, found)
+
+    def _copied(self, instruction: Instruction, flags: Mapping[str, str], sources: list[str]) -> Dependencies:
+        """Return the dependencies of the files that a COPY or ADD reads."""
+        if "from" in flags:
+            return self._dependencies_of(BaseImage(flags["from"]))
+        is_download = instruction.keyword == "ADD" and any("://" in self._expand(source) for source in sources)
+        return Dependencies(sources=set(sources), is_complete=not is_download or "checksum" in flags)
 
     def _create_links(self, targets: dict[str, str]) -> list[Instruction]:
         """See `mount_guard.py`. Without a shell to look, every target counts as existing."""
@@ -226,8 +256,7 @@ class Translation:
             return [step]
         return [Instruction(0, "USER", "", "0", []), step, Instruction(0, "USER", "", self._scope.user, [])]
 
-    def _mount(self, one: Instruction, text: str) -> dict[str, str]:
-        options = mount_options(text)
+    def _mount(self, one: Instruction, options: dict[str, str]) -> dict[str, str]:
         if "env" in options and self._version < SECRET_VARIABLES_SINCE:
             raise self._refuse(one, "a secret in `env=`", "read it from /run/secrets", SECRET_VARIABLES_SINCE)
         if "target" in options or options["type"] not in ("secret", "ssh"):
@@ -258,6 +287,7 @@ class Translation:
         if len(arguments) < 2:
             raise self._parsed.error(one.line, f"{one.keyword} needs a source and a destination; add them")
         *sources, destination = map(self._expand, arguments)
+        self._scope.dependencies.add(self._copied(one, dict(flags), arguments[:-1]))
         names = dict(flags).keys()
         if names.isdisjoint(("from", "parents")) and all(map(self._staged.is_unmatched_wildcard, sources)):
             return []

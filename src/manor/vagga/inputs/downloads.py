@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from manor.config.program_errors import error_lines
-from manor.kernel.files import remove_tree
+from manor.kernel.files import remove_tree, write_whole
 from manor.vagga.builder_choice import BuilderKind, choose_builder, docker_is_reachable, requested_builder
 from manor.vagga.errors import PreparationError, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
@@ -86,10 +86,12 @@ class Fetcher:
         refresh_before: float = 0.0,
         builder: BuilderKind | None = None,
         force: bool = False,
+        container: str = "",
     ) -> None:
         self.settings = settings
         self.refresh_before = refresh_before
         self.force = force
+        self.container = container
         self.files = files
         self._cache = cache
         self._builder = builder
@@ -116,10 +118,21 @@ class Fetcher:
     @contextlib.contextmanager
     def kept_layout(self, build: str) -> Iterator[KeptLayout]:
         """Lock the layout to which Docker exports one of this project's builds."""
-        name = hashlib.sha256(os.fsencode(f"{self.files.root} {build}")).hexdigest()[:24]
-        entry = in_cache(self._cache, f"docker-exports/{name}")
+        entry = self._docker_entry(build)
         with exclusive_lock(entry / LAST_USE, "builds the same Dockerfile"):
             yield KeptLayout(entry / "layout", is_fresh=self.force or self.refresh_before > 0)
+
+    @contextlib.contextmanager
+    def rebuild_once(self, build: str, text: str) -> Iterator[bool]:
+        """Yield whether `text` is new for one of this project's builds. It stays new until the block succeeds."""
+        file = self._docker_entry(build) / "rebuilt"
+        refuse_link(file)
+        yield not file.exists() or file.read_bytes() != text.encode()
+        write_whole(self._docker_entry(build) / file.name, text.encode())  # `_clean` may have removed the entry
+
+    def _docker_entry(self, build: str) -> Path:
+        name = hashlib.sha256(os.fsencode(f"{self.files.root} {build}")).hexdigest()[:24]
+        return in_cache(self._cache, f"docker-exports/{name}")
 
     def file(self, url: str, sha256: str | None = None) -> Path:
         """Return the local path of a file. Raises PreparationError if it is unavailable or its checksum differs."""

@@ -71,6 +71,7 @@ class BuildRoot:
         refresh_before: cached downloads older than this must be fetched again.
         is_empty: no earlier step has created files.
         force: `vagga _build --force`.
+        container: the name of the one that is being built.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class BuildRoot:
         refresh_before: float = 0.0,
         is_empty: bool = False,
         force: bool = False,
+        container: str = "",
     ) -> None:
         self.root = root
         self.settings = settings
@@ -99,6 +101,7 @@ class BuildRoot:
         self.refresh_before = refresh_before
         self.is_empty = is_empty
         self.force = force
+        self.container = container
         self.at_success: list[Callable[[], None]] = []
         self.pulled: list[PulledImage] = []  # the registry images that the step has used
         self.held = contextlib.ExitStack()

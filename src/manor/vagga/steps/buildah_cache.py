@@ -8,11 +8,12 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from manor.kernel.files import remove_tree
+from manor.kernel.files import remove_tree, write_whole
 from manor.vagga.image_store.buildah_history import forget_old_builds, is_due_for_measuring, unused_images
 from manor.vagga.image_store.buildah_storage import COMMITTED, Sweep
 from manor.vagga.image_store.sparse import size_of
-from manor.vagga.image_store.store import LAST_USE, Store, exclusive_lock, in_cache, locked
+from manor.vagga.image_store.store import LAST_USE, Store, exclusive_lock, in_cache, locked, refuse_link
+from manor.vagga.inputs.mount_keys import short_digest
 from manor.vagga.steps.build_root import BuildRoot
 
 
@@ -36,6 +37,19 @@ def locked_cache(guest: BuildRoot, file: str, *, is_fresh: bool = False) -> Iter
             sweep.discard_storage()
         in_cache(cache, COMMITTED)
         yield cache
+
+
+def rebuild_key(guest: BuildRoot, file: str, build: str, text: str | None) -> str:
+    """Return the part of each step's cache key that stands for the `rebuild` text. It is empty if there never was one.
+
+    The last text stays in effect when the option is removed. Otherwise the steps that it replaced would return.
+    """
+    last_text = guest.cache(_entry_name(guest.files.root / file)) / f"rebuild-{short_digest(build)}"
+    refuse_link(last_text)
+    if text:
+        write_whole(last_text, text.encode())
+        return short_digest(text.encode())
+    return short_digest(last_text.read_bytes()) if last_text.exists() else ""
 
 
 def trim_cache(store: Store, dockerfile: Path, bytes_max: int) -> None:

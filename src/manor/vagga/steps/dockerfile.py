@@ -17,7 +17,6 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
@@ -29,7 +28,14 @@ from manor.vagga.image_store.buildah_history import record_build
 from manor.vagga.image_store.buildah_storage import COMMITTED
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import restore_holes
-from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_as_layout, link_for_buildah, read_layout
+from manor.vagga.image_store.oci_layout import (
+    BLOBS,
+    has_triggers,
+    host_architecture,
+    link_as_layout,
+    link_for_buildah,
+    read_layout,
+)
 from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.buildah_keys import KEY_FORMAT
@@ -40,13 +46,14 @@ from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.image_digests import PulledImage, find_pin
 from manor.vagga.inputs.image_references import image_problem, image_reference, short_name
-from manor.vagga.inputs.path_rules import ProjectPath, normal
+from manor.vagga.inputs.mount_keys import Dependencies, MountKeys, short_digest
+from manor.vagga.inputs.path_rules import ProjectPath
 from manor.vagga.inputs.private_directory import private_directory, remove_abandoned
 from manor.vagga.inputs.staged_context import StagedContext
 from manor.vagga.redaction import read_secrets
 from manor.vagga.settings import Settings, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, PATH
-from manor.vagga.steps.buildah_cache import locked_cache
+from manor.vagga.steps.buildah_cache import locked_cache, rebuild_key
 from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, run_sandboxed
 from manor.vagga.steps.dockerfile_context import copy_context, require_same_inputs, select_context
 from manor.vagga.steps.files import InputChanged, copy_inputs
@@ -117,6 +124,11 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     def file(self) -> str:
         return os.path.normpath(self.path or f"{self.context or '.'}/Dockerfile")
 
+    @property
+    def _build_name(self) -> str:
+        """Identifies the build across edits. It omits `args`, where a commit's hash changes every time."""
+        return f"{self.file} {self.context} {self.target} {self.architecture}"
+
     def counts(self, files: ProjectFiles) -> CacheInputs:
         parsed = self._parse(files)
         built = {image.name: step.counts(files) for image, step in self._built(parsed).items()}
@@ -143,7 +155,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         if obstacle and fetcher.requires_docker:
             raise obstacle
         if not obstacle and fetcher.uses_docker:
-            return self._run_docker(fetcher, files)
+            return self._run_docker(fetcher, files, fetcher.container)
         return self._fetch_bases(fetcher, files)
 
     def _docker_obstacle(self, files: ProjectFiles) -> ConfigurationError | None:
@@ -171,15 +183,18 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         """Return the directory of the built image, which lasts until the step ends."""
         fetched = guest.fetch()
         if isinstance(fetched, list):
-            return self._build_with_buildah(guest, fetched, guest.counted)
+            return self._build_with_buildah(guest, fetched, guest.counted, guest.container)
         self._check_unchanged(guest, guest.counted, msgspec.json.decode(Path(fetched["inputs"]).read_bytes()))
         guest.tell("vagga: built with docker")
         guest.pulled += msgspec.convert(fetched["pulled"], list[PulledImage])
         return Path(fetched["image"])
 
-    def _run_docker(self, fetcher: Fetcher, files: ProjectFiles) -> dict[str, Any]:
-        """Build a copy of the context, so that Docker sees exactly what the cache key covers."""
-        from manor.vagga.inputs.docker_engine import build_image, build_into_layout, exports_layouts
+    def _run_docker(self, fetcher: Fetcher, files: ProjectFiles, owner: str) -> dict[str, Any]:
+        """Build a copy of the context, so that Docker sees exactly what the cache key covers.
+
+        `owner` is the container's name, followed by those of the `built_contexts` that lead to this step.
+        """
+        from manor.vagga.inputs import docker_engine
 
         parsed = self._parse(files)
         if not is_quiet():
@@ -192,31 +207,52 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         (job / "Dockerfile.dockerignore").write_text("# The copy is already filtered.\n")
         options = [f"--platform=linux/{self.architecture or host_architecture()}", f"--file={job}/Dockerfile"]
         options += [f"--target={self.target}"] * bool(self.target)
-        options += ["--no-cache"] * bool(fetcher.force or self.rebuild)
-        options += ["--pull"] * (fetcher.refresh_before > 0)
         options += [f"--build-arg={name}={value}" for name, value in self.args.items()]
         options += [f"--build-context={name}={job / path}" for name, path in self._copy_others(files, job).items()]
         pins = self._docker_pins(fetcher, parsed)
         pulled = msgspec.to_builtins([*pins.values()])
-        for number, (image, step) in enumerate(self._built(parsed).items()):
-            base = step._run_docker(fetcher, files)
-            digest = link_as_layout(Path(base["image"]), job / f"base{number}")
-            options.append(f"--build-context={short_name(image.name)}=oci-layout://{job}/base{number}@{digest}")
+        built = self._built(parsed)
+        uses_tags = bool(built) and not docker_engine.reads_layouts()
+        for number, (image, step) in enumerate(built.items()):
+            base = step._run_docker(fetcher, files, f"{owner} {image.name}")
+            if uses_tags:
+                source = f"{IMAGE_CONTEXT}{base['tag']}"
+            else:
+                digest = link_as_layout(Path(base["image"]), job / f"base{number}")
+                source = f"oci-layout://{job}/base{number}@{digest}"
+            options.append(f"--build-context={short_name(image.name)}={source}")
             pulled += base["pulled"]
+        if fetcher.refresh_before > 0 and uses_tags:  # `--pull` would look for those tags in a registry
+            unpinned = [image for image in self._pulled(parsed) if image.name not in pins]
+            for reference, architecture in map(self._source, unpinned):
+                docker_engine.pull_into_engine(reference.removeprefix("docker://"), architecture, refresh=True)
+        elif fetcher.refresh_before > 0:
+            options.append("--pull")
         pinned = {name: f"{pin.name}@{pin.digest}" for name, pin in pins.items()}
         replaced = self.image_contexts | pinned
         options += [f"--build-context={short_name(name)}={IMAGE_CONTEXT}{image}" for name, image in replaced.items()]
-        with self._with_secrets(fetcher.settings) as settings:
+        with self._with_secrets(fetcher.settings) as settings, self._rebuild_with_docker(fetcher, owner) as is_new:
+            options += ["--no-cache"] * (fetcher.force or is_new)
             paths = {name: expanded(file) for name, file in settings.build_secrets.items()}
             options += [f"--secret=id={name},src={path}" for name, path in paths.items()]
             options += [f"--ssh={name}={path}" for name, path in self._ssh_paths(settings, parsed).items()]
             options.append(str(job / "project" / context[0].place))
-            if exports_layouts():
-                with fetcher.kept_layout(f"{self.file} {self.context} {self.target} {self.architecture}") as layout:
-                    build_into_layout(options, read_secrets(paths.values()), layout, self.architecture, job / "image")
+            masked = read_secrets(paths.values())
+            tag = None
+            if docker_engine.exports_layouts():
+                with fetcher.kept_layout(self._build_name) as layout:
+                    docker_engine.build_into_layout(options, masked, layout, self.architecture, job / "image")
             else:
-                build_image(options, read_secrets(paths.values()), job / "image")
-        return {"image": str(job / "image"), "inputs": str(job / "inputs.json"), "pulled": pulled}
+                tag = fetcher.held.enter_context(docker_engine.tagged_build(options, masked, job / "image"))
+        return {"image": str(job / "image"), "inputs": str(job / "inputs.json"), "pulled": pulled, "tag": tag}
+
+    def _rebuild_with_docker(self, fetcher: Fetcher, owner: str) -> contextlib.AbstractContextManager[bool]:
+        """Return a context for the build, which yields whether the selected builder has yet to act on `rebuild`."""
+        from manor.vagga.inputs.docker_engine import builder_identity
+
+        if not self.rebuild:
+            return contextlib.nullcontext(False)
+        return fetcher.rebuild_once(f"{self._build_name} {owner} {builder_identity()}", self.rebuild)
 
     @contextlib.contextmanager
     def _with_secrets(self, settings: Settings) -> Iterator[Settings]:
@@ -240,7 +276,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         granted = {target: BuildCredentials.from_environment().ssh_path(name) for target, name in self.ssh.items()}
         return ({"default": agent} if agent else {}) | granted
 
-    def _build_with_buildah(self, guest: BuildRoot, fetched: list[Any], counted: Mapping[str, Any]) -> Path:
+    def _build_with_buildah(self, guest: BuildRoot, fetched: list[Any], counted: Mapping[str, Any], owner: str) -> Path:
         parsed = self._parse(guest.files)
         places = {BaseImage(name, architecture): place for name, architecture, place in fetched}
         if places.keys() != parsed.images.keys():
@@ -250,13 +286,19 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             note_pull(guest, place, *self._source(image), self.pins)
         settings = guest.settings
         for image, step in self._built(parsed).items():
-            bases[image] = step._build_with_buildah(guest, places[image], counted["built"][image.name])
+            inputs = counted["built"][image.name]
+            bases[image] = step._build_with_buildah(guest, places[image], inputs, f"{owner} {image.name}")
             guest.settings = settings  # without that build's secrets
         with self._with_secrets(settings) as guest.settings:
-            return self._run_buildah(guest, parsed, bases, counted)
+            return self._run_buildah(guest, parsed, bases, counted, owner)
 
     def _run_buildah(
-        self, guest: BuildRoot, parsed: ParsedDockerfile, bases: Mapping[BaseImage, Path], counted: Mapping[str, Any]
+        self,
+        guest: BuildRoot,
+        parsed: ParsedDockerfile,
+        bases: Mapping[BaseImage, Path],
+        counted: Mapping[str, Any],
+        owner: str,
     ) -> Path:
         version = _buildah_version()
         guest.tell("vagga: building with buildah")
@@ -266,9 +308,10 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         others = self._copy_others(guest.files, job)
         self._check_unchanged(guest, counted, self.counts(ProjectFiles(guest.files.root)))
 
+        rebuild = rebuild_key(guest, self.file, self._build_name, self.rebuild)
         commands, names, linked = [], {}, guest.own_directory(job.parent)
         for number, (image, place) in enumerate(bases.items()):
-            link_for_buildah(place, image.architecture or self.architecture, linked / str(number), self.args)
+            link_for_buildah(place, image.architecture or self.architecture, linked / str(number), self.args, rebuild)
             names[image] = f"localhost/{number}-{'-'.join(re.findall('[a-z0-9]+', image.name.lower()[:80]))}"
             commands.append(["skopeo", "copy", "--quiet", f"dir:/bases/{number}", f"containers-storage:{names[image]}"])
         options, shared = _credential_options(guest, self._ssh_paths(guest.settings, parsed), uses_ssh=parsed.uses_ssh)
@@ -276,13 +319,15 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         prologue = [f"ARG {name}={CA_BUNDLE}" for name in CERTIFICATE_VARIABLES if guest.settings.certificates]
         # With this, Python validates byte code by hash. By default it uses file times, which only Compose images keep.
         prologue.append(f"ARG SOURCE_DATE_EPOCH={EPOCH_MIN}")
+        prologue += [f"ARG VAGGA_REBUILD={rebuild}"] * bool(rebuild)  # for stages without a base image
         (job / "staged").mkdir()
         configs = {
             image: read_layout(place, image.architecture or self.architecture).config for image, place in bases.items()
         }
         staged = StagedContext(job / "project" / context[0].place, job.resolve() / "staged")
-        translation = Translation(parsed, configs, staged, version)
-        text = parsed.render(names, partial(_mount_digest, counted, linked), prologue, translation)
+        mount_keys = MountKeys(counted, context, _image_dependencies(names, linked))
+        translation = Translation(parsed, configs, staged, version, mount_keys)
+        text = parsed.render(names, prologue=prologue, rewriter=translation)
         (job / "Dockerfile").write_text(text)
         shared[SCRIPTS] = str(job / "staged")
         options.append(f"--build-context={STAGED}=/job/staged")
@@ -290,7 +335,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         declared = {name: value for name, value in parsed.given_args.items() if name in self.args or name in text}
         options += [f"--build-arg={name}={value}" for name, value in declared.items()]
         options += [f"--arch={self.architecture}"] * bool(self.architecture)
-        options += ["--no-cache"] * bool(guest.force or self.rebuild)
+        options += ["--no-cache"] * guest.force
         options += ["--rm=false", "--force-rm=false"]  # `trim_cache` deletes the containers, once the image is ready
         commands += [
             # Only Docker's format has HEALTHCHECK and SHELL.
@@ -300,14 +345,14 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             ["sh", "-ec", EXPORT_SCRIPT],
         ]  # fmt: skip
         result = guest.own_directory(job.parent) / "image"
-        with locked_cache(guest, self.file, is_fresh=bool(guest.force or self.rebuild)) as cache:
+        with locked_cache(guest, self.file, is_fresh=guest.force) as cache:
             export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
             steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             refuse_link(job / "config.json")
             config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation.volumes)
             restore_holes(export.take_image(self.architecture, result, config), cache / "storage")
             steps += [f"{name}:latest" for name in (*names.values(), "localhost/result") if steps]
-            record_build(cache, f"{self.target} {self.architecture}", steps)
+            record_build(cache, f"{self.target} {self.architecture}", steps, owner)
         return result
 
     def _check_unchanged(self, guest: BuildRoot, counted: Mapping[str, Any], inputs: Mapping[str, Any]) -> None:
@@ -386,13 +431,14 @@ def _completed(config: bytes, start_interval_s: float | None, volumes: set[str])
     return json.dumps(document).encode()
 
 
-def _mount_digest(counted: Mapping[str, Any], bases: Path, source: str | None) -> str:
-    """Hash the context's files at `source`. For any other source, hash all inputs of the build."""
-    path = normal(source or "").rstrip("/")
-    files = [entry for entry in counted["files"] if source and f"/{entry[0]}/".startswith(f"{path}/")]
-    is_symlink = files and len(files[0]) > 1 and not re.fullmatch("[0-9a-f]{64}", files[0][-1])
-    inputs = files if files and not is_symlink else [counted, sorted(blob.name for blob in bases.glob("*/*"))]
-    return hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]
+def _image_dependencies(names: Mapping[BaseImage, str], linked: Path) -> dict[BaseImage, Dependencies]:
+    """Identify the base images in `linked` by their blobs, under both of their names."""
+    images = {}
+    for number, (image, local_name) in enumerate(names.items()):
+        place = linked / str(number)
+        digest = short_digest(sorted(os.listdir(place)))
+        images[image] = images[BaseImage(local_name)] = Dependencies(digest, is_complete=not has_triggers(place))
+    return images
 
 
 def _buildah_version() -> tuple[int, ...]:
