@@ -43,8 +43,14 @@ def back_up(run, step):
     list_backups(run, step)
 
 
+def listed_snapshots(run):
+    """Return the off-site backups. The output also has the command's warnings, such as that of a failed backup."""
+    lines = run.once("backup", "list", "--json").stdout.splitlines()
+    return json.loads("".join(line for line in lines if line.startswith(("[", " ", "]"))))
+
+
 def list_backups(run, step):
-    snapshots = json.loads(run.once("backup", "list", "--json").stdout)
+    snapshots = listed_snapshots(run)
     ids = {(snapshot["cluster"], snapshot["volume_id"]) for snapshot in snapshots if not snapshot["stale"]}
     if missing := run.model.backed_up_ids - ids:
         raise Violation((Invariant.LAST_COPY, f"{missing} has no backup any more"))

@@ -1,10 +1,10 @@
 """Lose the whole cluster, and recover each project from a clean clone. `plan.py` says when each step is possible."""
 
-import json
 import shutil
 
 from manor.demo.wait import wait_until
 from tests.sequences import backup_steps, node_steps, project_steps
+from tests.sequences.backup_steps import listed_snapshots
 from tests.sequences.engines import find_rows
 from tests.sequences.model import ADMINISTRATORS, NODES, Invariant, Violation, Volume
 from tests.sequences.run import SETTLE_WITHIN_S
@@ -14,7 +14,7 @@ def lose_cluster(run, step):
     """Some writes after a backup, all nodes and computers are gone. A new cluster opens the repository."""
     bed, model = run.bed, run.model
     backup_steps.back_up_volumes(run, list(model.volumes))
-    snapshots = json.loads(run.once("backup", "list", "--json").stdout)
+    snapshots = listed_snapshots(run)
     volume_ids = {volume["id"] for volume in backup_steps.list_volumes(run)}
     own = [snapshot for snapshot in snapshots if snapshot["volume_id"] in volume_ids]
     cluster_id = max(own, key=lambda snapshot: snapshot["time"])["cluster"]
