@@ -1,10 +1,11 @@
 """`manor run JOB` is a run of that job: it overlaps with no other, and its result is the job's last."""
 
 import time
+from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import run
+from manor.cli import run, run_containers, scale
 from manor.deployment import manual_runs
 from tests.cli.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input
@@ -89,6 +90,23 @@ def test_a_scheduled_run_waits_for_it_even_beyond_the_timeout(cluster):
     assert [job["manual"] for jobs in cluster.play.schedule["jobs"].values() for job in jobs] == [True]
     cluster.end()
     assert len(cluster.running()) == 1
+
+
+def test_stopping_it_does_not_start_the_scheduled_run_that_waits(cluster, monkeypatch):
+    monkeypatch.setattr(scale, "stop_runs", lambda *_: cluster.end(143))
+    cluster.manor("run migrate")
+    cluster.pass_minutes(11)
+    cluster.manor("stop migrate")
+    cluster.pass_minutes(1)
+    assert cluster.running() == []
+
+
+def test_stop_waits_for_a_run_that_has_no_container_yet(cluster, monkeypatch):
+    monkeypatch.setattr(run_containers, "time", SimpleNamespace(monotonic=time.monotonic, sleep=cluster.sleep))
+    cluster.pass_minutes(10)
+    cluster.meanwhile = cluster.end
+    cluster.manor("stop migrate")
+    assert cluster.running() == []
 
 
 def test_on_a_dead_node_it_holds_up_the_job_until_the_timeout(cluster):

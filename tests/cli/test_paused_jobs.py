@@ -4,7 +4,7 @@ import pytest
 
 from manor.deployment.scaling import describe_manual_counts
 from tests.cli.scheduled_cluster import ScheduledCluster
-from tests.verwalter.scheduler.simulated_cluster import changes, release
+from tests.verwalter.scheduler.simulated_cluster import after, changes, release
 
 ROLES = """schema: 1
 roles:
@@ -50,6 +50,8 @@ def test_a_pause_outlasts_a_release_and_its_runs_are_not_made_up_for(cluster):
     assert "1/1" in cluster.manor("ps web")
     [warning] = describe_manual_counts(cluster.play.schedule, "site", {"web"}, {"migrate"})
     assert not list(describe_manual_counts(cluster.play.schedule, "site", {"web"}, jobs=set()))
+    while cluster.play.now % 600_000 > 300_000:  # no regular run may come due during the command
+        after(cluster.play, 1)
     cluster.follow(warning)
     assert cluster.play.schedule["state"]["site"]["cron"]["migrate"].get("run") is None
     assert count_runs(cluster) == 2

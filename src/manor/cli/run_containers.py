@@ -13,7 +13,7 @@ from manor.cli.runner import Context
 from manor.config.errors import ManorError
 from manor.deployment.one_off import per_node_volumes
 from manor.deployment.scaling import POLL_S
-from manor.deployment.services import ClusterView
+from manor.deployment.services import ClusterView, role_state
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.verwalter.projects.runs import RunInfo
 from manor.verwalter.scheduler.roles.state import Setup
@@ -22,6 +22,7 @@ _LITHOS_CMD: Final = 'exec lithos_cmd "$@"'
 _INTERRUPTIONS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _REPORTED_WITHIN_S: Final = 5.0
 _OUTPUT_WITHIN_S: Final = 10.0
+_RUNS_END_WITHIN_S: Final = 120.0
 
 
 def tracks_runs(view: ClusterView, node: str) -> bool:
@@ -105,6 +106,24 @@ def stop_runs(context: Context, project: str, runs: Sequence[RunInfo], number: L
         effect = f"sent {number.name}"
     for run in runs:
         print(f"{project}/{run.name}: {effect if run.instance in outputs[run.node].split() else 'has exited already'}")
+
+
+def stop_late_runs(context: Context, project: str, jobs: Sequence[str], stopped: Sequence[RunInfo]) -> None:
+    """Stop the runs that began just before these jobs were paused, until the scheduler has none. Raises ManorError."""
+    deadline = time.monotonic() + _RUNS_END_WITHIN_S
+    known = {run.name for run in stopped}
+    while True:
+        view = ClusterView.fetch(context.agent)
+        state = role_state(view.schedule, project)
+        left = [run for run in (state.runs.values() if state else ()) if run.command in jobs and not run.abandoned]
+        if not left:
+            return
+        if time.monotonic() > deadline:
+            raise ManorError(f"`{left[0].command}` is paused, but may still run on {left[0].host}; see `manor ps`")
+        late = [run for run in view.runs(project) if run.service in jobs and run.name not in known]
+        stop_runs(context, project, late)
+        known.update(run.name for run in late)
+        time.sleep(POLL_S)
 
 
 def pin_written_volumes(context: Context, view: ClusterView, project: str, setup: Setup, node: str) -> list[str]:

@@ -6,13 +6,14 @@ import argparse
 import re
 
 from manor.cli.changes import add_dry_run, add_hazard_options, change_services
-from manor.cli.run_containers import select_runs, stop_runs
+from manor.cli.run_containers import select_runs, stop_late_runs, stop_runs
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.change import Change
 from manor.deployment.node_features import require_feature
 from manor.deployment.plan import Wanted
 from manor.deployment.project_state import read_state
+from manor.deployment.scaling import send_counts
 from manor.deployment.services import ClusterView, long_running, role_state
 from manor.features import Feature
 from manor.verwalter.schedule import COUNT_MAX
@@ -69,7 +70,14 @@ def _stop(context: Context) -> None:
             jobs = []
     counts = dict.fromkeys([*jobs, *(service.service for service in services)], 0)
     wanted = Wanted(counts=counts, stopped_runs=tuple(run.name for run in runs))
-    change_services(context, Change(read_state(view, project), wanted), lambda: stop_runs(context, project, runs))
+
+    def pause_and_stop() -> None:
+        send_counts(context.agent, project, dict.fromkeys(jobs, 0))  # or the end of a run would start the next
+        stop_runs(context, project, runs)
+
+    change_services(context, Change(read_state(view, project), wanted), pause_and_stop)
+    if jobs and names and not context.options.dry_run:
+        stop_late_runs(context, project, jobs, runs)
     left = [run.name for run in view.runs(project) if run not in runs and (not names or run.service in names)]
     if left:
         remedy = f"stop them with `manor stop {' '.join(left)} -p {project}`"
