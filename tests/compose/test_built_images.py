@@ -84,6 +84,22 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
 
 
 @pytest.mark.system
+@pytest.mark.parametrize(("keeps", "paths"), [("true", ["/of-image", "/own"]), ("false", [])])
+def test_a_scheduled_job_is_warned_of_its_anonymous_volumes(project, monkeypatch, keeps, paths):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    (project.root / "vagga.yaml").unlink(missing_ok=True)
+    write_layout(project.root / "image", [layer("app")], Cmd=["/app"], Volumes={"/of-image": {}})
+    options = f"x-manor: {{schedule: '@daily', keep-image-volumes: {keeps}}}"
+    compiled = Compiled(project.root, f"services: {{job: {{image: 'oci:image', volumes: [/own], {options}}}}}")
+    for name, text in compiled.files.items():
+        (project.root / name).write_text(text)
+    project.out("_build", "--layered", "shop-job")
+    release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
+    notices = review_volumes(compiled.project, release, {}, ())
+    assert sorted(notice.split("`")[1] for notice in notices if "lost after each run" in notice) == paths
+
+
+@pytest.mark.system
 @pytest.mark.parametrize("flags", [["--layered"], []])
 def test_a_changed_setting_keeps_the_base_image(project, monkeypatch, flags):  # noqa: F811
     monkeypatch.chdir(project.root)

@@ -123,3 +123,8 @@ def test_recording_mount_points_does_not_change_a_stored_release(tmp_path):
     assert releases.holds("shop", "v1", encode_release(release(db="a:/d")))
     with pytest.raises(NameTaken):
         releases.holds("shop", "v1", encode_release(release(db="b:/d")))
+
+
+def test_the_remedy_for_an_unmounted_volume_works_for_an_anonymous_one_too():
+    (hazard,) = find_hazards("shop", release(job="a:/d"), release(job=""), {"a"})
+    assert "mount `a:/d`" in hazard.remedy

@@ -38,6 +38,7 @@ def review_volumes(
     project: Project, release: Release, current: Mapping[str, Any], existing: Collection[str]
 ) -> Iterator[str]:
     """Yield notices, and record in the release what the next deployment compares. `current` is the running release."""
+    yield from _job_notices(project, release)
     for name, daemon, root, config in built_daemons(release):
         volumes = {path: volume for path, volume in config.volumes.items() if isinstance(volume, DataVolume)}
         yield from _mount_notices(project, name, volumes, existing)
@@ -57,10 +58,29 @@ def review_volumes(
 
 def built_daemons(release: Release) -> Iterator[tuple[str, dict[str, Any], Path, ContainerConfig]]:
     """Yield the name, entry, image directory and config of each daemon whose image this release has built."""
-    for name, daemon in release.metadata["daemons"].items():
-        root = release.root_of(daemon["image"])
+    return _built(release, release.metadata["daemons"])
+
+
+def _built(release: Release, entries: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, Any], Path, ContainerConfig]]:
+    for name, entry in entries.items():
+        root = release.root_of(entry["image"])
         if root is not None:
-            yield name, daemon, root, release.read_config(root, daemon["config"]).value
+            yield name, entry, root, release.read_config(root, entry["config"]).value
+
+
+def _job_notices(project: Project, release: Release) -> Iterator[str]:
+    """Yield a warning for each anonymous volume of a scheduled job."""
+    declared = (release.metadata.get("role") or {}).get("commands") or {}
+    entries = release.metadata.get("commands") or {}
+    jobs = {name: entry for name, entry in entries.items() if "schedule" in declared.get(name, ())}
+    for name, _, _, config in _built(release, jobs):
+        for path, volume in config.volumes.items():
+            if isinstance(volume, DataVolume) and volume.name is None:
+                yield (
+                    f"{project.at('services', name)}: warning: {name}: volume `{path}` is anonymous: its data is lost"
+                    f" after each run; to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume;"
+                    f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`"
+                )
 
 
 def _mount_notices(

@@ -216,8 +216,10 @@ class _Change:
                 consequence = f"`{successor}` would no longer mount the volume `{volume}`, which has its data"
             else:
                 continue
-            mount = "that mount, without `:ro`," if volume in old.shipped else "that mount"
-            remedy = f"the volume is not deleted, but keep {mount} if the data is still needed"
+            if volume in old.shipped:
+                remedy = "the volume is not deleted, but keep that mount, without `:ro`, if the data is still needed"
+            else:  # an anonymous mount may still be there, in what has become a job or has several instances
+                remedy = f"the volume is not deleted; {_mount_by_name(volume, *old.paths_of(volume)[:1])}"
             yield self._hazard(HazardKind.UNMOUNTED, service, volume, consequence, remedy)
 
     def _deleted(self) -> Iterator[VolumeHazard]:
