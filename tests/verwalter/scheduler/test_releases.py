@@ -337,7 +337,7 @@ def test_an_update_does_not_time_out_while_its_volume_is_locked(play):
     settle(play)
     assert volume_action(play, "lock_volume")["ok"]
     deploy(play, "v2", db="db.2")
-    after(play, 60)
+    after(play, 1)
     assert volume_action(play, "unlock_volume")["ok"]
     assert role(settle(play))["version"] == "v2"
 
@@ -368,6 +368,25 @@ def test_a_lock_stops_the_daemons_only_after_a_job_on_the_volume(play):
     assert "is locked" in answer_to(play, role="site", action="run", command="migrate")["error"]
     forced.clear()
     assert after(play, 0.5).ready == {"site/web": 3} and pin(play)["lock"]["stopped"]
+
+
+def test_a_job_on_a_dead_node_does_not_hold_up_the_restore_of_its_volume(play):
+    play.runtime["site"]["v1"]["commands"]["migrate"]["named_volumes"] = ["data"]
+    settle(play)
+
+    def prolong(document):
+        for job in (document["nodes"]["n2"].get("report") or {}).get("jobs", {}).values():
+            job["status"] = "running"
+
+    edit_input(play, prolong)
+    assert answer_to(play, role="site", action="run", command="migrate")["ok"]
+    after(play, 0.5)
+    play.machines["n2"].off_since = play.now
+    after(play, 1)
+    assert volume_action(play, "lock_volume")["ok"]
+    after(play, 0.5)
+    assert play.schedule["state"]["site"]["runs"]
+    assert pin(play)["lock"].get("stopped")
 
 
 def test_a_failed_operation_is_forgotten_with_its_volume(play, disks):

@@ -9,7 +9,7 @@ from functools import cached_property
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.volume_facts import SpareCapacity, owners_of, role_facts
-from manor.verwalter.scheduler.roles.volumes import setups_of
+from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes, setups_of
 from manor.volumes.pin import VolumePin
 from manor.volumes.policy.facts import ReplicationFacts, working_pools
 from manor.volumes.policy.failover import FailoverPolicy
@@ -63,7 +63,7 @@ def volumes_in_use_by_commands(rounds: Collection[RoleRound], pins: Mapping[str,
     """Return the volumes that a job or a one-off container mounts. The scheduler cannot stop these."""
     found = set()
     for this in rounds:
-        jobs = {run.command for run in this.state.runs.values()}
+        jobs = jobs_holding_volumes(this)
         for name, setup in setups_of(this):
             for key in pins.keys() & {f"{this.sandbox}/{volume}" for volume in setup.volumes}:
                 node = this.nodes.get(pins[key].host)

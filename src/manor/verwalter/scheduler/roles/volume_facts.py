@@ -11,7 +11,7 @@ from manor.verwalter.scheduler.roles.placement import NodeUsage, tie_value
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 from manor.verwalter.scheduler.roles.state import Setup
-from manor.verwalter.scheduler.roles.volumes import setups_of, volume_groups, why_cannot_run
+from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes, setups_of, volume_groups, why_cannot_run
 from manor.volumes.policy.facts import RoleFacts, Service, WantedReplication
 from manor.volumes.replication import Stage
 
@@ -67,7 +67,7 @@ def _is_starting_on(role: RoleRound, volume: str) -> bool:
 
 def _is_in_use(role: RoleRound, volume: str, host: str) -> bool:
     users = {name for name, setup in setups_of(role) if volume in binding_volumes(role, setup)}
-    return any(run.command in users for run in role.state.runs.values()) or any(
+    return not users.isdisjoint(jobs_holding_volumes(role)) or any(
         user in role.state.place or role.lingering(user, "a", host) or role.lingering(user, "b", host) for user in users
     )
 

@@ -71,12 +71,18 @@ def has_locked_volume(role: RoleRound) -> bool:
     return any(pin is not None and pin.lock is not None for pin in pins)
 
 
+def jobs_holding_volumes(role: RoleRound) -> set[str]:
+    """Return the commands that are running. One on a dead node holds nothing: its copy will be stale, or fenced."""
+    runs = (run for run in role.state.runs.values() if run.host in role.nodes)
+    return {run.command for run in runs if role.nodes[run.host].state != "dead"}
+
+
 def _lock_awaits_job(role: RoleRound, pin: VolumePin) -> bool:
     """Return whether a job still uses a volume under the pin's lock. Daemons serve meanwhile, but no job starts."""
     if pin.lock is None or pin.lock.stopped:
         return False
     locked = {key for key, other in role.pins.items() if other.lock is not None and other.lock.id == pin.lock.id}
-    running = {run.command for run in role.state.runs.values() if not run.abandoned}
+    running = jobs_holding_volumes(role)
     in_use = (volume for name, setup in setups_of(role) if name in running for volume in binding_volumes(role, setup))
     return any(f"{role.sandbox}/{volume}" in locked for volume in in_use)
 
