@@ -95,6 +95,30 @@ def test_no_restore_begins_while_a_failed_first_migration_is_retried(play):
     assert "a restore has begun" in restore()
 
 
+def test_no_restore_begins_while_the_migration_of_an_abandoned_release_runs(play):
+    settle(play)
+    forced = {"status": "running"}
+
+    def prolong(document):
+        for node in document["nodes"].values():
+            for job in node["report"]["jobs"].values():
+                job.update(forced)
+
+    def restore():
+        operation = {"reason": "a restore", "steps": [{"volume": "site/data", "target": "n2", "generation": 1}]}
+        return str(answer_to(play, role="_cluster", action="start_volume_operation", id="0" * 16, operation=operation))
+
+    edit_input(play, prolong)
+    deploy(play, "v2", web="web.2")
+    after(play, 1)
+    assert answer_to(play, role="site", action="revert")["ok"]
+    after(play, 1)
+    assert "run `manor stop site/migrate`" in restore()
+    forced.clear()
+    after(play, 1)
+    assert "a restore has begun" in restore()
+
+
 def test_a_dependency_that_a_release_adds_starts_before_its_migration(play):
     deploy(play, "v1", {}, db=None)
     settle(play)

@@ -90,15 +90,24 @@ def _start(coordinator: Coordinator, id: str, operation: Operation, roles: Colle
 
 
 def _require_no_migration(operation: Operation, roles: Collection[RoleRound]) -> None:
-    """Refuse to replace live data under a first version's migration, which is retried and could damage it again."""
+    """Refuse to replace live data under a migration that runs or is retried. It could damage the new data too."""
     replaced = [step.volume for step in operation.steps if step.generation and not (step.source or step.lost)]
     sandboxes = {volume.partition("/")[0] for volume in replaced}
     for role in roles:
-        if role.sandbox in sandboxes and role.state.preparing_ts is not None and role.state.preparing_tries:
+        if role.sandbox not in sandboxes:
+            continue
+        if role.state.preparing_ts is not None and role.state.preparing_tries:
             raise ActionRefused(
                 f"the migration of {role.name} is retried until it succeeds, also on the new data;"
                 f" run `manor down -p {role.name}`, repeat this, and then deploy"
             )
+        for run in role.state.runs.values():
+            command = role.role.commands.get(run.command)  # None: its release was rolled back or replaced
+            if run.backup is None and not run.abandoned and (command is None or command.before_deploy):
+                raise ActionRefused(
+                    f"`{run.command}` is still running on {run.host}, and could change the new data;"
+                    f" wait for it, or run `manor stop {role.name}/{run.command}`"
+                )
 
 
 def advance(coordinator: Coordinator, wake: Callable[[int], None], say: Callable[[str], None]) -> None:
