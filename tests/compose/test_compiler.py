@@ -337,3 +337,8 @@ def test_a_service_of_another_profile_is_still_in_the_file(directory):
         "no longer in compose.yaml: old",
         "in no profile that --profile selects: extra",
     ]
+
+
+def test_no_replicas_do_not_silently_leave_a_job_scheduled(directory):
+    compiled = Compiled(directory, "services: {job: {build: ., deploy: {replicas: 0}, x-manor: {schedule: '@daily'}}}")
+    assert "`deploy.replicas` is ignored" in compiled.warnings

@@ -79,7 +79,8 @@ def _send(context: Context, number: int, instances: Mapping[str, Sequence[str]])
 
 main = Command(
     "kill",
-    "Stop services at once, until `manor start`. With -s, send a signal to the main process of each instance.",
+    "Stop services at once, until `manor start`. A job keeps its schedule; `manor stop` pauses that. "
+    "With -s, send a signal to the main process of each instance.",
     _run,
     _arguments,
     project=True,

@@ -45,7 +45,7 @@ def declare_daemon(service: Service, services: Mapping[str, Service]) -> Data:
 
 def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
     for key in ("ports", "scale", "deploy.replicas", "deploy.placement"):
-        if service.get(key):
+        if service.get(key) not in (None, [], {}):
             service.warn(tuple(key.split(".")), f"`{key}` is ignored for `{service.name}`, which runs to completion")
     for key in service.extension.keys() & {"domains", "routes", "autoscale"}:
         service.error(("x-manor", key), f"`{service.name}` runs to completion and cannot have `{key}`; remove it")
