@@ -12,6 +12,7 @@ from manor.delivery.progress import QuietDisplay
 from manor.deployment.build_images import build as build_images
 from manor.deployment.executables import require_executables
 from manor.deployment.file_times import image_times, mounted_paths
+from manor.deployment.formats import with_anonymous_volumes
 from manor.deployment.lacking_files import find_lacking_files
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, release_of
@@ -97,6 +98,32 @@ def test_a_scheduled_job_is_warned_of_its_anonymous_volumes(project, monkeypatch
     release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
     notices = review_volumes(compiled.project, release, {}, ())
     assert sorted(notice.split("`")[1] for notice in notices if "lost after each run" in notice) == paths
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("container_format", "instances", "shared"), [(4, None, 2), (4, 3, 0), (1, None, 0)])
+def test_before_deploy_gets_the_volumes_that_its_service_has_named(
+    project,  # noqa: F811
+    monkeypatch,
+    container_format,
+    instances,
+    shared,
+):
+    monkeypatch.chdir(project.root)
+    (project.root / "vagga.yaml").unlink(missing_ok=True)
+    write_layout(project.root / "image", [layer("app")], Cmd=["/app"], Volumes={"/of-image": {}})
+    role = {"daemons": {"web": {"instances": instances}}}
+    running = {"container_format": container_format, "daemons": {"web": {}}, "role": role}
+    compose = "services: {web: {image: 'oci:image', volumes: [/own], x-manor: {before-deploy: /app}}}"
+    compiled = Compiled(project.root, compose, with_anonymous_volumes=with_anonymous_volumes(running))
+    for name, text in compiled.files.items():
+        (project.root / name).write_text(text)
+    project.out("_build", "--layered", "shop-web")
+    release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
+    of_command = release.metadata["commands"]["web-before-deploy"].get("named_volumes", ())
+    assert len(set(of_command) & set(release.metadata["daemons"]["web"]["named_volumes"])) == shared
+    notices = review_volumes(compiled.project, release, running, ())
+    assert sum("`before-deploy` does not see" in notice for notice in notices) == 2 - shared
 
 
 @pytest.mark.system

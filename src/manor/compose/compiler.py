@@ -221,7 +221,7 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
         else:
             declaration = given({"before-deploy": True, "after": scheduling.awaited_daemons(service, services)})
             files = "/config/before-deploy-image.yaml", "/config/before-deploy.yaml"
-            add_process("commands", name, declaration, overrides | hook, *files)
+            add_process("commands", name, declaration, overrides | hook | mounts.before_deploy_options, *files)
     kind, declare = (
         ("commands", scheduling.declare_command) if service.is_command else ("daemons", scheduling.declare_daemon)
     )

@@ -127,6 +127,15 @@ class Mounts:
         prefix = self._service.name if self._is_single_daemon else None
         return given({"volumes": self._anonymous, "volume-prefix": prefix})
 
+    @property
+    def before_deploy_options(self) -> Data:
+        """The same for its `before-deploy` command, which must see the service's data.
+
+        It cannot while the service has yet to adopt its anonymous volumes: the command would create empty ones first.
+        """
+        is_adopting = self._service.name in self._service.target.with_anonymous_volumes
+        return self.image_options if "volume-prefix" in self.image_options and not is_adopting else {}
+
     def data_volumes(self, declared: Iterable[str]) -> dict[str, DataVolume]:
         """Return the `!Volume`s that the service will have, by mount point, if its image declares these VOLUMEs."""
         options = self.image_options

@@ -35,6 +35,7 @@ class Target:
     check_routes: RouteCheck | None = None  # None: only conflicts within the project are found
     empty_mounts: Mapping[str, Collection[str]] = field(default_factory=dict)  # of each service that runs
     run_id: str = "once"  # new for each command that builds, for `build.no_cache`
+    with_anonymous_volumes: Collection[str] = ()  # services whose image's VOLUMEs have had no names so far
 
 
 @dataclass(frozen=True)

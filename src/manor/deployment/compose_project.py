@@ -35,7 +35,7 @@ from manor.deployment.databases import record_databases, review_databases, revie
 from manor.deployment.directory_lock import make_directories
 from manor.deployment.external_volumes import external_volumes_after
 from manor.deployment.file_times import mounted_paths
-from manor.deployment.formats import describe_new_behavior, require_current_nodes
+from manor.deployment.formats import describe_new_behavior, require_current_nodes, with_anonymous_volumes
 from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, hostname_record
 from manor.deployment.image_pins import ImagePins
 from manor.deployment.image_sources import image_source, known_images
@@ -148,6 +148,7 @@ class ComposeDeployment:
             check_routes=check_routes,
             empty_mounts={name: daemon.empty_mounts for name, daemon in running.daemons.items()},
             run_id=str(time.time_ns()),
+            with_anonymous_volumes=with_anonymous_volumes(facts.current or self._removed),
         )
         known = replace(known_images(facts.current or self._removed), refresh=self._pull)
         if self._tags is not None:
@@ -203,6 +204,8 @@ class ComposeDeployment:
         if self._orphans:
             self._nodes_without_lock = nodes_without(agent, Feature.ONE_WRITER)
             fate = "will be stopped; volumes are kept" if self._remove_orphans else "stop them with --remove-orphans"
+            if self._remove_orphans and "commands" in self._orphans.values():
+                fate += "; a job finishes its present run, unless you end that with `manor stop JOB`"
             for line in describe_orphans(self.project, self._orphans):
                 display.say(f"{self.name}: {line} ({fate})")
         make_directories(self._generated.parent.parent, self._generated.parent, self._generated)

@@ -33,6 +33,15 @@ def require_current_nodes(nodes: Mapping[str, NodeInfo], needed: int = CONTAINER
         )
 
 
+def with_anonymous_volumes(release: Mapping[str, Any]) -> list[str]:
+    """Return the daemons whose image's VOLUMEs have no names: those with several instances, or all in format 1."""
+    daemons = list(release.get("daemons") or ())
+    if release.get(FORMAT_KEY, 1) == 1:
+        return daemons
+    declared = (release.get("role") or {}).get("daemons") or {}
+    return [name for name in daemons if (declared.get(name) or {}).get("instances") not in (None, 0, 1)]
+
+
 def describe_new_behavior(running: Mapping[str, Any]) -> str | None:
     """Return a notice of what changes if an older manor compiled the running release, else None."""
     is_outdated = running.get("daemons") and running.get(FORMAT_KEY, 1) == 1

@@ -42,6 +42,7 @@ def review_volumes(
     for name, daemon, root, config in built_daemons(release):
         volumes = {path: volume for path, volume in config.volumes.items() if isinstance(volume, DataVolume)}
         yield from _mount_notices(project, name, volumes, existing)
+        yield from _before_deploy_notices(project, release, name, volumes)
         before = ((current.get("daemons") or {}).get(name) or {}).get(SEEDS) or {}
         for path, volume in volumes.items():
             is_seeded = volume.seed and not (volume.ship or volume.subpath)
@@ -81,6 +82,19 @@ def _job_notices(project: Project, release: Release) -> Iterator[str]:
                     f" after each run; to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume;"
                     f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`"
                 )
+
+
+def _before_deploy_notices(
+    project: Project, release: Release, name: str, volumes: Mapping[str, DataVolume]
+) -> Iterator[str]:
+    """Yield a warning for each volume that a service only now takes over, and that its command therefore lacks."""
+    command = (release.metadata.get("commands") or {}).get(f"{name}-before-deploy")
+    for path, volume in volumes.items():
+        if command is not None and volume.adopts and volume.name not in command.get("named_volumes", ()):
+            yield (
+                f"{project.at('services', name)}: warning: {name}: in this deployment, `before-deploy` does not see"
+                f" the data in {path}; if it needs that, run `manor deploy` once more"
+            )
 
 
 def _mount_notices(
