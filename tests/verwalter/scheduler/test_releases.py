@@ -366,6 +366,17 @@ def test_an_update_does_not_time_out_while_its_volume_is_locked(play):
     assert role(settle(play))["version"] == "v2"
 
 
+def test_a_volume_may_leave_a_dead_node_once_a_release_without_that_constraint_has_begun(play):
+    tied = {"db": {"volumes": ["data"], "placement": {"require": ["host=n2"]}}}
+    deploy(play, "v1", DECLARATION | {"daemons": DECLARATION["daemons"] | tied})
+    settle(play)
+    play.machines["n2"].off_since = play.now
+    after(play, 1)
+    assert "begin to deploy a release" in volume_action(play, "check_volume_move", node="n1")["error"]
+    deploy(play, "v2")
+    assert volume_action(play, "check_volume_move", node="n1")["ok"]
+
+
 def test_a_lock_stops_the_users_until_its_lease_expires(play):
     settle(play)
     assert volume_action(play, "lock_volume")["ok"] and not pin(play)["lock"].get("stopped")

@@ -196,7 +196,7 @@ class PinActions:
                 if together.isdisjoint(service.binding):
                     continue
                 if why := service.why_not_on(host):
-                    raise VolumeActionRefused(why)
+                    raise VolumeActionRefused(f"{why}; choose another node, or begin to deploy a release that suits it")
                 if not node.has_image(service.sandbox, service.image):
                     raise VolumeActionRefused(f"{host} does not have the image {service.image} yet")
         for volume in sorted(together):
