@@ -74,6 +74,7 @@ services:
     healthcheck:
       <<: *healthcheck
       test: rabbitmq-diagnostics -q check_running
+      start_interval: 15s  # each check starts an Erlang VM, which takes CPU from the starting server
     volumes:
       - rabbitmq:/var/lib/rabbitmq
 
