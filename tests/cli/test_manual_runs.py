@@ -145,3 +145,16 @@ def test_it_does_not_start_in_a_project_that_was_removed_meanwhile(cluster):
     cluster.meanwhile = lambda: answer_to(cluster.play, role="site", action="remove")
     assert "was removed meanwhile" in cluster.manor("run migrate", status=1)
     assert cluster.started == []
+
+
+def test_stopping_the_job_cancels_the_wait(cluster, monkeypatch):
+    monkeypatch.setattr(scale, "stop_runs", lambda *_: cluster.end(143))
+    cluster.pass_minutes(10)
+    cluster.meanwhile = lambda: cluster.manor("stop migrate")
+    assert "was stopped meanwhile" in cluster.manor("run migrate", status=1)
+    assert cluster.started == []
+
+    cluster.manor("run migrate")
+    cluster.meanwhile = cluster.end
+    cluster.manor("run migrate")  # an earlier pause cancels nothing
+    assert len(cluster.started) == 2

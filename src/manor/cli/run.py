@@ -71,7 +71,7 @@ def _run(context: Context) -> int:
             return _plan_and_run(context)
         except JobBusy as busy:  # plan again afterwards: the release or the node of a volume may have changed
             context.warn(f"{busy}; waiting for that run to end")
-            wait_for_run(context.agent, busy.project, busy.run_id)
+            wait_for_run(context.agent, busy)
 
 
 def _plan_and_run(context: Context) -> int:

@@ -15,10 +15,12 @@ from manor.provision.clusters import act
 class JobBusy(ManorError):
     """Another run of the job is in progress. The message says who started it."""
 
-    def __init__(self, text: str, project: str, run_id: str) -> None:
+    def __init__(self, text: str, project: str, service: str, run_id: str, *, is_paused: bool) -> None:
         super().__init__(text)
         self.project = project
+        self.service = service
         self.run_id = run_id
+        self.is_paused = is_paused
 
 
 def claim_run(agent: Client, view: ClusterView, project: str, service: str, node: str) -> list[str]:
@@ -33,19 +35,23 @@ def claim_run(agent: Client, view: ClusterView, project: str, service: str, node
         return []
     response = act(agent, role=project, action="claim_run", command=service, node=node)
     if "running" in response:
-        raise JobBusy(response["error"], project, response["running"])
+        state = role_state(view.schedule, project)
+        is_paused = state is not None and state.pause_of(service) is not None
+        raise JobBusy(response["error"], project, service, response["running"], is_paused=is_paused)
     if not response.get("ok"):
         remedy = f"to run it regardless, give its command: `manor run {project}/{service} COMMAND`"
         raise ManorError(f"cannot tell whether `{service}` is running: {response.get('error')}; {remedy}")
     return [f"--job={response['message']}", "--keep-result"]
 
 
-def wait_for_run(agent: Client, project: str, run_id: str) -> None:
-    """Return once the schedule no longer has this run. Raises ManorError if the project is removed."""
+def wait_for_run(agent: Client, busy: JobBusy) -> None:
+    """Return once the other run has ended. Raises ManorError if the job is stopped or removed meanwhile."""
     while True:
         time.sleep(POLL_S)
-        state = role_state(schedule_of(agent.get("/v1/schedule")), project)
+        state = role_state(schedule_of(agent.get("/v1/schedule")), busy.project)
         if state is None or state.removed is not None:
-            raise ManorError(f"`{project}` was removed meanwhile, so the job was not run")
-        if run_id not in state.runs:
+            raise ManorError(f"`{busy.project}` was removed meanwhile, so the job was not run")
+        if state.pause_of(busy.service) is not None and not busy.is_paused:
+            raise ManorError(f"`{busy.service}` was stopped meanwhile; to run it regardless, repeat the command")
+        if busy.run_id not in state.runs:
             return
