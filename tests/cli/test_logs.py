@@ -176,6 +176,14 @@ def test_a_misspelt_name_gets_one_line(nodes, run, tmp_path, monkeypatch, capsys
     assert capsys.readouterr().err.endswith("name its project too: `manor logs shop/web`\n")
 
 
+def test_a_migration_needs_no_project_name(node, run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "compose.yaml").write_text("name: shop\nservices: {web: {image: a}}")
+    node.write(numbered(0, 1), age_s=20)
+    node.write(numbered(1, 2), age_s=10, name="cmd.web-before-deploy")
+    assert run("web-before-deploy") == (["1"], "")
+
+
 def test_a_daemon_an_instance_or_a_job_is_selected(node, run):
     names = ["web-a.0", "web-a.1", "web-b.0", "webhook-a.0", "cmd.migrate"]
     for age, name in enumerate(reversed(names)):

@@ -125,7 +125,8 @@ def _locate(selection: ProjectSelection, name: str) -> tuple[str, str]:
     A bare name is a service of the selected project if it has one of that name, and else a project.
     """
     _, services = selection.local_services() or (None, [])
-    if "/" in name or name in services or selection.chosen_name not in (None, name):
+    is_service = name in services or name.removesuffix("-before-deploy") in services
+    if "/" in name or is_service or selection.chosen_name not in (None, name):
         return selection.service(name)
     return name, ""
 
