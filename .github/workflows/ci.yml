@@ -41,11 +41,4 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - name: Install Ubuntu's Python versions
-        if: matrix.target == 'test-targets'
-        run: |
-          for version in 3.12 3.14; do
-            micromamba create --quiet --yes --prefix "/opt/python$version" --override-channels --channel conda-forge "python=$version"
-            ln -s "/opt/python$version/bin/python$version" /usr/local/bin/
-          done
       - run: make ${{ matrix.target }}

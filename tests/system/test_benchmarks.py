@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -18,10 +17,7 @@ NAMES = sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py") if "def 
 
 
 MARKS = {
-    "against_docker": (
-        pytest.mark.skipif(not os.environ.get("MANOR_TARGETS"), reason="boots Docker: MANOR_TARGETS=1"),
-        pytest.mark.timeout(1200),
-    ),
+    "against_docker": (pytest.mark.alone("cluster"), pytest.mark.timeout(2400)),
     "bad_release": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "replicated_volume": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "compose_deploy": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),

@@ -3,6 +3,7 @@
 import re
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -14,14 +15,13 @@ from manor.packaging.targets import SYSTEMS
 from tests.demo.machines import machines
 
 RELEASES = {"node1": "24.04", "node2": "26.04"}
+INSTALLER = Path(__file__).parents[3] / "scripts/install-from-conda"
 
 
 def python_prefix(version):
-    program = shutil.which(f"python{version}") or "false"
-    found = subprocess.run([program, "-c", "import sys; print(sys.base_prefix)"], capture_output=True, text=True)
-    if found.stdout.strip() in ("", "/usr"):
-        pytest.skip(f"needs a self-contained python{version} on PATH, such as from `uv python install {version}`")
-    return found.stdout.strip()
+    prefix = f"/var/cache/manor-tests/python{version}"
+    subprocess.run([INSTALLER, prefix, f"python={version}"], check=True)
+    return prefix
 
 
 def imitate_ubuntu(root, release):
