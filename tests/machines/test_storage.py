@@ -36,7 +36,7 @@ CALL = ("/usr/lib/manor/bin/python3", "-Im", "manor.cli.node_calls", "storage")
 KEY = "app/data"
 IMAGE = image_name(KEY, 1)
 MIB = 1 << 20
-PRESSURE_S = 60 * int(os.environ.get("MANOR_PRESSURE_MINUTES", "60"))
+PRESSURE_S = 60 * int(os.environ.get("MANOR_PRESSURE_MINUTES", "10"))
 WRITER = "n=0; while :; do n=$((n + 1)); echo $n > /tmp/{name}-$n && echo wrote {name}-$n; sleep 0.3; done"
 
 

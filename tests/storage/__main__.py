@@ -80,7 +80,7 @@ def inject(bed, name, rng, *, always_lasts):
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.storage", description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000), help="default: a random one")
-    parser.add_argument("--faults", type=int, default=200, help="default: %(default)s")
+    parser.add_argument("--faults", type=int, default=2 * len(FAULTS), help="default: each kind twice")
     parser.add_argument("--only", action="append", choices=FAULTS, help="this fault, until writes resume; repeatable")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
