@@ -13,7 +13,7 @@ from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.deployment.verifier import Goal, verify
 from manor.verwalter.ingress.routes import declared_routes
-from manor.verwalter.ingress.status import options_digest, routes_digest
+from manor.verwalter.ingress.status import certificates_digest, options_digest, routes_digest
 
 ROUTES = declared_routes("shop/web", {"publish": ["8000:80"], "domains": ["shop.test:80"]})
 PORT, URL = "shop/web is published on port 8000", "https://shop.test"
@@ -165,3 +165,21 @@ def test_maintenance_is_awaited_on_each_node_that_can_tell(before, after):
 
     served_routes.wait_for_maintenance(SimpleNamespace(get=get), "shop", [], is_on=bool(after))
     assert not left
+
+
+def test_certificates_are_awaited_on_each_node_that_can_tell():
+    digest = certificates_digest({"shop.test": 7})
+    unused = {"domain": "*.test", "not_after": 1, "checksum": 8}
+    listed = [{"domain": "shop.test", "role": "shop", "not_after": 1, "checksum": 7}, unused]
+    reports = [
+        node(certificates=certificates_digest({})),
+        node(certificates=digest, routes=None),
+        node({"text": "nginx rejects its configuration"}, certificates=digest),
+        node(certificates=digest),
+    ]
+
+    def get(path, kind):
+        return msgspec.convert(listed if path == "/v1/certificates" else {"a": reports.pop(0), "old": node()}, kind)
+
+    served_routes.wait_for_certificates(SimpleNamespace(get=get))
+    assert not reports

@@ -10,6 +10,7 @@ from typing import Final
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.node_features import require_feature
+from manor.deployment.served_routes import wait_for_certificates
 from manor.features import Feature
 from manor.http.client import Refused
 from manor.verwalter.ctl.tables import span_ms
@@ -23,6 +24,8 @@ def _run(context: Context) -> None:
     if len(options.arguments) not in {"list": (0,), "add": (1, 2)}.get(options.action, (1,)):
         context.usage_error("expected `list`, `add CHAIN [KEY]`, `remove DOMAIN` or `renew DOMAIN`")
     certificates = _request(context)
+    if options.action in ("add", "remove"):
+        wait_for_certificates(context.agent)
     context.print_listing(
         certificates, ("DOMAIN", "PROJECT", "SOURCE", "EXPIRES", "STATE"), list(map(_row, certificates))
     )

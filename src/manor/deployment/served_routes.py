@@ -19,8 +19,8 @@ from manor.http.client import Client, ClientError
 from manor.verwalter.health.snapshot import name_nodes
 from manor.verwalter.ingress.route_options import RouteOptions
 from manor.verwalter.ingress.routes import Route, scheduled_routes
-from manor.verwalter.ingress.status import has_applied
-from manor.verwalter.models import NodeInfo
+from manor.verwalter.ingress.status import certificates_digest, has_applied
+from manor.verwalter.models import CertificateInfo, NodeInfo
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.reports import NodeReport
 
@@ -252,6 +252,34 @@ def wait_for_maintenance(agent: Client, role: str, daemons: Collection[str], *, 
     behind = _poll_reports(agent, lambda reports: [name for name in reports if is_behind(reports[name])])
     if behind:
         raise DeployFailed(f"{role}: {name_nodes(behind, 'has', 'have')} not applied it yet; see `manor status`")
+
+
+def wait_for_certificates(agent: Client) -> None:
+    """Wait until every ingress serves the cluster's present certificates.
+
+    Raises DeployFailed, ClientError. A node that is too old to tell is not awaited.
+    """
+
+    def find_behind(reports: dict[str, NodeReport]) -> list[str]:
+        listed = agent.get("/v1/certificates", list[CertificateInfo])
+        used = [certificate for certificate in listed if certificate.role and certificate.not_after]
+        checksums = {one.domain: one.checksum for one in used if one.checksum is not None}
+        if len(checksums) < len(used):  # the leader is too old
+            return []
+        digest = certificates_digest(checksums)
+        return [name for name, report in reports.items() if not _serves_certificates(report, digest)]
+
+    behind = _poll_reports(agent, find_behind)
+    if behind:
+        nodes = name_nodes(behind, "has", "have")
+        raise DeployFailed(f"the change is stored, but {nodes} not applied it yet; see `manor status`")
+
+
+def _serves_certificates(report: NodeReport, digest: int) -> bool:
+    if report.ingress is None:
+        return True
+    is_settled = report.ingress.routes is not None and not _is_stuck(report)
+    return is_settled and report.ingress.certificates in (None, digest)
 
 
 def _is_current(report: NodeReport | None, scheduled: Sequence[Route]) -> bool:

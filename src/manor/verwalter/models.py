@@ -349,6 +349,7 @@ class CertificateInfo(Struct, kw_only=True):
     due_since: int | None = None
     retry_at: int | None = None
     error: str | None = None
+    checksum: int | None = None  # of the chain; None from an older release
 
 
 # Schedules and decisions

@@ -69,13 +69,13 @@ def test_a_domain_is_served_over_http_until_the_ca_is_up_and_then_over_https(tmp
         ingress.callback(cluster.close)
         with_sandbox(cluster)
         roles = SITE.replace("sandbox: null", "sandbox: site").replace("3,", "0, domains: ['localhost:8000'],")
-        for name, plans in (("alpha", tmp_path), ("beta", ingress.directory)):
+        for name, plans, label in (("alpha", tmp_path, "edge"), ("beta", ingress.directory, "null")):
             cluster.write(name, "scheduler/v1/roles.yaml", roles)
             with (tmp_path / name / "lithos/sandboxes/site.yaml").open("a") as file:
                 file.write("allow-published-ports: [80, 443]\n")
             with (tmp_path / name / "etc/verwalter.yaml").open("a") as file:
                 file.write(f"acme: {{directory: '{pebble.url}', ca: {pebble.ca}}}\n")
-                file.write(f"ingress: {{plan-dir: {plans}, runtime-dir: {plans}}}\n")
+                file.write(f"ingress: {{plan-dir: {plans}, runtime-dir: {plans}, label: {label}}}\n")
                 file.write("candidate: false\n" if name == "beta" else "")
         cluster.start()
         plan = ingress.directory / "plan.json"
@@ -98,6 +98,16 @@ def test_a_domain_is_served_over_http_until_the_ca_is_up_and_then_over_https(tmp
         before = plan.read_text()
         until(lambda: cluster.ask("beta", "certificates/renew", {"domain": "localhost"})[0] == 200)
         until(lambda: plan.read_text() != before, "a renewal, although HTTP is now redirected", 180)
+
+        # Without any wait: the command returns only once nginx has the certificate.
+        chain, key = self_signed("localhost")
+        (tmp_path / "own.pem").write_text(chain + key)
+        agent = Client(f"{cluster.address['alpha']}:{cluster.port}")
+        monkeypatch.setattr(clusters.Cluster, "any_agent", lambda _: agent)
+        assert certificate.main(["--cluster", "root@shop", "add", str(tmp_path / "own.pem")]) == 0
+        assert ingress.request("localhost", tls=ssl.create_default_context(cadata=chain)) == (200, "hello")
+        assert certificate.main(["--cluster", "root@shop", "remove", "localhost"]) == 0
+        assert ingress.request("localhost", tls=browser) == (200, "hello")
 
     with Ingress() as ingress:
         ingress.network.call(scenario)

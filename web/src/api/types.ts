@@ -126,6 +126,7 @@ export type CertificateInfo = {
   due_since: number | null
   retry_at: number | null
   error: string | null
+  checksum: number | null
 }
 
 export type Change = {
@@ -357,6 +358,7 @@ export type IngressStatus = {
   is_reloaded?: boolean
   options?: number | null
   in_maintenance?: Array<string> | null
+  certificates?: number | null
 }
 
 export type Instance = {

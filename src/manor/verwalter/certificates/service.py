@@ -15,6 +15,7 @@ from manor.verwalter.certificates.probe import find_obstacle
 from manor.verwalter.certificates.replica import Replica, ReplicationFailed
 from manor.verwalter.certificates.state import Certificate, Order, State, Step, revise
 from manor.verwalter.certificates.worker import run_in_worker
+from manor.verwalter.ingress.status import chain_checksum
 from manor.verwalter.models import CertificateInfo
 from manor.verwalter.settings import Acme
 
@@ -58,6 +59,7 @@ class CertificateService:
             if (certificate := state.certificate_for(domain)) is not None:
                 info.source = "own" if state.own_for(domain) else "acme"
                 info.not_before, info.not_after = certificate.not_before, certificate.not_after
+                info.checksum = chain_checksum(certificate.chain)
             if self.is_automatic(domain):
                 order = self._order(domain)
                 info.source, info.due_since, info.retry_at = "acme", order.due_since, order.retry_at or None

@@ -9,6 +9,7 @@ import msgspec
 from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.ingress.proxies import TrustedProxies
 from manor.verwalter.ingress.routes import Route
+from manor.verwalter.ingress.status import certificates_digest, chain_checksum
 
 
 class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -21,6 +22,10 @@ class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
     versions: dict[str, str] = {}  # service -> the `version` label of its metrics
     proxies: TrustedProxies = TrustedProxies()
     thumbprint: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]+\Z")] | None = None
+
+    @property
+    def certificates_digest(self) -> int:
+        return certificates_digest({domain: chain_checksum(pem) for domain, pem in self.certificates.items()})
 
     @property
     def services_in_maintenance(self) -> set[str]:

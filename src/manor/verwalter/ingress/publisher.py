@@ -71,7 +71,11 @@ def _is_in_slot(entry: str, name: str, slot: object) -> bool:
 
 
 def _serves(status: IngressStatus, plan: IngressPlan) -> bool:
-    return has_applied(status, plan.routes) and status.in_maintenance in (None, sorted(plan.services_in_maintenance))
+    return (
+        has_applied(status, plan.routes)
+        and status.in_maintenance in (None, sorted(plan.services_in_maintenance))
+        and status.certificates in (None, plan.certificates_digest)
+    )
 
 
 def _read_proxies() -> TrustedProxies:
@@ -132,6 +136,8 @@ class IngressPublisher:
         digest = routes_digest(scheduled_routes(schedule))
         try:
             plan, refused = await asyncio.to_thread(self._plan, schedule)
+            # The report's digests include the refused routes, which a client cannot leave out.
+            scheduled = self._with_certificates(IngressPlan(routes=scheduled_routes(schedule)))
             is_settled, serving = await asyncio.to_thread(self._publish, self._with_certificates(plan))
         except (OSError, lithos.ConfigError, msgspec.MsgspecError) as error:
             return IngressStatus(routes=digest, faults=[IngressFault(str(error).splitlines()[0])])
@@ -142,6 +148,7 @@ class IngressPublisher:
             is_enabled=self._has_label(),
             is_reloaded=serving.is_reloaded,
             in_maintenance=serving.in_maintenance,
+            certificates=None if serving.certificates is None else scheduled.certificates_digest,
         )
 
     def _has_label(self) -> bool:

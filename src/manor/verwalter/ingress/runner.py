@@ -85,10 +85,12 @@ def main() -> int:
             if (found.st_ino, found.st_mtime_ns) != applied or time.monotonic() >= retry_at:
                 digest = None
                 options = None
+                certificates = None
                 try:
                     plan = _read_plan(plan_file)
                     digest = routes_digest(plan.routes)
                     options = options_digest(plan.routes)
+                    certificates = plan.certificates_digest
                     versions |= plan.versions
                     labels |= plan.versions.items()
                     in_maintenance |= plan.services_in_maintenance
@@ -106,6 +108,7 @@ def main() -> int:
                     faults=problems,
                     is_reloaded=nginx.is_reloaded,
                     in_maintenance=sorted(in_maintenance),
+                    certificates=certificates,
                 )
                 write_whole(directory / SERVING_FILE, msgspec.json.encode(status))
                 write_whole(directory / STATUS_FILE, msgspec.json.encode([fault.text for fault in problems]))

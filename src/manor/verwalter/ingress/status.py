@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -33,6 +33,7 @@ class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_reloaded: bool = False  # nginx was seen to take up its last configuration; older releases do not look
     options: int | None = None  # `options_digest` of the applied routes; None from an older release
     in_maintenance: list[str] | None = None  # the routed services that show the page; None from an older release
+    certificates: int | None = None  # `certificates_digest` of those in use; None from an older release
 
 
 def routes_digest(routes: Iterable[Route]) -> int:
@@ -45,6 +46,16 @@ def options_digest(routes: Iterable[Route]) -> int:
     """Return a digest of what `routes_digest` leaves out, such as passwords. It must not change either."""
     encoded = (msgspec.json.encode((route.address, route.options), order="sorted") for route in routes if route.options)
     return zlib.crc32(b"".join(sorted(encoded)))
+
+
+def chain_checksum(pem: str) -> int:
+    """Return a checksum of a certificate chain, without the private key that may come before it."""
+    return zlib.crc32(pem.partition("-----BEGIN CERTIFICATE-----")[2].encode())
+
+
+def certificates_digest(checksums: Mapping[str, int]) -> int:
+    """Return a digest of the domains' chain checksums. It must not change either."""
+    return zlib.crc32(msgspec.json.encode(checksums, order="sorted"))
 
 
 def has_applied(status: IngressStatus, routes: Sequence[Route]) -> bool:
