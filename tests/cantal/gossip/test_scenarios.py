@@ -19,7 +19,8 @@ from manor.simulation.network import LinkConditions
 from manor.trust.keys import ClusterKeys
 from tests.cantal.gossip.simulated_cluster import EPOCH_MS, Node, World, address_of, seeds, size
 
-pytestmark = [pytest.mark.simulate, pytest.mark.timeout(1800)]
+# At full size a scenario needs minutes of CPU time, of which a busy machine gives only a share.
+pytestmark = [pytest.mark.simulate, pytest.mark.timeout(size(7200, 1800))]
 
 
 def test_s1_ten_nodes_and_one_known_address() -> None:
