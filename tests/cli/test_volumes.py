@@ -14,10 +14,13 @@ import msgspec
 import pytest
 
 from manor.backup.volume_mount import mount_privately
+from manor.cli import node_removal
 from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
-from manor.volume_operations import legacy
+from manor.delivery.progress import LinesDisplay
+from manor.provision.clusters import Host
+from manor.volume_operations import legacy, move
 from manor.volume_operations.load import LoadRequest, prepare_load
 from manor.volume_operations.save import _new_file
 from manor.volume_operations.sources import stage
@@ -309,8 +312,22 @@ def test_an_empty_source_or_one_of_the_wrong_level_is_noticed(tmp_path, staged, 
 def test_a_move_confirms_each_volume(tmp_path, monkeypatch, capsys):
     nodes = Nodes(tmp_path, ("data", "files"))
     verified = []
-    monkeypatch.setattr("manor.cli.volumes.verify_services", lambda _agent, users, _say: verified.extend(users))
-    monkeypatch.setattr("manor.cli.volumes.working_users", lambda *_: ["site/web"])
+    monkeypatch.setattr(move, "verify_services", lambda _agent, users, _say: verified.extend(users))
+    monkeypatch.setattr(move, "working_users", lambda *_: ["site/web"])
     Volumes(nodes).move(SimpleNamespace(name="data", node="n2"))
     assert capsys.readouterr().out.endswith("site/data is on n2\nsite/files is on n2\n")
     assert verified == ["site/web"]
+
+
+def test_a_node_stays_if_a_service_fails_after_its_move(tmp_path, monkeypatch):
+    def fail(_agent, services, _say):
+        raise ManorError(f"{services[0]} is not ready")
+
+    monkeypatch.setattr(move, "verify_services", fail)
+    monkeypatch.setattr(move, "working_users", lambda *_: ["site/web"])
+    monkeypatch.setattr(node_removal, "node_action", lambda *_: None)
+    monkeypatch.setattr(node_removal, "wait_until_drained", lambda *_: pytest.fail("the removal goes on"))
+    nodes = Nodes(tmp_path)
+    host = Host(login="root@old", name=nodes.pins()[KEY].host, address="192.0.2.1")
+    with pytest.raises(ManorError, match="site/web is not ready"):
+        node_removal.NodeRemoval(None, LinesDisplay())._evacuate(host, nodes, {KEY: "n2"})

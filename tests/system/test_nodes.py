@@ -145,7 +145,7 @@ def remove(operator):
     assert "cannot move volume shop/data off node3" in operator.manor("setup", "--remove", "node3", status=1).stderr
     operator.manor("node", "activate", "node2")
     cluster.run("node3", "mkdir", "-p", "/var/lib/verwalter/backups/shop")
-    operator.follow("Removing a node")
+    assert "two nodes do not fail over" in operator.follow("Removing a node")[0]
     operator.manor("node", "activate", "node1")
     assert operator.database("cat /data/row") == "june\n"
     assert not list(cluster.file("node3", "/etc/lithos/keys").iterdir())

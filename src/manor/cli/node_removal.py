@@ -23,6 +23,7 @@ from manor.http.client import Client, ClientError
 from manor.provision import wireguard
 from manor.provision.clusters import Cluster, Host, RemoteFailed, act
 from manor.provision.errors import SetupFailed
+from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.forgetting import FORGOTTEN_WITHIN_S, forget_in_gossip, forget_nodes, read_view
 from manor.provision.joining import FAILURE_DETECTED_WITHIN_S, POLL_S, wait_for
 from manor.provision.members import record_removal
@@ -31,6 +32,7 @@ from manor.provision.storage_nodes import stores_copy
 from manor.shell import shell_script
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.move import MoveRequest, move_volume
+from manor.volume_operations.verify import verify_operation
 
 DRAINED_WITHIN_S: Final = 600.0
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
@@ -90,6 +92,9 @@ class NodeRemoval:
             self.display.say(f"{host.login} is unreachable and keeps its keys and backups; see `manor key rotate`")
         self._drop_member(host.name, survivors)
         self.display.node(host.login, "taken out" if is_reachable else "forgotten")
+        limits = fault_tolerance(len(survivors.file.hosts))
+        if limits is not None:
+            self.display.say(f"note: {limits}")
 
     def forget(self, names: Sequence[str]) -> None:
         survivors = self._without(names)
@@ -121,7 +126,8 @@ class NodeRemoval:
         access = VolumeAccess(self.cluster, agent, self.display.say)
         if name in view.running and view.has_majority:
             wait_for(FORGOTTEN_WITHIN_S, "no leader", lambda: agent.get("/v1/status")["leader"] is not None)
-            access.operations.finish_moves_from(name)
+            for operation in access.operations.finish_moves_from(name):
+                verify_operation(access, operation)
             view = read_view(agent)
         is_alive = view.nodes[name].state == "alive"
         moves = self._plan_moves(view, name, access if is_reachable and is_alive else None)

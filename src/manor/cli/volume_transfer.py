@@ -24,4 +24,4 @@ class Transfer(VolumeAccess):
         load.activate(self, key, node)
 
     def move(self, key: str, target: str) -> None:
-        move.move_volume(self, move.MoveRequest(volume=key, target=target))
+        move.move_data(self, move.MoveRequest(volume=key, target=target))

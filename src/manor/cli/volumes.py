@@ -16,7 +16,6 @@ from manor.cli.listing import print_rows
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
-from manor.deployment.verifier import verify_services
 from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.ctl.tables import ago
 from manor.verwalter.projects.volumes import Inventory
@@ -35,7 +34,7 @@ from manor.volume_operations.remove import (
 )
 from manor.volume_operations.save import SaveRequest, save_volume
 from manor.volume_operations.submission import describe, has_succeeded
-from manor.volume_operations.verify import verify_operation, warn_unless_ready, working_users
+from manor.volume_operations.verify import verify_operation, warn_unless_ready
 from manor.volumes.attached import default_local_path
 from manor.volumes.operation import Operation, Phase
 from manor.volumes.space import format_size
@@ -121,14 +120,7 @@ class Volumes:
     def move(self, options: argparse.Namespace) -> None:
         volume = find_volume(self._inventory, options.name)
         live_node(self._inventory, volume)
-        volumes = self._inventory.volumes
-        working = set(working_users(self._access, *volumes.values()))
-        moved = move_volume(self._access, MoveRequest(volume=volume.name, target=options.node))
-        services = {service for key in moved if key in volumes for service in volumes[key].users}
-        verify_services(self._access.agent, sorted(services & working), self._access.say)
-        for service in sorted(services - working):
-            self._access.say(f"warning: {service} was not ready before the move, and is unchecked; see `manor ps`")
-        for key in moved:
+        for key in move_volume(self._access, MoveRequest(volume=volume.name, target=options.node)):
             print(f"{key} is on {options.node}")
 
     def promote(self, options: argparse.Namespace) -> None:

@@ -6,8 +6,11 @@ from dataclasses import dataclass
 
 from manor.config.errors import ManorError
 from manor.deployment.replicated_volumes import wait_for_volumes
+from manor.deployment.verifier import verify_services
 from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.lookup import fetch_inventory
+from manor.volume_operations.verify import working_users
 from manor.volumes.operation import Operation, Step
 from manor.volumes.pin import State, VolumePin
 from manor.volumes.space import Space, require_space
@@ -34,7 +37,22 @@ class MovePlan:
 
 
 def move_volume(access: VolumeAccess, request: MoveRequest) -> list[str]:
-    """Move a volume, or complete an interrupted move. Return it and those that went with it. Raises ManorError."""
+    """Move a volume, and wait until its services work again. Return it and those that went with it.
+
+    Raises ManorError.
+    """
+    volumes = fetch_inventory(access).volumes
+    working = set(working_users(access, *volumes.values()))
+    moved = move_data(access, request)
+    services = {service for key in moved if key in volumes for service in volumes[key].users}
+    verify_services(access.agent, sorted(services & working), access.say)
+    for service in sorted(services - working):
+        access.say(f"warning: {service} was not ready before the move, and is unchecked; see `manor ps`")
+    return moved
+
+
+def move_data(access: VolumeAccess, request: MoveRequest) -> list[str]:
+    """Carry out a move, or complete an interrupted one, without waiting for services. Return the moved volumes."""
     resumed = access.operations.resume(request.digest)
     if resumed is not None:
         return sorted({request.volume, *resumed.volumes})

@@ -89,8 +89,11 @@ class Operations:
                 return self.follow(id)
         return None
 
-    def finish_moves_from(self, node: str) -> None:
-        """Follow the moves off a node that is to be removed. Refuse while it receives data, which would leave too."""
+    def finish_moves_from(self, node: str) -> list[Operation]:
+        """Follow the moves off a node that is to be removed, and return them.
+
+        Refuses while the node receives data, which would leave with it.
+        """
         running = {id: one for id, one in self.read().items() if node in one.nodes and not one.has_ended}
         for operation in running.values():
             if any(step.target == node for step in operation.steps):
@@ -98,6 +101,7 @@ class Operations:
         for id, operation in running.items():
             self.say(f"{operation.reason} is already under way")
             self.follow(id)
+        return list(running.values())
 
     def require_idle(self, volumes: Iterable[str]) -> None:
         operations = self.read()
