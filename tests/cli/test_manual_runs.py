@@ -6,7 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli import run, run_containers, scale
+from manor.cli.node_removal import NodeRemoval
+from manor.delivery.progress import LinesDisplay
 from manor.deployment import manual_runs
+from manor.provision import joining
+from manor.provision.clusters import Host
 from tests.cli.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input
 
@@ -158,3 +162,14 @@ def test_stopping_the_job_cancels_the_wait(cluster, monkeypatch):
     cluster.meanwhile = cluster.end
     cluster.manor("run migrate")  # an earlier pause cancels nothing
     assert len(cluster.started) == 2
+
+
+def test_the_removal_of_a_node_waits_only_for_its_own_runs(cluster, monkeypatch, capsys):
+    monkeypatch.setattr(joining, "time", SimpleNamespace(monotonic=time.monotonic, sleep=cluster.sleep))
+    answer_to(cluster.play, role="site", action="claim_run", command="migrate", node="n2")
+    removal = NodeRemoval(None, LinesDisplay())
+    removal._wait_for_runs(cluster, Host(login="n1", name="n1", address="192.0.2.1"))
+    cluster.meanwhile = cluster.end
+    removal._wait_for_runs(cluster, Host(login="n2", name="n2", address="192.0.2.2"))
+    assert cluster.running() == []
+    assert "n2: waiting for site/migrate" in capsys.readouterr().out

@@ -156,6 +156,8 @@ def remove_during_move(removal, monkeypatch):
     monkeypatch.setattr(Operations, "read", lambda _: {"1": move})
     monkeypatch.setattr(Operations, "follow", lambda *_: pins.update(pinned("b")))
     monkeypatch.setattr(NodeRemoval, "_evacuate", lambda *_: drained.append(pins["shop/data"]["host"]))
+    monkeypatch.setattr("manor.cli.node_removal.verify_operation", lambda *_: None)
+    monkeypatch.setattr(NodeRemoval, "_wait_for_runs", lambda *_: None)
     monkeypatch.setattr(NodeRemoval, "_leave_while_running", lambda *_: True)
     return remove
 
@@ -163,6 +165,17 @@ def remove_during_move(removal, monkeypatch):
 @pytest.mark.parametrize(("removed", "holder"), [("a", "b"), ("c", "a")])
 def test_a_removal_waits_only_for_moves_off_its_node(remove_during_move, removed, holder):
     assert remove_during_move(removed) == holder
+
+
+@pytest.mark.parametrize("check", ["verify_operation", "NodeRemoval._wait_for_runs"])
+def test_a_node_stays_while_a_moved_service_fails_or_a_job_runs(remove_during_move, monkeypatch, check):
+    def fail(*_):
+        raise ManorError("not yet")
+
+    monkeypatch.setattr(f"manor.cli.node_removal.{check}", fail)
+    monkeypatch.setattr(NodeRemoval, "_leave_while_running", lambda *_: pytest.fail("it has left"))
+    with pytest.raises(ManorError, match="not yet"):
+        remove_during_move("a")
 
 
 def test_a_storage_node_that_no_report_names_is_not_removed(remove_during_move, monkeypatch):

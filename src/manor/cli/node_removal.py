@@ -19,6 +19,8 @@ import msgspec
 from manor.cli.confirmation import confirm
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
+from manor.deployment import services
+from manor.deployment.drain import runs_on
 from manor.http.client import Client, ClientError
 from manor.provision import wireguard
 from manor.provision.clusters import Cluster, Host, RemoteFailed, act
@@ -138,6 +140,7 @@ class NodeRemoval:
             self.display.say(f"warning: volume {', '.join(staying)} is not moved, and stays on the disk of {name}")
         if is_alive:
             self._evacuate(host, access, moves)
+            self._wait_for_runs(agent, host)
             if self._leave_while_running(agent, name):
                 return
         elif name not in view.running:
@@ -188,6 +191,19 @@ class NodeRemoval:
             node_action(access.agent, "drain_node", host.name, deadline="0s")  # their services cannot move
         wait_until_drained(access.agent, host.name)
 
+    def _wait_for_runs(self, agent: Client, host: Host) -> None:
+        """Wait until the node's jobs and one-off containers have ended. They would outlive its daemons, unseen."""
+        announced: set[str] = set()
+
+        def is_idle() -> bool:
+            runs = runs_on(services.ClusterView.fetch(agent), host.name)
+            for run in sorted(set(runs) - announced):
+                self.display.node(host.login, f"waiting for {run}; `manor stop {run}` ends it")
+                announced.add(run)
+            return not runs
+
+        wait_for(DRAINED_WITHIN_S, f"{host.name} is not removed: it still runs a job or one-off container", is_idle)
+
     def _leave_while_running(self, agent: Client, name: str) -> bool:
         """Leave the quorum with the node's own vote, which two nodes need. False if the leader is too old for that."""
         if "former_ids" not in agent.get("/v1/nodes?brief=1").get(name, {}):
@@ -216,6 +232,7 @@ class NodeRemoval:
                     f"{host.name} is the last node and has volume {', '.join(volumes)}; add another node first, "
                     f"or leave the data on its disk with `manor node remove {host.name} --abandon-volumes`"
                 )
+            self._wait_for_runs(self.cluster.agent(host), host)
 
     def _confirm(self, risks: Sequence[Risk]) -> None:
         for risk in risks:

@@ -17,6 +17,7 @@ from manor.deployment.services import ClusterView, role_state
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.reports import NodeReport
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, holds
+from manor.verwalter.scheduler.roles.jobs import ENDED
 from manor.verwalter.scheduler.roles.nodes import machine_labels
 from manor.verwalter.scheduler.roles.state import Setup
 
@@ -92,8 +93,25 @@ def describe_residents(staying: Iterable[Resident]) -> str:
 
 
 def runs_on(view: ClusterView, node: str) -> list[str]:
-    """Return the jobs and one-off containers that the node runs."""
-    return [f"{project}/{run.name}" for project in view.projects for run in view.runs(project) if run.node == node]
+    """Return the jobs and one-off containers that the node runs, or is about to start."""
+    names = []
+    for project in view.projects:
+        running = [run for run in view.runs(project) if run.node == node]
+        starting = _assigned_jobs(view, project, node) - {run.service for run in running}
+        names += [f"{project}/{run.name}" for run in running]
+        names += [f"{project}/{job}" for job in sorted(starting)]
+    return names
+
+
+def _assigned_jobs(view: ClusterView, project: str, node: str) -> set[str]:
+    """Return the jobs that the scheduler has given to a node, and whose end that node has not reported."""
+    state = role_state(view.schedule, project)
+    report = view.nodes[node].report if node in view.nodes else None
+    if state is None or report is None:
+        return set()
+    ended = {id for id, job in report.jobs.items() if job.status in ENDED}
+    runs = [run for id, run in state.runs.items() if run.host == node and id not in ended]
+    return {run.command for run in runs if run.backup is None and not run.abandoned}
 
 
 def _setups(view: ClusterView, project: str, service: str) -> list[Setup]:
