@@ -148,3 +148,18 @@ def test_a_second_token_of_a_name_warns_that_the_first_stays_valid(monkeypatch):
     for name in ("ci", "bob", "ci"):
         administration.add_token(Cluster.of_host("a"), make_token(name, "viewer")[1], warnings.append)
     assert warnings == ["an earlier token named ci stays valid; `manor token revoke ci` revokes it and the new one"]
+
+
+def test_a_revocation_fails_if_a_running_node_misses_it_but_not_for_a_dead_one(monkeypatch):
+    machines = Machines("a", "b", "c")
+    Computer(machines).setup("a", "b", "c")
+    monkeypatch.setattr(administration, "SshNodes", lambda *_: machines)
+    monkeypatch.setattr(administration, "_save", lambda *_: None)
+    cluster = Cluster.of_host("a")
+    for name in ("ci", "bob"):
+        administration.add_token(cluster, make_token(name, "viewer")[1], print)
+    machines.down.add("c")
+    administration.revoke_token(cluster, "ci", print)
+    monkeypatch.setattr(machines, "write", lambda *_: {"b": "b: No space left on device"})
+    with pytest.raises(SetupFailed, match="the token still works on b;"):
+        administration.revoke_token(cluster, "bob", print)

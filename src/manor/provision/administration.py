@@ -68,9 +68,12 @@ def add_token(cluster: Cluster, entry: str, warn: Say) -> None:
 
 
 def revoke_token(cluster: Cluster, name: str, warn: Say) -> None:
-    _change(cluster, lambda record: credentials.revoke_tokens(record, name), warn)
+    """Revoke all tokens of a name. Raises SetupFailed, also if a running node still accepts them."""
+    behind = _change(cluster, lambda record: credentials.revoke_tokens(record, name), warn)
     if (cluster.token or "").partition(".")[0] == name:
         warn("that was this computer's token; `manor login HOST` creates a new one")
+    if behind:
+        raise SetupFailed(f"the token still works on {', '.join(behind)}; remove the cause, and run `manor setup`")
 
 
 def list_tokens(cluster: Cluster, warn: Say) -> tuple[TokenEntry, ...]:
@@ -91,11 +94,17 @@ def rotate(cluster: Cluster, say: Say, warn: Say) -> None:
     _save(cluster, survey)
 
 
-def _change(cluster: Cluster, change: Callable[[Record], Record], warn: Say) -> None:
+def _change(cluster: Cluster, change: Callable[[Record], Record], warn: Say) -> list[str]:
+    """Change the cluster's record, and return the nodes that run without the change."""
     nodes = SshNodes(cluster)
     survey = survey_cluster(nodes, cluster.file)
-    _warn_about(survey, publish(nodes, survey, change(credentials.require_current_release(survey))), warn)
+    missed = publish(nodes, survey, change(credentials.require_current_release(survey)))
+    _warn_about(survey, missed, warn)
     _save(cluster, survey)
+    running = survey.seen_running
+    if running & survey.unreachable.keys():  # it may have died a moment ago
+        running = survey_after_failures(nodes, cluster.file).seen_running
+    return sorted(name for name in missed if name in survey.reached or name in running)
 
 
 def _save(cluster: Cluster, survey: Survey) -> None:
