@@ -157,6 +157,7 @@ def remove_during_move(removal, monkeypatch):
     monkeypatch.setattr(Operations, "follow", lambda *_: pins.update(pinned("b")))
     monkeypatch.setattr(NodeRemoval, "_evacuate", lambda *_: drained.append(pins["shop/data"]["host"]))
     monkeypatch.setattr("manor.cli.node_removal.verify_operation", lambda *_: None)
+    monkeypatch.setattr("manor.cli.node_removal.wait_for_moves", lambda *_: [])
     monkeypatch.setattr(NodeRemoval, "_wait_for_runs", lambda *_: None)
     monkeypatch.setattr(NodeRemoval, "_leave_while_running", lambda *_: True)
     return remove
@@ -167,7 +168,7 @@ def test_a_removal_waits_only_for_moves_off_its_node(remove_during_move, removed
     assert remove_during_move(removed) == holder
 
 
-@pytest.mark.parametrize("check", ["verify_operation", "NodeRemoval._wait_for_runs"])
+@pytest.mark.parametrize("check", ["verify_operation", "wait_for_moves", "NodeRemoval._wait_for_runs"])
 def test_a_node_stays_while_a_moved_service_fails_or_a_job_runs(remove_during_move, monkeypatch, check):
     def fail(*_):
         raise ManorError("not yet")

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from manor.cli.node_removal import DRAINED_WITHIN_S
 from manor.deployment.drain import Resident, residents
 from manor.deployment.services import ClusterView
 from manor.deployment.verifier import SETTLED_STATES
@@ -19,6 +18,7 @@ from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.rebalancing import STABLE_MS
 from manor.volumes.pin import read_pins
 
+DRAINED_WITHIN_S: Final = 600.0
 _OBSTACLE_LASTS_S: Final = 15.0  # before it counts, because the move of another service may end it
 _STORED_WITHIN_S: Final = 10.0
 

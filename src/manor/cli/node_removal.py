@@ -17,6 +17,8 @@ from typing import Final
 import msgspec
 
 from manor.cli.confirmation import confirm
+from manor.cli.node_drain import DRAINED_WITHIN_S as DRAINED_WITHIN_S
+from manor.cli.node_drain import wait_for_moves
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment import services
@@ -36,7 +38,6 @@ from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.move import MoveRequest, move_volume
 from manor.volume_operations.verify import verify_operation
 
-DRAINED_WITHIN_S: Final = 600.0
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
 WIPE: Final = shell_script("wipe")
 WIPE_BACKUPS: Final = "rm -rf /var/lib/verwalter/backups"
@@ -140,6 +141,7 @@ class NodeRemoval:
             self.display.say(f"warning: volume {', '.join(staying)} is not moved, and stays on the disk of {name}")
         if is_alive:
             self._evacuate(host, access, moves)
+            wait_for_moves(agent, name)  # the scheduler's view is ahead of the containers and of replicated volumes
             self._wait_for_runs(agent, host)
             if self._leave_while_running(agent, name):
                 return
@@ -198,7 +200,8 @@ class NodeRemoval:
         def is_idle() -> bool:
             runs = runs_on(services.ClusterView.fetch(agent), host.name)
             for run in sorted(set(runs) - announced):
-                self.display.node(host.login, f"waiting for {run}; `manor stop {run}` ends it")
+                project, _, name = run.partition("/")
+                self.display.node(host.login, f"waiting for {run}; `manor stop {name} -p {project}` ends it")
                 announced.add(run)
             return not runs
 
