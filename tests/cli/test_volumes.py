@@ -331,3 +331,16 @@ def test_a_node_stays_if_a_service_fails_after_its_move(tmp_path, monkeypatch):
     host = Host(login="root@old", name=nodes.pins()[KEY].host, address="192.0.2.1")
     with pytest.raises(ManorError, match="site/web is not ready"):
         node_removal.NodeRemoval(None, LinesDisplay())._evacuate(host, nodes, {KEY: "n2"})
+
+
+def test_a_promotion_fails_if_the_service_does_not_start_on_the_copy(tmp_path, monkeypatch):
+    def fail(*_, **__):
+        raise ManorError("site/web keeps crashing")
+
+    stale = SimpleNamespace(name=KEY, copies={"n2": 1}, replicated=False, backups=[], users=["site/web"])
+    nodes = Nodes(tmp_path)
+    monkeypatch.setattr(nodes, "act", lambda *_, **__: "promoted")
+    monkeypatch.setattr("manor.cli.volumes.find_volume", lambda *_: stale)
+    monkeypatch.setattr("manor.volume_operations.verify.verify_services", fail)
+    with pytest.raises(ManorError, match="keeps crashing"):
+        Volumes(nodes).promote(SimpleNamespace(name=KEY, node="n2", yes=True))

@@ -34,7 +34,7 @@ from manor.volume_operations.remove import (
 )
 from manor.volume_operations.save import SaveRequest, save_volume
 from manor.volume_operations.submission import describe, has_succeeded
-from manor.volume_operations.verify import verify_operation, warn_unless_ready
+from manor.volume_operations.verify import verify_operation, verify_volume
 from manor.volumes.attached import default_local_path
 from manor.volumes.operation import Operation, Phase
 from manor.volumes.space import format_size
@@ -137,7 +137,7 @@ class Volumes:
         if not options.yes:
             confirm(refusal="nothing was changed; accept this with --yes")
         print(self._access.act("promote_volume", volume.name, node=options.node))
-        warn_unless_ready(self._access, volume.users)
+        verify_volume(self._access, volume.name)
 
     def remove(self, options: argparse.Namespace) -> None:
         plan = plan_removal(self._inventory, RemoveRequest(name=options.name, node=options.node))
