@@ -5,10 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import run, run_containers, scale
+from manor.cli import kill, run, run_containers, scale
 from manor.cli.node_removal import NodeRemoval
 from manor.delivery.progress import LinesDisplay
 from manor.deployment import manual_runs
+from manor.deployment.services import ClusterView
 from manor.provision import joining
 from manor.provision.clusters import Host
 from tests.cli.scheduled_cluster import ScheduledCluster
@@ -173,3 +174,12 @@ def test_the_removal_of_a_node_waits_only_for_its_own_runs(cluster, monkeypatch,
     removal._wait_for_runs(cluster, Host(login="n2", name="n2", address="192.0.2.2"))
     assert cluster.running() == []
     assert "n2: waiting for site/migrate" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("command", "module"), [("stop", scale), ("kill", kill)])
+def test_ending_all_services_warns_of_a_run_that_began_meanwhile(cluster, monkeypatch, command, module):
+    runs = []
+    late = SimpleNamespace(name="migrate-run-1", service="migrate")
+    monkeypatch.setattr(ClusterView, "runs", lambda view, _: vars(view).setdefault("seen", [*runs]))
+    monkeypatch.setattr(module, "change_services", lambda *_: runs.append(late))
+    assert "`manor stop migrate-run-1 -p site`" in cluster.manor(command)

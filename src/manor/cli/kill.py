@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from manor.cli.changes import add_dry_run, change_services
 from manor.cli.containers import run_on_nodes
-from manor.cli.run_containers import select_runs, stop_runs
+from manor.cli.run_containers import select_runs, stop_runs, warn_of_other_runs
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.change import Change
@@ -35,13 +35,14 @@ def _arguments(parser: Parser) -> None:
 
 
 def _run(context: Context) -> None:
-    project, names = context.project.services(context.options.names)
+    project, named = context.project.services(context.options.names)
     view = ClusterView.fetch(context.agent)
     number = context.options.signal
-    runs, others = select_runs(view, project, names)
-    names = [service.service for service in long_running(view, project, others)] if others or not names else []
+    runs, others = select_runs(view, project, named)
+    names = [service.service for service in long_running(view, project, others)] if others or not named else []
     if number == LinuxSignal.SIGKILL:
         _kill(context, view, project, names, runs)
+        warn_of_other_runs(context, project, named, runs)
         return
     if context.options.dry_run:
         for name in [*(run.name for run in runs), *names]:

@@ -126,6 +126,15 @@ def stop_late_runs(context: Context, project: str, jobs: Sequence[str], stopped:
         time.sleep(POLL_S)
 
 
+def warn_of_other_runs(context: Context, project: str, services: Sequence[str], stopped: Sequence[RunInfo]) -> None:
+    """Warn of the containers that these services, or all if none is named, still run apart from their instances."""
+    others = [run for run in ClusterView.fetch(context.agent).runs(project) if run not in stopped]
+    left = [run.name for run in others if not services or run.service in services]
+    if left:
+        remedy = f"stop them with `manor stop {' '.join(left)} -p {project}`"
+        context.warn(f"jobs or one-off containers still run; {remedy}")
+
+
 def pin_written_volumes(context: Context, view: ClusterView, project: str, setup: Setup, node: str) -> list[str]:
     """Wait until the shipped volumes that a container on this node was the first to write to are pinned there.
 

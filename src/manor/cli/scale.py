@@ -6,7 +6,7 @@ import argparse
 import re
 
 from manor.cli.changes import add_dry_run, add_hazard_options, change_services
-from manor.cli.run_containers import select_runs, stop_late_runs, stop_runs
+from manor.cli.run_containers import select_runs, stop_late_runs, stop_runs, warn_of_other_runs
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.change import Change
@@ -78,10 +78,7 @@ def _stop(context: Context) -> None:
     change_services(context, Change(read_state(view, project), wanted), pause_and_stop)
     if jobs and names and not context.options.dry_run:
         stop_late_runs(context, project, jobs, runs)
-    left = [run.name for run in view.runs(project) if run not in runs and (not names or run.service in names)]
-    if left:
-        remedy = f"stop them with `manor stop {' '.join(left)} -p {project}`"
-        context.warn(f"jobs or one-off containers still run; {remedy}")
+    warn_of_other_runs(context, project, names, runs)
 
 
 def _select_jobs(view: ClusterView, project: str, names: list[str]) -> list[str]:
