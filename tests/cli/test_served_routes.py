@@ -5,13 +5,14 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.cli import deploy, restart
+from manor.cli import deploy, down, restart
 from manor.delivery.progress import LinesDisplay
-from manor.deployment import change, follow, served_routes
+from manor.deployment import change, follow, ingress_changes, served_routes
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.deployment.verifier import Goal, verify
+from manor.verwalter.allowances import Allowances
 from manor.verwalter.ingress.routes import declared_routes
 from manor.verwalter.ingress.status import certificates_digest, options_digest, routes_digest
 
@@ -163,7 +164,7 @@ def test_maintenance_is_awaited_on_each_node_that_can_tell(before, after):
     def get(path, kind=None):
         return schedule if path == "/v1/schedule" else msgspec.convert(left.pop(0), kind)
 
-    served_routes.wait_for_maintenance(SimpleNamespace(get=get), "shop", [], is_on=bool(after))
+    ingress_changes.wait_for_maintenance(SimpleNamespace(get=get), "shop", [], is_on=bool(after))
     assert not left
 
 
@@ -181,5 +182,30 @@ def test_certificates_are_awaited_on_each_node_that_can_tell():
     def get(path, kind):
         return msgspec.convert(listed if path == "/v1/certificates" else {"a": reports.pop(0), "old": node()}, kind)
 
-    served_routes.wait_for_certificates(SimpleNamespace(get=get))
+    ingress_changes.wait_for_certificates(SimpleNamespace(get=get))
+    assert not reports
+
+
+def test_a_revoked_port_is_awaited_until_nginx_has_closed_it():
+    refusal = {"text": "not allowed", "port": "8000/tcp", "roles": ["shop"]}
+    reports = [node(), node(refusal, routes=None), node(refusal)]
+    schedule = {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES)}}}
+
+    def get(path, kind=None):
+        return schedule if path == "/v1/schedule" else msgspec.convert({"a": reports.pop(0), "b": node()}, kind)
+
+    sandboxes = {"a": Allowances(ports=((80, 443),)), "b": Allowances(ports=((80, 8000),))}
+    ingress_changes.wait_for_refusals(SimpleNamespace(get=get), "shop", sandboxes)
+    assert not reports
+
+
+def test_down_waits_for_the_routes_of_a_stopped_project(monkeypatch):
+    reports = [node(), node(routes=routes_digest([]))]
+    fixed = {"/v1/schedule": {"data": {}}, "/v1/roles": {"shop": {"sandbox": "shop"}}, "/v1/nodes": {}}
+
+    def get(path, kind=None):
+        return fixed[path] if path in fixed else msgspec.convert({"a": reports.pop(0)}, kind)
+
+    monkeypatch.setattr(down, "send_action", lambda *_, **__: None)
+    down.remove_project(SimpleNamespace(get=get), "shop")
     assert not reports

@@ -9,8 +9,8 @@ from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
+from manor.deployment.ingress_changes import wait_for_certificates
 from manor.deployment.node_features import require_feature
-from manor.deployment.served_routes import wait_for_certificates
 from manor.features import Feature
 from manor.http.client import Refused
 from manor.verwalter.ctl.tables import span_ms

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 import time
 from collections.abc import Mapping
 from typing import Any, Final
@@ -17,6 +18,7 @@ from manor.config.errors import ManorError
 from manor.delivery.errors import BadUsage
 from manor.delivery.retry import retrying
 from manor.deployment.external_volumes import fetch_external_volumes
+from manor.deployment.ingress_changes import wait_for_withdrawal
 from manor.deployment.services import ClusterView
 from manor.deployment.updates import send_action
 from manor.http.client import Client
@@ -150,6 +152,7 @@ def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> N
         if time.monotonic() > deadline:
             raise ManorError(f"{role} is removed, but still runs on {', '.join(running)}; see `manor status`")
         time.sleep(POLL_S)
+    wait_for_withdrawal(agent, lambda text: print(f"warning: {text}", file=sys.stderr))
     print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
 
 

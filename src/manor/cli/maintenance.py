@@ -7,8 +7,8 @@ from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
+from manor.deployment.ingress_changes import wait_for_maintenance
 from manor.deployment.node_features import require_feature
-from manor.deployment.served_routes import wait_for_maintenance
 from manor.deployment.services import ClusterView, long_running
 from manor.deployment.updates import send_action
 from manor.features import Feature

@@ -14,13 +14,15 @@ from manor.config.errors import ManorError
 from manor.config.units import parse_size
 from manor.container.plan import CAPABILITIES
 from manor.deployment.formats import require_current_nodes
+from manor.deployment.ingress_changes import CONFIRMED_WITHIN_S, wait_for_refusals, wait_for_withdrawal
 from manor.deployment.node_features import require_feature
 from manor.deployment.release import ENABLE, fetch_default_sandbox
 from manor.deployment.services import schedule_of
 from manor.deployment.updates import send_action
 from manor.features import Feature
-from manor.http.client import Refused
+from manor.http.client import ClientError, Refused
 from manor.lithos.process_config import is_plain_name
+from manor.provision.joining import wait_for
 from manor.provision.members import refresh_members
 from manor.provision.revocation import Revocation
 from manor.provision.sandboxes import allow, revoke
@@ -168,11 +170,22 @@ def _revoke(context: Context) -> None:
     allowed = _domains_of(context, options.name) if options.domain or options.all else []
     if revoked != Revocation():
         refresh_members(context.cluster)
-        revoke(context.cluster, options.name, revoked, print)
+        sandboxes = revoke(context.cluster, options.name, revoked, print)
+        if options.port or options.all:
+            try:
+                wait_for_refusals(context.agent, options.name, sandboxes)
+            except ClientError as error:  # revoking must work without verwalter
+                context.warn(f"cannot tell whether the ports are closed: {error}")
     for domain in allowed if options.all else options.domain:
         if domain in allowed:
             send_action(context.agent, CLUSTER, action=ALLOW_DOMAIN, domain=domain, project=None)
+            _wait_for_revoked_domain(context, domain)
         print(f"{options.name} may not serve {domain} below another project's wildcard")
+
+
+def _wait_for_revoked_domain(context: Context, domain: str) -> None:
+    wait_for(CONFIRMED_WITHIN_S, f"{domain} is still allowed", lambda: domain not in _fetch_domains(context))
+    wait_for_withdrawal(context.agent, context.warn)
 
 
 def _fetch_domains(context: Context) -> dict[str, str]:

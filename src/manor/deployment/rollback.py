@@ -8,8 +8,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from manor.delivery.progress import Display, show_row
+from manor.deployment.ingress_changes import POLL_S
 from manor.deployment.release import DeployFailed
-from manor.deployment.served_routes import POLL_S, SCHEDULED_WITHIN_S
+from manor.deployment.served_routes import SCHEDULED_WITHIN_S
 from manor.deployment.services import role_state, schedule_of
 from manor.deployment.shipped_notices import fetch_shipped_notices
 from manor.deployment.updates import previous_version, roll_back, send_action, update_target

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from manor.config.errors import visible
+from manor.deployment.ingress_changes import CONFIRMED_WITHIN_S, POLL_S, describe_unknown, has_routes_applied, is_stuck
 from manor.deployment.published_routes import describe_routes, site_urls
 from manor.deployment.release import DeployFailed
 from manor.deployment.service_routing import wait_for_routing
@@ -19,14 +20,11 @@ from manor.http.client import Client, ClientError
 from manor.verwalter.health.snapshot import name_nodes
 from manor.verwalter.ingress.route_options import RouteOptions
 from manor.verwalter.ingress.routes import Route, scheduled_routes
-from manor.verwalter.ingress.status import certificates_digest, has_applied
-from manor.verwalter.models import CertificateInfo, NodeInfo
+from manor.verwalter.models import NodeInfo
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.reports import NodeReport
 
-CONFIRMED_WITHIN_S: Final = 40.0  # a node reports an ingress that does not start after 30 s
 SCHEDULED_WITHIN_S: Final = 3.0  # the queried node's schedule may be behind the leader's
-POLL_S: Final = 0.1
 
 
 @dataclass(slots=True)
@@ -64,7 +62,7 @@ def describe_served(
     try:
         survey = _wait_for_nodes(agent, routes)
     except ClientError as error:
-        yield f"warning: {_describe_unknown(error)}"
+        yield f"warning: {describe_unknown(error)}"
         return
     _check_targets(agent, routes, survey, say)
     yield from (f"warning: {text}" for text in _warnings(survey))
@@ -93,7 +91,7 @@ def check_served(agent: Client, role: str, warn: Callable[[str], None], daemons:
         routes = [route for route in scheduled_routes(schedule) if is_wanted(route.service)]
         survey = _wait_for_nodes(agent, routes) if routes else _Survey()
     except ClientError as error:
-        warn(visible(_describe_unknown(error)))
+        warn(visible(describe_unknown(error)))
         return
     errors = found_at(schedule, "network", "errors")  # such as a port that another project has taken since
     if isinstance(errors, Mapping):
@@ -113,7 +111,7 @@ def _check_targets(agent: Client, routes: Sequence[Route], survey: _Survey, say:
         behind = wait_for_routing(agent, {route.service for route in routes})
         closed = wait_for_targets(agent, routes, survey.with_listeners, say)
     except ClientError as error:
-        survey.target_warnings.append(_describe_unknown(error))
+        survey.target_warnings.append(describe_unknown(error))
         return
     if behind:
         survey.target_warnings.append(f"the new instances may not be reachable through {name_nodes(behind)} yet")
@@ -123,10 +121,6 @@ def _check_targets(agent: Client, routes: Sequence[Route], survey: _Survey, say:
             if any(route == target.route for route, _ in survey.served):  # some node has opened its port
                 survey.refused.discard((target.route.service, str(target.route)))
             survey.served = [(route, port) for route, port in survey.served if route != target.route]
-
-
-def _describe_unknown(error: ClientError) -> str:
-    return f"cannot tell whether the ports and domains are served: {error}; see `manor status`"
 
 
 def _warnings(survey: _Survey) -> Iterator[str]:
@@ -171,7 +165,7 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
     scheduled = scheduled_routes(schedule)
     granted = {(route.service, str(route)): route for route in scheduled}
     reports = {name: node.report for name, node in nodes.items() if node.state == "alive" and _has_ingress(node.report)}
-    current = {name for name, report in reports.items() if _is_current(report, scheduled)}
+    current = {name for name, report in reports.items() if has_routes_applied(report, scheduled)}
     for name, node in nodes.items():
         if node.state == "alive" and node.report is not None and has_feature(node.report, Feature.LISTENERS):
             survey.with_listeners.add(name)
@@ -190,7 +184,7 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
                 survey.patience_s = max(survey.patience_s, SCHEDULED_WITHIN_S)
             if route.is_protected:
                 survey.unprotected.update(
-                    name for name, report in reports.items() if name not in current or _is_stuck(report)
+                    name for name, report in reports.items() if name not in current or is_stuck(report)
                 )
             for port in route.ports:
                 causes = {
@@ -203,94 +197,6 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
                 if None in causes.values():
                     survey.served.append((route, port))
     return survey
-
-
-def _poll_reports(agent: Client, find_behind: Callable[[dict[str, NodeReport]], list[str]]) -> list[str]:
-    """Poll the live nodes' reports until none is behind, and return those that still are at the deadline."""
-    deadline = time.monotonic() + CONFIRMED_WITHIN_S
-    while True:
-        nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
-        reports = {name: node.report for name, node in nodes.items() if node.state == "alive" and node.report}
-        behind = find_behind(reports)
-        if not behind or time.monotonic() > deadline:
-            return behind
-        time.sleep(POLL_S)
-
-
-def wait_for_withdrawal(agent: Client, warn: Callable[[str], None]) -> None:
-    """Wait until no node serves a route that the schedule no longer has."""
-
-    def find_behind(reports: dict[str, NodeReport]) -> list[str]:
-        scheduled = scheduled_routes(schedule_of(agent.get("/v1/schedule")))
-        return [name for name, report in reports.items() if not _is_current(report, scheduled)]
-
-    try:
-        behind = _poll_reports(agent, find_behind)
-    except ClientError as error:
-        warn(visible(_describe_unknown(error)))
-        return
-    if behind:
-        warn(f"{name_nodes(behind)} may still serve removed ports and domains; see `manor status`")
-
-
-def wait_for_maintenance(agent: Client, role: str, daemons: Collection[str], *, is_on: bool) -> None:
-    """Wait until every ingress shows the maintenance page of these daemons, or of all, or no longer does.
-
-    Raises DeployFailed, ClientError. A node that is too old to tell is not awaited.
-    """
-    routes = scheduled_routes(schedule_of(agent.get("/v1/schedule")))
-    services = {route.service for route in routes if route.role == role and route.is_http}
-    if daemons:
-        services &= {f"{role}/{daemon}" for daemon in daemons}
-    wanted = services if is_on else set()
-
-    def is_behind(report: NodeReport) -> bool:
-        if report.ingress is None or report.ingress.in_maintenance is None:
-            return False
-        return services.intersection(report.ingress.in_maintenance) != wanted
-
-    behind = _poll_reports(agent, lambda reports: [name for name in reports if is_behind(reports[name])])
-    if behind:
-        raise DeployFailed(f"{role}: {name_nodes(behind, 'has', 'have')} not applied it yet; see `manor status`")
-
-
-def wait_for_certificates(agent: Client) -> None:
-    """Wait until every ingress serves the cluster's present certificates.
-
-    Raises DeployFailed, ClientError. A node that is too old to tell is not awaited.
-    """
-
-    def find_behind(reports: dict[str, NodeReport]) -> list[str]:
-        listed = agent.get("/v1/certificates", list[CertificateInfo])
-        used = [certificate for certificate in listed if certificate.role and certificate.not_after]
-        checksums = {one.domain: one.checksum for one in used if one.checksum is not None}
-        if len(checksums) < len(used):  # the leader is too old
-            return []
-        digest = certificates_digest(checksums)
-        return [name for name, report in reports.items() if not _serves_certificates(report, digest)]
-
-    behind = _poll_reports(agent, find_behind)
-    if behind:
-        nodes = name_nodes(behind, "has", "have")
-        raise DeployFailed(f"the change is stored, but {nodes} not applied it yet; see `manor status`")
-
-
-def _serves_certificates(report: NodeReport, digest: int) -> bool:
-    if report.ingress is None:
-        return True
-    is_settled = report.ingress.routes is not None and not _is_stuck(report)
-    return is_settled and report.ingress.certificates in (None, digest)
-
-
-def _is_current(report: NodeReport | None, scheduled: Sequence[Route]) -> bool:
-    """Return whether a node has applied the scheduled routes, or is too old to tell."""
-    return report is not None and (report.ingress is None or has_applied(report.ingress, scheduled))
-
-
-def _is_stuck(report: NodeReport | None) -> bool:
-    """Return whether a fault concerns the whole ingress, so that nginx may still have its old configuration."""
-    faults = report.ingress.faults if report and report.ingress else []
-    return any(fault.port is None and fault.domain is None and not fault.roles for fault in faults)
 
 
 def _has_ingress(report: NodeReport | None) -> bool:

@@ -14,10 +14,11 @@ from typing import Final
 
 from manor.config.errors import ManorError, visible
 from manor.delivery.retry import retrying
+from manor.deployment.ingress_changes import wait_for_withdrawal
 from manor.deployment.release import DeployFailed
 from manor.deployment.rollback import report_abandoned_jobs, report_rollback
 from manor.deployment.scaling import POLL_S, SETTLES_WITHIN_S, is_stuck
-from manor.deployment.served_routes import SCHEDULED_WITHIN_S, check_served, describe_served, wait_for_withdrawal
+from manor.deployment.served_routes import SCHEDULED_WITHIN_S, check_served, describe_served
 from manor.deployment.services import ClusterView, ServiceStatus, schedule_of
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.shipped_notices import fetch_shipped_notices

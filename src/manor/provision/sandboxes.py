@@ -45,12 +45,13 @@ def allow(cluster: Cluster, role: str, needed: Allowances, say: Callable[[str], 
         say(f"set-id programs work from the next deployment of {role}")
 
 
-def revoke(cluster: Cluster, role: str, revoked: Revocation, say: Callable[[str], None]) -> None:
-    """Narrow a role's sandbox on every node.
+def revoke(cluster: Cluster, role: str, revoked: Revocation, say: Callable[[str], None]) -> dict[str, SandboxConfig]:
+    """Narrow a role's sandbox on every node, and return the results by node.
 
     Nothing changes unless all can be read. A file that then equals the default is removed. Raises ManorError.
     """
     file = _editable_file(cluster, role)
+    sandboxes: dict[str, SandboxConfig] = {}
 
     def plan(host: Host) -> dict[str, str | None]:
         remote, place = cluster.remote(host), f"{host.login}:{file}"
@@ -60,17 +61,19 @@ def revoke(cluster: Cluster, role: str, revoked: Revocation, say: Callable[[str]
         )
         default = parse_sandbox(default_text, f"{host.login}:{_DEFAULT}") if default_text else None
         narrowed = narrow(text, place, revoked, default)
-        is_default = default is not None and is_equivalent(parse_sandbox(narrowed, place), default)
+        sandboxes[host.name] = parse_sandbox(narrowed, place)
+        is_default = default is not None and is_equivalent(sandboxes[host.name], default)
         return {} if narrowed == text else {host.login: None if is_default else narrowed}
 
     changes = {login: text for change in in_parallel(plan, cluster.file.hosts) for login, text in change.items()}
     if not changes:
         say(f"the sandbox of {role} has nothing of this to revoke; see `manor sandbox show {role}`")
-        return
+        return sandboxes
     in_parallel(lambda login: _write(cluster, login, role, changes[login]), changes)
     done = f"changed {file}" if any(changes.values()) else f"{role} has the default sandbox again"
     say(f"{done} on {', '.join(changes)}")
     say("running containers keep their mounts, limits and privileges until they are replaced; deploy or restart them")
+    return sandboxes
 
 
 def _editable_file(cluster: Cluster, role: str) -> str:

@@ -428,6 +428,7 @@ class Daemon:
         """Reload secrets, schedulers, metadata and templates, on SIGHUP."""
         await self._read_secrets()
         self._check_settings()
+        self.ingress.refresh()  # the trusted proxies may have changed
         await self._read_everything()
         await self._templates_changed()
         log.info("reloaded")
