@@ -197,3 +197,14 @@ def test_a_removed_leader_is_awaited_until_another_leads(removal, monkeypatch):
     monkeypatch.setattr("manor.cli.node_removal.node_action", lambda *_, **__: members.clear())
     assert removal._leave_while_running(agent, "a")
     assert not leaders
+
+
+@pytest.mark.parametrize(("fields", "is_available"), [({"volume_operations": {}}, True), ({}, False)])
+def test_a_node_that_has_yet_to_report_is_not_taken_for_an_old_one(fields, is_available):
+    reports = [None, {"id": "a", "hostname": "a", "at": 0, **fields}]
+
+    def get(_path, kind=object):
+        return msgspec.convert({"a": {"state": "alive", "report": reports.pop(0)}, "b": {"state": "dead"}}, kind)
+
+    assert Operations(SimpleNamespace(get=get), None, print).are_available() == is_available
+    assert not reports

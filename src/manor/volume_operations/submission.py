@@ -29,6 +29,7 @@ _START: Final[Call[Order, str]] = Call(
 )
 _POLL_S: Final = 0.25
 _VISIBLE_WITHIN_S: Final = 60.0
+_REPORTED_WITHIN_S: Final = 60.0
 _ACTIVITIES: Final[dict[int, str]] = {
     Phase.PREPARING: "copying the data",
     Phase.STOPPING: "stopping the services",
@@ -72,8 +73,15 @@ class Operations:
     say: Callable[[str], None]
 
     def are_available(self) -> bool:
-        """Any node may become the leader, so each must know operations. A majority must be able to store them."""
+        """Return whether every node knows operations, since any may become the leader, and a majority can store them.
+
+        A node without a report is awaited, not taken for an old one: after an election, no node has reported yet.
+        """
+        deadline = time.monotonic() + _REPORTED_WITHIN_S
         nodes = self._nodes().values()
+        while any(node.state != "dead" and node.report is None for node in nodes) and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+            nodes = self._nodes().values()
         alive = [node for node in nodes if node.state != "dead"]
         can_store = 2 * sum("disk" not in node.errors for node in nodes) > len(nodes)
         return can_store and all(node.report and node.report.volume_operations is not None for node in alive)
