@@ -60,7 +60,8 @@ class Volumes:
         else:
             print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(volume) for volume in volumes])
         for operation in last_operations(self._access).values():
-            if not has_succeeded(operation):
+            is_selected = any(project in (None, key.partition("/")[0]) for key in operation.volumes)
+            if is_selected and not has_succeeded(operation):
                 self._access.say(describe(operation))
 
     def _operation_of(self, name: str) -> tuple[str, Operation]:
