@@ -121,7 +121,9 @@ def test_on_a_dead_node_it_holds_up_the_job_until_the_timeout(cluster):
     cluster.pass_minutes(50)
     assert len(cluster.running()) == 1
     assert "`manor node forget n2`" in answer_to(cluster.play, **claim, node="n1")["error"]
+    assert "waits for its run on n2" in cluster.manor("ps migrate")
     cluster.pass_minutes(20)
+    assert "next run in" in cluster.manor("ps migrate")
     assert len(cluster.running()) == 2
 
 

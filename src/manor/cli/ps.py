@@ -155,7 +155,9 @@ def _describe_job(service: ServiceStatus) -> str:
         notes.append(f"{job.last.status} {ago(job.last.ended)} ago")
     if service.manual_count == 0:
         notes.append(f"paused by {service.scaled_by or 'hand'}")
-    if job.next_at is not None:
+    if isinstance(job.waits_for_node, str):
+        notes.append(f"waits for its run on {job.waits_for_node}; see `manor status`")
+    elif job.next_at is not None:
         notes.append(f"next run in {span_ms(max(0.0, job.next_at - time.time() * 1000))}")
     elif job.schedule is not None and next_due(job.schedule, "UTC", int(time.time() * 1000)) is None:
         notes.append(f"never runs: no date matches `{job.schedule}`")

@@ -250,6 +250,7 @@ class JobInfo(Struct, kw_only=True):
     next_at: int | None = None
     running: bool = False
     last: JobRun | None = None
+    waits_for_node: str | UnsetType = UNSET  # it went down during a run, which may still be going on
 
 
 class CrashLoop(Struct, kw_only=True):

@@ -136,6 +136,8 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("update_stuck warning site -", "waits for the image", lambda w: w.update({"goal_ts": OLD}, waits_for="the image")),
     ("update_stuck warning site -", "paused: 4 failures", lambda w: w.update({}, paused=True, reason="4 failures")),
     ("job_failed warning site n2", "clean.up failed with exit status 3 on n2", lambda w: w.run_job("n2", NOW, 3)),
+    ("job_failed warning site n2", "clean skips its runs: n2 went down",
+     lambda w: w.site.update(jobs={"clean": {"waits_for_node": "n2"}})),
     ("certificate_failed warning site -", "certificate: CAA", lambda w: w.certificate.update(due_since=1, error="CAA")),
     ("certificate_expiring warning site -", "expires on", lambda w: w.certificate.update(not_after=NOW + MINUTE)),
     ("certificate_expiring critical site -", "expired on 2027-01-15", lambda w: w.certificate.update(not_after=NOW)),

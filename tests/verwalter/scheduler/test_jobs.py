@@ -102,7 +102,7 @@ def test_a_migration_waits_for_one_that_may_still_be_running():
     host = cut_off_the_next_run(play)
     assert "died meanwhile" in role(after(play, 1))["failed_versions"]["v2"]["reason"]
     update_to(play, "v3")
-    assert f"`verwalter-ctl node {host} forget`" in role(after(play, 5))["update"]["waits_for"]
+    assert f"`manor node forget {host}`" in role(after(play, 5))["update"]["waits_for"]
     assert len(runs(play)) == 2
     play.slow, play.machines[host].off_since = set(), None
     assert (role(settle(play))["version"], len(runs(play))) == ("v3", 3)

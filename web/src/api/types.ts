@@ -413,6 +413,7 @@ export type JobInfo = {
   next_at: number | null
   running: boolean
   last: JobRun | null
+  waits_for_node?: string
 }
 
 export type JobRun = {

@@ -344,6 +344,9 @@ def _overdue(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]
 
 def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     for command, job in role.jobs.items():
+        if isinstance(job.waits_for_node, str):
+            yield _waiting_job(snapshot, name, command, job.waits_for_node)
+            continue
         run = job.last
         if run is None or run.status == "done":
             continue
@@ -364,6 +367,19 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
             remedy=f"Find the cause in its output; the next successful {next_run} clears this.",
             command=logs_command(snapshot, name),
         )
+
+
+def _waiting_job(snapshot: Snapshot, name: str, command: str, node: str) -> Problem:
+    return snapshot.problem(
+        Kind.JOB_FAILED,
+        "warning",
+        f"job {command} skips its runs: {node} went down during the last one, which may not have ended",
+        role=name,
+        subject=command,
+        nodes=[node],
+        remedy=f"It resumes when {node} reports the end, or the run times out. If {node} is gone for good, forget it.",
+        command=f"manor node forget {node}",
+    )
 
 
 def _is_removed(snapshot: Snapshot, name: str, command: str) -> bool:

@@ -119,7 +119,7 @@ def unfinished_run(this: RoleRound, command: str) -> str | None:
     """Describe a run of the command that may still be going on, if there is one."""
     for id, run in this.state.runs.items():
         if run.command == command and _may_be_running(this, id, run):
-            advice = f" (if that node is gone for good: `verwalter-ctl node {run.host} forget`)"
+            advice = f" (if that node is gone for good: `manor node forget {run.host}`)"
             return (
                 f"the end of an earlier {command} on {run.host}{advice if this.nodes[run.host].state == 'dead' else ''}"
             )
@@ -240,6 +240,15 @@ def blocking_run(role: RoleRound, name: str) -> str | None:
         if run.command == name and not (run.abandoned and command.on == "each"):
             return id
     return None
+
+
+def describe(role: RoleRound, name: str, schedule: str | None) -> dict[str, Any]:
+    """Return the scheduler's part of a `JobInfo`."""
+    info = {"schedule": schedule, "next_at": role.next_runs.get(name)}
+    blocker = blocking_run(role, name) if schedule and name in role.role.commands else None
+    if blocker is not None and role.state.runs[blocker].abandoned:
+        info["waits_for_node"] = role.state.runs[blocker].host
+    return info
 
 
 def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:

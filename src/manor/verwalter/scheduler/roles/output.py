@@ -12,7 +12,7 @@ from manor.delivery.project_section import PROJECT_KEY, read_project_section
 from manor.verwalter.ingress.routes import hide_from_old_leaders
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.role_errors import RoleError
-from manor.verwalter.scheduler.roles import backups, pacing, rollout, volumes
+from manor.verwalter.scheduler.roles import backups, jobs, pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
 from manor.verwalter.scheduler.roles.handover import is_predecessor, moved_ports, standby_routes
 from manor.verwalter.scheduler.roles.nodes import Node
@@ -136,7 +136,7 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
             for key in role.daemons
             if all(key not in slot.daemons for slot in state.slots.values())
         },
-        "jobs": {name: {"schedule": text, "next_at": this.next_runs.get(name)} for name, text in schedules.items()},
+        "jobs": {name: jobs.describe(this, name, text) for name, text in schedules.items()},
         "no_backup": list(role.no_backup),
         "volume_options": msgspec.to_builtins(role.volumes),
         "backup_commands": {
