@@ -193,3 +193,9 @@ def test_a_value_of_the_wrong_type_never_causes_a_traceback(load, wrong):
                 format_config(load(json.dumps(document).replace('"HERE"', wrong), {"x": ""}))
             )
         parent[key] = original
+
+
+def test_extends_has_both_parts_of_a_service_that_is_included_and_amended(load):
+    text = "include: [base.yaml]\nservices: {web: {environment: {B: own}}, worker: {extends: web, environment: {C: c}}}"
+    project = load(text, {"base.yaml": "services: {web: {image: shop, environment: {A: a, B: included}}}"})
+    assert project.data["services"]["worker"]["environment"] == {"A": "a", "B": "own", "C": "c"}

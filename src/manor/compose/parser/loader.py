@@ -210,13 +210,16 @@ class _Loader:
                 continue
             if isinstance(version := data.pop("version", None), Located):
                 self._diagnostics.warn(version.at, "`version` is obsolete and ignored; remove it")
+            included: Data = {}
             for entry in merge(None, {"include": data.pop("include", [])}).get("include", ()):
-                result = merge(result, self._included(entry, scope, parents))
+                included = merge(included, self._included(entry, scope, parents))
+            result = merge(result, included)
             services = data.get("services")
             services = services.value if isinstance(services, Override) else services
             if isinstance(services, dict):
                 bases = {"": result.get("services", {}) | services}
-                services.update({name: self._extended(bases, scope, (("", name),)) for name in services})
+                amended = {name: one for name, one in included.get("services", {}).items() if name in services}
+                services.update({name: self._extended(bases, amended, scope, (("", name),)) for name in services})
             result = merge(result, data)
         return result
 
@@ -235,8 +238,13 @@ class _Loader:
             self.included_scopes.setdefault(name, scope)
         return {kind: data[kind] for kind in ("services", *RESOURCE_KINDS) if kind in data}
 
-    def _extended(self, files: dict[str, Data], scope: Scope, chain: tuple[tuple[str, str], ...]) -> object:
-        """Return the last service of the chain of (file, name), merged into its bases. `files` caches services."""
+    def _extended(
+        self, files: dict[str, Data], amended: Data, scope: Scope, chain: tuple[tuple[str, str], ...]
+    ) -> object:
+        """Return the last service of the chain of (file, name), merged into its bases.
+
+        `files` caches services. `amended` has the included part of those that the first file also defines.
+        """
         file, name = chain[-1]
         service = files[file][name]
         if not isinstance(service, dict) or not isinstance(service.get("extends"), dict):
@@ -257,5 +265,6 @@ class _Loader:
         elif (file, base) in chain or len(chain) > NESTING_MAX:
             self._diagnostics.error(base.at, "`extends` forms a cycle or is nested too deep; remove it")
         else:
-            return merge(merge(None, self._extended(files, scope, (*chain, (file, base)))), own)
+            included = None if file else amended.get(base)
+            return merge(merge(included, self._extended(files, amended, scope, (*chain, (file, base)))), own)
         return own
