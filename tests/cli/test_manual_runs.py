@@ -185,3 +185,15 @@ def test_ending_all_services_warns_of_a_run_that_began_meanwhile(cluster, monkey
     monkeypatch.setattr(ClusterView, "runs", lambda view, _: vars(view).setdefault("seen", [*runs]))
     monkeypatch.setattr(module, "change_services", lambda *_: runs.append(late))
     assert "`manor stop migrate-run-1 -p site`" in cluster.manor(command)
+
+
+def test_a_job_that_no_node_can_start_says_so_until_one_can(monkeypatch, capsys):
+    cluster = JobCluster(ROLES.replace("every 10m", "every 1h"), monkeypatch, capsys)
+    for node in cluster.play.machines:
+        assert answer_to(cluster.play, role="_cluster", action="drain_node", node=node)["ok"]
+    cluster.pass_minutes(62)
+    for _ in range(4):  # also between a skipped run and the next
+        assert "cannot run: no active node" in cluster.manor("ps migrate")
+        cluster.pass_minutes(15)
+    answer_to(cluster.play, role="_cluster", action="active_node", node="n1")
+    assert "next run in" in cluster.manor("ps migrate")

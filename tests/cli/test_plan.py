@@ -247,6 +247,20 @@ def test_a_rollback_migrates_only_to_a_newer_release_that_has_not_served(target,
     assert ("would run migrate" in plan.describe()) == migrates
 
 
+@pytest.mark.parametrize("job", [{"schedule": "@daily"}, {"before-deploy": True}])
+def test_a_new_job_whose_volumes_are_on_two_nodes_is_refused(job):
+    pins = {"shop/a": VolumePin(host="node1", ts=1), "shop/b": VolumePin(host="node2", ts=1)}
+    release = {"commands": {"job": {"image": "i", "named_volumes": ["a", "b"]}}, "role": {"commands": {"job": job}}}
+
+    def plan(**deployed):
+        state = ProjectState(name="shop", sandbox="shop", volumes=frozenset("ab"), pins=pins, **deployed)
+        return planner.make_plan(state, Wanted(release=release))
+
+    with pytest.raises(planner.DeployFailed, match="manor volumes move shop/b node1"):
+        plan()
+    assert not plan(version="v1", release=release).hazards
+
+
 def test_a_service_whose_volumes_are_on_two_nodes_is_refused():
     def plan(host):
         pins = {"shop/a": VolumePin(host="node1", ts=1), "shop/b": VolumePin(host=host, ts=1)}

@@ -157,6 +157,8 @@ def _describe_job(service: ServiceStatus) -> str:
         notes.append(f"paused by {service.scaled_by or 'hand'}")
     if isinstance(job.waits_for_node, str):
         notes.append(f"waits for its run on {job.waits_for_node}; see `manor status`")
+    elif isinstance(job.unplaced_reason, str):
+        notes.append(f"cannot run: {job.unplaced_reason}")
     elif job.next_at is not None:
         notes.append(f"next run in {span_ms(max(0.0, job.next_at - time.time() * 1000))}")
     elif job.schedule is not None and next_due(job.schedule, "UTC", int(time.time() * 1000)) is None:

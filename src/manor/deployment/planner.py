@@ -67,7 +67,7 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
             running = state.release if state.version else {}
             old = _read_contents(running)
             new = _read_contents(wanted.release)
-            _require_volumes_together(state, new)
+            _require_volumes_together(state, old, new)
             services += _daemon_steps(state, old, new)
             services += _job_steps(old, new, migrates=_goes_forward(state, wanted))
             volumes += _volume_steps(state, running, wanted.release)
@@ -110,12 +110,12 @@ def _read_role(declaration: object, processes: Version | Slot) -> Role:
         return declared_role({}, processes.daemons, processes.commands)
 
 
-def _require_volumes_together(state: ProjectState, new: _Contents) -> None:
-    """Raise DeployFailed if a service would need volumes that stay on different nodes."""
-    for service, setup in sorted(new.daemons.items()):
-        if isinstance(new.role.daemons[service].instances, PerNode) or not state.declares_itself:
-            continue
-        keys = [f"{state.sandbox}/{volume}" for volume in sorted(_data_volumes(state, setup) & state.volumes)]
+def _require_volumes_together(state: ProjectState, old: _Contents, new: _Contents) -> None:
+    """Raise DeployFailed if a service or job would need volumes that stay on different nodes."""
+    if not state.declares_itself:
+        return
+    for service, volumes in _tied_to_volumes(old, new):
+        keys = [f"{state.sandbox}/{volume}" for volume in sorted(volumes & state.volumes)]
         pins = {key: state.pins[key] for key in keys if key in state.pins}
         hosts = {key: pin.host for key, pin in pins.items() if not pin.is_movable}
         for first, second in itertools.pairwise(hosts):
@@ -124,6 +124,25 @@ def _require_volumes_together(state: ProjectState, new: _Contents) -> None:
                     f"{state.name}: `{service}` needs {first} on {hosts[first]} and {second} on {hosts[second]};"
                     f" first run `manor volumes move {second} {hosts[first]}`"
                 )
+
+
+def _tied_to_volumes(old: _Contents, new: _Contents) -> Iterator[tuple[str, set[str]]]:
+    """Yield the services and automatic jobs that run where their volumes are, each with those volumes.
+
+    A job that keeps its volumes is left out: that it cannot run already must not block a fix for something else.
+    """
+    for name, setup in sorted(new.daemons.items()):
+        if not isinstance(new.role.daemons[name].instances, PerNode):
+            yield name, {*setup.volumes, *setup.shipped_volumes}
+    for name, process in sorted(new.commands.items()):
+        job = new.role.commands[name]
+        is_same = name in old.commands and _mounted_by(old.commands[name]) == _mounted_by(process)
+        if (job.schedule or job.before_deploy) and job.on == "one" and not is_same:
+            yield name, _mounted_by(process)
+
+
+def _mounted_by(process: Process) -> set[str]:
+    return {*process.named_volumes, *process.shipped_volumes}
 
 
 def _daemon_steps(state: ProjectState, old: _Contents, new: _Contents) -> Iterator[ServiceStep]:

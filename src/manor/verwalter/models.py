@@ -251,6 +251,7 @@ class JobInfo(Struct, kw_only=True):
     running: bool = False
     last: JobRun | None = None
     waits_for_node: str | UnsetType = UNSET  # it went down during a run, which may still be going on
+    unplaced_reason: str | UnsetType = UNSET  # why no node could start a due run, and still none can
 
 
 class CrashLoop(Struct, kw_only=True):

@@ -138,6 +138,8 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("job_failed warning site n2", "clean.up failed with exit status 3 on n2", lambda w: w.run_job("n2", NOW, 3)),
     ("job_failed warning site n2", "clean skips its runs: n2 went down",
      lambda w: w.site.update(jobs={"clean": {"waits_for_node": "n2"}})),
+    ("job_failed warning site -", "clean cannot run: why",
+     lambda w: w.site.update(jobs={"clean": {"unplaced_reason": "why"}})),
     ("certificate_failed warning site -", "certificate: CAA", lambda w: w.certificate.update(due_since=1, error="CAA")),
     ("certificate_expiring warning site -", "expires on", lambda w: w.certificate.update(not_after=NOW + MINUTE)),
     ("certificate_expiring critical site -", "expired on 2027-01-15", lambda w: w.certificate.update(not_after=NOW)),

@@ -414,6 +414,7 @@ export type JobInfo = {
   running: boolean
   last: JobRun | null
   waits_for_node?: string
+  unplaced_reason?: string
 }
 
 export type JobRun = {

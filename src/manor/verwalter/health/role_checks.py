@@ -347,6 +347,9 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
         if isinstance(job.waits_for_node, str):
             yield _waiting_job(snapshot, name, command, job.waits_for_node)
             continue
+        if isinstance(job.unplaced_reason, str):
+            yield _unplaced_job(snapshot, name, command, job.unplaced_reason)
+            continue
         run = job.last
         if run is None or run.status == "done":
             continue
@@ -367,6 +370,18 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
             remedy=f"Find the cause in its output; the next successful {next_run} clears this.",
             command=logs_command(snapshot, name),
         )
+
+
+def _unplaced_job(snapshot: Snapshot, name: str, command: str, reason: str) -> Problem:
+    return snapshot.problem(
+        Kind.JOB_FAILED,
+        "warning",
+        f"job {command} cannot run: {reason}",
+        role=name,
+        subject=command,
+        remedy="Remove the cause. A run that is too late by then is skipped.",
+        command=f"manor ps -p {name}",
+    )
 
 
 def _waiting_job(snapshot: Snapshot, name: str, command: str, node: str) -> Problem:

@@ -22,6 +22,7 @@ from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Cron, Run
 from manor.verwalter.scheduler.roles.volumes import locate
 
+_UNPLACED_GRACE_MS: Final = 60_000  # a move or an image delivery may delay a run
 ENDED: Final = ("done", "failed", "unknown")
 DEADLINE_GRACE_MS: Final = 60_000  # for the kill timeout and for clock skew
 CONFIRM_EVERY_MS: Final = 500
@@ -42,16 +43,10 @@ def start(
     at: int | None = None,
 ) -> str | None:
     """Schedule a run and return its id; None if no node can run it now."""
-    declared, setup = this.role.commands[command], this.state.slots[slot].commands.get(command)
-    if setup is None:
-        return None
+    declared = this.role.commands[command]
     suffix = f".{host}" if host is not None and declared.on == "each" else ""
     id = _unused_id(this, command, this.now if at is None else at, suffix)
-    allowed = this.nodes.values() if host is None else filter(None, [this.nodes.get(host)])
-    able = [node for node in allowed if _is_able(node, this, setup.image)]
-    able = [node for node in able if node.container_format >= this.container_format(slot)]
-    if (location := locate(this, setup)) is not None:
-        able = [node for node in able if node.host == location.host]
+    able = _able_nodes(this, command, slot, host)
     if not able:
         return None
     chosen = min(able, key=lambda node: (_is_failing(node, this), _running(node), tie_value(this.name, id, node.host)))
@@ -69,6 +64,18 @@ def start(
     this.state.runs = {**this.state.runs, id: run}
     this.say(f"run {command} on {chosen.host}")
     return id
+
+
+def _able_nodes(role: RoleRound, command: str, slot: str, host: str | None = None) -> list[Node]:
+    """Return the nodes that could start a command now. With `host`, only that one is considered."""
+    setup = role.state.slots[slot].commands.get(command)
+    if setup is None:
+        return []
+    allowed = role.nodes.values() if host is None else filter(None, [role.nodes.get(host)])
+    able = [node for node in allowed if _is_able(node, role, setup.image)]
+    able = [node for node in able if node.container_format >= role.container_format(slot)]
+    location = locate(role, setup)
+    return [node for node in able if location is None or node.host == location.host]
 
 
 def claim(role: RoleRound, command: str, host: str, user: str) -> str:
@@ -148,7 +155,12 @@ def why_not_startable(this: RoleRound, command: str, slot: str) -> str:
     if setup is None:
         return f"version {this.state.slots[slot].version} has no command `{command}`"
     location = locate(this, setup)
-    return "no active node has its image" if location is None else location.reason
+    if location is None:
+        return "no active node has its image"
+    node = this.nodes.get(location.host or "")
+    if node is not None and node.mode != "active":
+        return f"{location.reason}, which starts no job until `manor node activate {node.host}`"
+    return location.reason
 
 
 def outcome(this: RoleRound, id: str) -> Outcome | None:
@@ -205,10 +217,12 @@ def start_due(this: RoleRound) -> None:
         if known is not None and due <= known.last_ts:
             continue
         run = None
+        unplaced_ts = None
         if known is not None and not is_paused:
             blocker = blocking_run(this, name)
             if this.now - due > command.start_deadline * 1000:
                 this.say(f"{name} missed its time")
+                unplaced_ts = known.unplaced_ts
             elif blocker is not None and this.state.runs[blocker].started_by is None:
                 this.say(f"{name} skipped, the previous run has not finished")
             elif blocker is not None:
@@ -223,9 +237,10 @@ def start_due(this: RoleRound) -> None:
                 run = next((id for id in ids if id is not None), None)
                 if run is None:
                     due -= 1  # so it stays due, until `start-deadline`
+                    unplaced_ts = known.unplaced_ts or this.now
                     if known.last_ts != due:
                         this.say(f"{name} cannot run: {why_not_startable(this, name, this.state.slot)}")
-        this.state.cron = {**this.state.cron, name: Cron(last_ts=due, run=run)}
+        this.state.cron = {**this.state.cron, name: Cron(last_ts=due, run=run, unplaced_ts=unplaced_ts)}
 
 
 def blocking_run(role: RoleRound, name: str) -> str | None:
@@ -245,7 +260,16 @@ def blocking_run(role: RoleRound, name: str) -> str | None:
 def describe(role: RoleRound, name: str, schedule: str | None) -> dict[str, Any]:
     """Return the scheduler's part of a `JobInfo`."""
     info = {"schedule": schedule, "next_at": role.next_runs.get(name)}
-    blocker = blocking_run(role, name) if schedule and name in role.role.commands else None
+    known = role.state.cron.get(name)
+    if known is None or name not in role.next_runs or name not in role.role.commands:
+        return info
+    if known.unplaced_ts is not None and not _able_nodes(role, name, role.state.slot):
+        reported_at = known.unplaced_ts + _UNPLACED_GRACE_MS
+        if role.now < reported_at:
+            role.wake(reported_at)
+        else:
+            info["unplaced_reason"] = why_not_startable(role, name, role.state.slot)
+    blocker = blocking_run(role, name)
     if blocker is not None and role.state.runs[blocker].abandoned:
         info["waits_for_node"] = role.state.runs[blocker].host
     return info

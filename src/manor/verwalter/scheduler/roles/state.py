@@ -200,6 +200,7 @@ class Run(_Fixed, frozen=True, kw_only=True):
 class Cron(_Fixed, frozen=True, kw_only=True):
     last_ts: int  # due time of the last run, or when the command was first known
     run: str | None = None
+    unplaced_ts: int | None = None  # since when due runs have found no node
 
 
 class RoleState(_State, kw_only=True):
