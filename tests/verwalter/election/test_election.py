@@ -56,6 +56,7 @@ from tests.verwalter.election.failover import failover_s
 
 SIZE = os.environ.get("MANOR_SIMULATE", "test")
 SEEDS = {"test": 12, "few": 200, "full": 10_000}[SIZE]
+TIMEOUT_S = 4 * 3600 if SIZE == "full" else 3600  # the full storms need over an hour of CPU time
 
 
 def world(nodes: int, *events: Event, minority: bool = False, seed: int = 1) -> World:
@@ -97,7 +98,7 @@ def hurry() -> None:
 
 
 @pytest.mark.simulate
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(TIMEOUT_S)
 def test_small_clusters_hold_their_promises_in_storms() -> None:
     if SIZE == "test":
         outcomes = [weather(seed) for seed in range(SEEDS)]
@@ -111,7 +112,7 @@ def test_small_clusters_hold_their_promises_in_storms() -> None:
 
 
 @pytest.mark.simulate
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(TIMEOUT_S)
 def test_a_large_cluster_holds_its_promises() -> None:
     nodes, seeds, minutes = {"test": (50, 1, 5), "few": (300, 1, 10), "full": (300, 20, 10)}[SIZE]
     for seed in range(1, seeds + 1):
@@ -120,7 +121,7 @@ def test_a_large_cluster_holds_its_promises() -> None:
 
 
 @pytest.mark.simulate
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(TIMEOUT_S)
 @pytest.mark.parametrize(
     ("link", "within_s"),
     [(LinkConditions(delay_s=(0.0002, 0.002)), 3), (LinkConditions(delay_s=(0.005, 0.03), loss=0.01), 6)],
