@@ -84,7 +84,7 @@ class RentedServers(Cluster):
         return f"""Host {name}
             HostName {self.public_address(name)}
             HostKeyAlias {name}
-            ControlPath {self.directory}/ssh-{self.address(name)}
+            ControlPath {self.directory}/ssh-%r-{self.address(name)}
             ProxyCommand nsenter --net={self.router} busybox nc %h %p\n"""
 
 

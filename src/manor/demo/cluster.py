@@ -52,7 +52,7 @@ Host *
     ServerAliveInterval 5
     ServerAliveCountMax 6
     ControlMaster auto
-    ControlPath {directory}/ssh-%h
+    ControlPath {directory}/ssh-%r-%h
     ControlPersist 60
     LogLevel ERROR
 """
@@ -166,7 +166,7 @@ class Cluster:
 
     def _hang_up(self, name: str) -> None:
         """Close the shared ssh connection, on which later commands would hang."""
-        if (self.directory / f"ssh-{self.address(name)}").exists():
+        if (self.directory / f"ssh-root-{self.address(name)}").exists():
             subprocess.run([*self.ssh, "-O", "exit", name], capture_output=True)
 
     def heal(self, name: str) -> None:
