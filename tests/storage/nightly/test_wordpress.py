@@ -57,6 +57,7 @@ def test_it_keeps_every_post_and_upload(tmp_path):
             bed.wait_until_healthy()
             held = [volume.name for volume in bed.storage().volumes if volume.node == node]
             request = browser(bed.others(node)[0])
+            wait_until("the site on a node that has just booted", partial(request, SITE, "-m5"), within_s=WAIT_S)
             publish(request)
             killed_at = time.monotonic()
             with bed.powered_off(node):
