@@ -151,6 +151,8 @@ class ClusterServices:
             state = "stopping"
         elif not instances and role.waits_for and not (manual and manual.count == 0):
             state, error = "starting", f"waits for {role.waits_for}"
+        elif not instances and self._awaits_successor(project, name) and not (manual and manual.count == 0):
+            state = "starting"
         routes = [route for route in scheduled_routes(self.schedule) if route.service == f"{project}/{name}"]
         return ServiceStatus(
             project=project,
@@ -172,6 +174,13 @@ class ClusterServices:
         reports = {host: node.report for host, node in self.nodes.items() if node.state != "dead" and node.report}
         found = {host: sorted(filter(pattern.fullmatch, report.instances or ())) for host, report in reports.items()}
         return {host: names for host, names in found.items() if names}
+
+    def _awaits_successor(self, project: str, name: str) -> bool:
+        """Return whether an update will start the service. Between its stop and its start, it has no instance."""
+        state = found_at(self.schedule, "state", project)
+        slot = found_at(state, "update", "source" if found_at(state, "update", "backward") else "target")
+        is_kept = found_at(state, "slots", str(slot), "daemons", name) is not None
+        return is_kept and bool(found_at(state, "update", "goals", name))
 
     def _has_surplus(self, project: str, service: str, scheduled: list[InstanceInfo]) -> bool:
         """Return whether a node still reports an instance of the service that is no longer scheduled."""
