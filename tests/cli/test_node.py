@@ -208,3 +208,17 @@ def test_a_node_that_has_yet_to_report_is_not_taken_for_an_old_one(fields, is_av
 
     assert Operations(SimpleNamespace(get=get), None, print).are_available() == is_available
     assert not reports
+
+
+def test_the_last_node_needs_no_schedule_to_be_removed(removal, monkeypatch):
+    requested = []
+
+    def get(path):
+        requested.append(path)
+        raise Refused("no schedule yet", 404, {})
+
+    monkeypatch.setattr("manor.cli.node_removal.read_view", lambda _: view({}, a="alive"))
+    monkeypatch.setattr("manor.cli.node_removal.DRAINED_WITHIN_S", 0)
+    monkeypatch.setattr(Cluster, "agent", lambda *_: SimpleNamespace(get=get))
+    removal._check_last_node(Host(login="a", name="a", address="192.0.2.1"))
+    assert requested == ["/v1/schedule"]

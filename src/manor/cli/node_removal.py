@@ -205,6 +205,8 @@ class NodeRemoval:
                 announced.add(run)
             return not runs
 
+        if is_idle():  # raises at once if there is no schedule, which `wait_for` would retry
+            return
         wait_for(DRAINED_WITHIN_S, f"{host.name} is not removed: it still runs a job or one-off container", is_idle)
 
     def _leave_while_running(self, agent: Client, name: str) -> bool:
