@@ -209,6 +209,7 @@ NAMES: Final[dict[str, str]] = {
     "verwalter.scheduler.roles.volumes:merge_groups": "volumes.policy.placement:merge_groups",
     "volumes.policy.failover:Failover": "verwalter.scheduler.roles.replication_round:Failover",
     "volumes.policy.replication:ReplicationStages": "verwalter.scheduler.roles.replication_round:ReplicationStages",
+    "volumes.operation:Stage": "Milestone",
     "cli.volume_transfer:ON_NODE": "_aliases:VOLUME_COMMAND",
     "cli.setup:configure": "provision.node_config:configure",
     "cli.setup:etc_files": "provision.node_config:etc_files",

@@ -313,7 +313,7 @@ def test_a_move_confirms_each_volume(tmp_path, monkeypatch, capsys):
     nodes = Nodes(tmp_path, ("data", "files"))
     verified = []
     monkeypatch.setattr(move, "verify_services", lambda _agent, users, _say: verified.extend(users))
-    monkeypatch.setattr(move, "working_users", lambda *_: ["site/web"])
+    monkeypatch.setattr(move, "working_services", lambda *_: ["site/web"])
     Volumes(nodes).move(SimpleNamespace(name="data", node="n2"))
     assert capsys.readouterr().out.endswith("site/data is on n2\nsite/files is on n2\n")
     assert verified == ["site/web"]
@@ -324,7 +324,7 @@ def test_a_node_stays_if_a_service_fails_after_its_move(tmp_path, monkeypatch):
         raise ManorError(f"{services[0]} is not ready")
 
     monkeypatch.setattr(move, "verify_services", fail)
-    monkeypatch.setattr(move, "working_users", lambda *_: ["site/web"])
+    monkeypatch.setattr(move, "working_services", lambda *_: ["site/web"])
     monkeypatch.setattr(node_removal, "node_action", lambda *_: None)
     monkeypatch.setattr(node_removal, "wait_until_drained", lambda *_: pytest.fail("the removal goes on"))
     nodes = Nodes(tmp_path)

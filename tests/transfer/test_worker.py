@@ -25,7 +25,7 @@ from manor.volumes.disk import sealed_copy
 from manor.volumes.disk import volume as disk
 from manor.volumes.disk.sealed_copy import SealedCopy
 from manor.volumes.disk.volume import Volume
-from manor.volumes.operation import Operation, OperationView, Phase, Stage, Step, read_operations
+from manor.volumes.operation import Milestone, Operation, OperationView, Phase, Step, read_operations
 from manor.volumes.pin import read_pins
 from manor.volumes.presence import Label, read_label
 from tests.backup.places import node_at
@@ -182,7 +182,7 @@ def test_a_restore_waits_for_a_backup_while_the_service_runs_and_then_swaps_all_
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as backup:
         backup.stdout.readline()
         cluster.submit("n1", contents=cluster.archives())
-        cluster.run(until=lambda: cluster.workers["n1"]._progress.stage == Stage.PREPARED)
+        cluster.run(until=lambda: cluster.workers["n1"]._progress.stage == Milestone.PREPARED)
         assert cluster.operation.phase == Phase.PREPARING and running(cluster.play)
     cluster.run()
     for name in cluster.names:

@@ -19,7 +19,7 @@ from manor.backup.model import Snapshot
 from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volumes.coordinator import Coordinator
 from manor.volumes.merge import merge_operations, merge_pins, record_epoch
-from manor.volumes.operation import Operation, Phase, Progress, Stage, Step
+from manor.volumes.operation import Milestone, Operation, Phase, Progress, Step
 from manor.volumes.pin import State
 from manor.volumes.transitions import Event, advance, begin_generation, create, next_generation
 
@@ -137,20 +137,20 @@ class World:
             if waiting := [key for key, pin in node.schedule.pins.items() if (pin.swap, pin.host) == (id, node.name)]:
                 node.labels |= {key: node.schedule.pins[key].generation for key in waiting if (id, key) in node.sealed}
                 node.disk |= {key: node.sealed.pop((id, key)) for key in waiting if (id, key) in node.sealed}
-                node.progress[id] = Progress(stage=Stage.SWAPPED)
+                node.progress[id] = Progress(stage=Milestone.SWAPPED)
             elif operation is None or operation.has_ended:
                 del node.progress[id]
-            elif operation.phase == Phase.SEALING and progress.stage < Stage.SEALED and id == self.running:
+            elif operation.phase == Phase.SEALING and progress.stage < Milestone.SEALED and id == self.running:
                 for step in (step for step in operation.steps if step.target == node.name):
                     origin = self.nodes[step.source].disk if step.source else self.planned
                     node.sealed[id, step.volume] = origin[step.volume]
-                node.progress[id] = Progress(stage=Stage.SEALED, error="full" * (self.rng.random() < 0.1))
-            elif operation.phase == Phase.CLEANING and progress.stage < Stage.SWAPPED:
+                node.progress[id] = Progress(stage=Milestone.SEALED, error="full" * (self.rng.random() < 0.1))
+            elif operation.phase == Phase.CLEANING and progress.stage < Milestone.SWAPPED:
                 for step in operation.steps:
                     if step.source == node.name and step.volume in operation.swapped:
                         del node.disk[step.volume]
                 if any(step.source == node.name for step in operation.steps):
-                    node.progress[id] = Progress(stage=Stage.CLEANED)
+                    node.progress[id] = Progress(stage=Milestone.CLEANED)
 
     def serve(self, node):
         for key, pin in node.schedule.pins.items():
@@ -173,7 +173,7 @@ class World:
         self.generations = {step.volume: step.generation for step in steps}
         operation = Operation(reason="a test", steps=steps)
         for name in operation.nodes:
-            self.nodes[name].progress[id] = Progress(stage=Stage.PREPARED)
+            self.nodes[name].progress[id] = Progress(stage=Milestone.PREPARED)
         self.coordinator().submit(id, operation)
         self.round()
         deadline = self.now + 2 * HOUR

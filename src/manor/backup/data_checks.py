@@ -56,7 +56,7 @@ def _is_serving(target: Target, container: Record, server: Server) -> bool:
 
 
 def check_sqlite_files(volume: Path) -> list[str]:
-    """Nothing may be running on the volume."""
+    """Check the integrity of an idle volume's SQLite databases, and return notes for the report."""
     paths = find_sqlite_files(volume)
     unchecked = [path for path in paths if not _check_sqlite(volume, path)]
     if unchecked:

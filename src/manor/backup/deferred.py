@@ -1,6 +1,6 @@
 """A dump that is restored before its service is deployed: the node keeps it, and loads it once it has the image.
 
-The volume does not exist until then, and its pin has `awaits_dump`, so the scheduler starts none of its users.
+The volume does not exist until then, and its pin has `awaits_dump`, so the scheduler starts none of its services.
 """
 
 from __future__ import annotations

@@ -327,8 +327,8 @@ def _place(chosen: Mapping[str, Snapshot | None], request: RestoreRequest, facts
 def _node_of_siblings(key: str, facts: ClusterFacts) -> str | None:
     """Return the node of a live volume that shares a service with `key`, or None."""
     volumes = facts.inventory.volumes
-    users = set(volumes[key].users) if key in volumes else set()
-    siblings = (name for name, volume in volumes.items() if users.intersection(volume.users) and not volume.replicated)
+    services = set(volumes[key].users) if key in volumes else set()
+    siblings = (name for name, volume in volumes.items() if services & set(volume.users) and not volume.replicated)
     return next((volumes[name].node for name in siblings if facts.condition(name) == "live"), None)
 
 

@@ -30,7 +30,10 @@ class BuildConfig(msgspec.Struct, frozen=True, kw_only=True):
     allow_networks: tuple[Annotated[str, Check(_network_problem)], ...] = ()
 
     def project_bytes(self, filesystem_bytes: int) -> int:
-        """In whole GiB by default: another size empties the cache, and some filesystems report a varying total."""
+        """Return the size of a project's build disk.
+
+        The default is in whole GiB: another size empties the cache, and some filesystems report a varying total.
+        """
         half = max(filesystem_bytes // 2 // _GIB, 1) * _GIB
         return min(half, _DEFAULT_BYTES_MAX) if self.disk is None else self.disk
 

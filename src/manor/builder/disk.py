@@ -68,8 +68,10 @@ def mount_cache(file: int, size: int, target: Path, owner: int) -> None:
 
 
 def _mount(file: int, target: Path) -> None:
-    """Without `nosuid` and `nodev`: buildah could not remount a secret. The build can create no device, and has
-    no-new-privileges.
+    """Mount a build disk through a loop device.
+
+    With `nosuid` and `nodev`, buildah could not remount a secret. Neither is needed: the build can create no device,
+    and has no-new-privileges.
     """
     with contextlib.ExitStack() as stack:
         try:

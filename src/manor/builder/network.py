@@ -26,7 +26,10 @@ PRIVATE: Final = ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/1
 
 
 def ruleset(cluster: Sequence[str], allowed: Sequence[str]) -> str:
-    """An allowed network does not include the cluster's addresses in it; an allowed single address does."""
+    """Return the nftables rules that limit what a build can reach.
+
+    An allowed network does not include the cluster's addresses in it; an allowed single address does.
+    """
     single = [network for network in allowed if ipaddress.IPv4Network(network).num_addresses == 1]
     groups = ((NEVER, "reject"), (single, "accept"), (cluster, "reject"), (allowed, "accept"), (PRIVATE, "reject"))
     rules = [
@@ -40,7 +43,7 @@ def ruleset(cluster: Sequence[str], allowed: Sequence[str]) -> str:
 
 
 def cluster_addresses() -> list[str]:
-    """The IPv4 addresses of this node, of the other members, and of containers."""
+    """Return the IPv4 addresses of this node, of the other members, and of containers."""
     master = read_master().value
     found = [master.bridge_addresses, master.routed_addresses, master.service_addresses, master.overlay_addresses]
     found += re.findall(r"([0-9.]+)\n\s+/32 host LOCAL", Path("/proc/net/fib_trie").read_text())

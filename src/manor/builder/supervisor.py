@@ -87,7 +87,7 @@ def _swap_bytes() -> int:
 
 
 def _install_programs(connection: socket.socket) -> None:
-    """Only a node that builds needs them. apt has a unit of its own, so that Ctrl-C does not interrupt dpkg."""
+    """Install the missing build tools. apt has a unit of its own, so that Ctrl-C does not interrupt dpkg."""
     if missing := [package for program, package in PACKAGES.items() if not shutil.which(program)]:
         unit = ["systemd-run", "--quiet", "--wait", "--collect", "--setenv=DEBIAN_FRONTEND=noninteractive"]
         unit.append("--setenv=NEEDRESTART_SUSPEND=1")  # Ubuntu's needrestart would restart daemons, and this build

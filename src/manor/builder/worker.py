@@ -153,12 +153,15 @@ class Worker:
 
 
 def _oom_kills() -> list[str]:
-    """The node's counter: the sandbox does not see its cgroup."""
+    """Return the whole node's counter of OOM kills, because the sandbox does not see its cgroup."""
     return [line for line in Path("/proc/vmstat").read_text().splitlines() if line.startswith("oom_kill ")]
 
 
 def _prepare_disk() -> None:
-    """On a crowded disk, drop downloads and buildah's layers first: finished images stay valid without them."""
+    """Create the build's directories, and free space on a crowded disk.
+
+    Downloads and buildah's layers go first, because finished images stay valid without them.
+    """
     for name in ("tmp", "home", "project"):
         usage = shutil.disk_usage(DISK)
         if (DISK / name).exists() and (name == "tmp" or usage.free < usage.total // 4):

@@ -22,7 +22,7 @@ def start_agent() -> None:
 
 
 def stop_agent() -> None:
-    """Wait until it has released its images."""
+    """Wait until it has released its RBD images."""
     if is_agent_enabled():  # after `abandon_agent`, this would wait for a thread that cannot end
         run("systemctl", "stop", _UNIT, within_s=None)
         run("systemctl", "disable", _UNIT)

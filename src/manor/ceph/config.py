@@ -171,7 +171,7 @@ def render_ceph_conf(config: StorageConfig) -> str:
         sections["mon"] = {
             "mon_data": DATA_DIRECTORY / "mon",
             "public_addrv": server.monitor_address,
-            "mon_data_avail_crit": 1,  # percent; the monitor exits below it, and shares its disk with images
+            "mon_data_avail_crit": 1,  # percent; the monitor exits below it, and shares its disk with container images
         }
         sections["osd"] = {
             "osd_data": DATA_DIRECTORY / "osd",

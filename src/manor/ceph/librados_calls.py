@@ -105,7 +105,7 @@ class _Calls:
         return self._cluster.pg_command(group, json.dumps({"prefix": prefix, "pgid": group, "format": "json"}), b"")
 
     def allocate(self, name: str, size: int, capacity: int) -> int:
-        """Create or enlarge an image. Returns how many bytes the pool lacks for that."""
+        """Create or enlarge an RBD image. Returns how many bytes the pool lacks for that."""
         with self._allocating():
             sizes = self.images()
             if sizes.get(name, 0) >= size:

@@ -81,7 +81,7 @@ class Pool:
         return dict(self._call("images"))
 
     def allocate(self, image: str, size: int) -> None:
-        """Create or enlarge an image, unless the pool could then run full."""
+        """Create or enlarge an RBD image, unless the pool could then run full."""
         health = self.health()
         if health.error:
             raise StorageError(health.error)

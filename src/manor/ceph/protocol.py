@@ -34,7 +34,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     peers: list[str] = []  # addresses to measure the latency to
     disk: Disk = Disk()
     image: str = ""
-    is_ceph_lost: bool = False  # so no image can be released
+    is_ceph_lost: bool = False  # so no RBD image can be released
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):

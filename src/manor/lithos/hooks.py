@@ -27,7 +27,7 @@ def run_next(slot: Slot, now: float) -> list[e.Action]:
 
 
 def begin_pre_stop(slot: Slot, now: float) -> list[e.Action]:
-    """Call when the stop signal is due. Returns nothing if it is to be sent."""
+    """Return the actions that start or give up the pre-stop hooks; none if the stop signal is to be sent now."""
     record = slot.record
     if record is None or not record.hooks.pre_stop:
         return []

@@ -251,7 +251,7 @@ class Supervisor:
         return min((moment for moment in moments if moment is not None and moment > self._ticked_at), default=None)
 
     def _reindex(self, slot: Slot) -> None:
-        """Call after changing a slot: updates what is derived from it, and wakes the instances that waited for it."""
+        """Update what is derived from a changed slot, and wake the instances that waited for it."""
         name, entry = str(slot.name), slot.name.entry
         self._statuses.pop(name, None)
         self._agenda.set_deadline(name, min((at for at in self._moments(slot) if at > self._ticked_at), default=None))

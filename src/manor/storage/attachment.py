@@ -123,7 +123,7 @@ class Attachment:
         found = (mount for mount in mounts.read_mounts() if mount.device == self._number)
         return next((mount for mount in found if Path(mount.target).parent == _MOUNTS), None)
 
-    # Its users.
+    # Its services.
 
     def publish(self, *, sync: bool) -> None:
         """Let containers mount it. Without `sync`, an upload that its program does not flush would be lost."""

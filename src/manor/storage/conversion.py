@@ -26,7 +26,7 @@ from manor.volumes.space import Space, require_space
 
 
 def require_live(root: Path) -> None:
-    """Check that a mounted image has the volume's last write."""
+    """Check that a mounted RBD image has the volume's last write."""
     if (root / "retired").exists():
         node = (root / "retired").read_text()
         raise StorageError(
@@ -38,7 +38,10 @@ def require_live(root: Path) -> None:
 
 
 def is_new(root: Path) -> bool:
-    """Return whether an image has never promised to keep unflushed writes. A returning node's schedule may be older."""
+    """Return whether an RBD image has never promised to keep unflushed writes.
+
+    The schedule cannot tell, because that of a returning node may be older.
+    """
     return (root / "new").exists()
 
 
@@ -67,7 +70,7 @@ class Conversion:
 
     node: str
     local: Volume
-    root: Path  # of the mounted image
+    root: Path  # of the mounted RBD image
     key: str
 
     @property
@@ -83,7 +86,7 @@ class Conversion:
         return marker.exists() and marker.read_text() == node
 
     def revive(self, lost_on: str) -> None:
-        """Serve the image again if the node that has retired it is gone for good."""
+        """Serve the RBD image again if the node that has retired it is gone for good."""
         if self._is_retired_by(lost_on):
             (self.root / "retired").unlink()
 

@@ -26,7 +26,7 @@ from manor.transfer.order import Order
 from manor.transfer.staging import Stager
 from manor.transfer.task import Task
 from manor.volumes.disk.sealed_copy import SealedCopy
-from manor.volumes.operation import OperationView, Phase, Progress, Stage
+from manor.volumes.operation import Milestone, OperationView, Phase, Progress
 from manor.volumes.presence import Label
 from manor.volumes.space import is_nearly_full
 
@@ -65,7 +65,7 @@ class Worker:
     def tick(self) -> bool:
         """Report progress, and start what is due. Return False once the worker has cleaned up."""
         self._collect()
-        is_waiting = self._progress.stage == Stage.PREPARED and not self._lock()
+        is_waiting = self._progress.stage == Milestone.PREPARED and not self._lock()
         try:
             view = self._agents.report(Progress(error=self._progress.error) if is_waiting else self._progress)
         except ManorError:
@@ -80,7 +80,7 @@ class Worker:
     def _follow(self, view: OperationView) -> bool:
         operation, stage = view.operation, self._progress.stage
         if any(pin.swap == self._order.id and pin.host == self._order.node for pin in view.pins.values()):
-            if stage == Stage.SEALED and self._lock():
+            if stage == Milestone.SEALED and self._lock():
                 self._start(partial(self._swap, view))
             return True
         if operation is None:
@@ -89,13 +89,13 @@ class Worker:
         self._is_committed = operation.phase >= Phase.SWAPPING
         if operation.steps != self._order.steps:
             self._fail("the operation differs from this node's order")
-        elif operation.phase == Phase.CLEANING and stage < Stage.CLEANED and self._order.outgoing and self._lock():
+        elif operation.phase == Phase.CLEANING and stage < Milestone.CLEANED and self._order.outgoing and self._lock():
             self._start(partial(self._delete_sources, view))
         elif operation.phase <= Phase.SEALING and not self._progress.error:
-            if stage == Stage.STARTED:
+            if stage == Milestone.STARTED:
                 self._serve()
                 self._start(self._prepare)
-            elif stage == Stage.PREPARED and operation.phase == Phase.SEALING and self._lock():
+            elif stage == Milestone.PREPARED and operation.phase == Phase.SEALING and self._lock():
                 self._start(self._seal)
         is_deleting = self._task is not None and operation.phase == Phase.DONE
         return is_deleting or not operation.has_ended
@@ -114,7 +114,7 @@ class Worker:
         if self._task is None:
             return
         result = self._task.result()
-        if result is None and self._progress.stage == Stage.STARTED and self._is_filling_the_disk():
+        if result is None and self._progress.stage == Milestone.STARTED and self._is_filling_the_disk():
             result = Progress(error="its disk is nearly full; free some space there, or use another node")
         if result is None:
             return
@@ -179,10 +179,10 @@ class Worker:
     # The stages. Each runs in a child process.
 
     def _prepare(self) -> Progress:
-        return Progress(stage=Stage.PREPARED, deferred=self._stager.prepare())
+        return Progress(stage=Milestone.PREPARED, deferred=self._stager.prepare())
 
     def _seal(self) -> Progress:
-        progress = Progress(stage=Stage.SEALED, deferred=self._progress.deferred)
+        progress = Progress(stage=Milestone.SEALED, deferred=self._progress.deferred)
         steps = [step for step in self._order.incoming if step.volume not in progress.deferred]
         inodes = {step.volume: self._sealed(step.volume).seal(self._stager.finish(step)) for step in steps}
         if inodes:
@@ -198,7 +198,7 @@ class Worker:
                 continue
             if previous := self._sealed(key).swap(inode, Label(id=pin.id, generation=pin.generation)):
                 kept[key] = str(previous)
-        return Progress(stage=Stage.SWAPPED, kept=kept)
+        return Progress(stage=Milestone.SWAPPED, kept=kept)
 
     def _delete_sources(self, view: OperationView) -> Progress:
         assert view.operation is not None
@@ -206,4 +206,4 @@ class Worker:
             pin = view.pins.get(step.volume)
             if step.volume in view.operation.swapped and pin is not None and pin.host == step.target:
                 self._stager.volume(step.volume).delete_copy()
-        return Progress(stage=Stage.CLEANED)
+        return Progress(stage=Milestone.CLEANED)

@@ -42,8 +42,9 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 async def run_due_timers() -> None:
-    """Call between the steps of a long computation. `sleep(0)` would resume before a timer's task has run.
+    """Let due timers run between the steps of a long computation.
 
+    `sleep(0)` would resume before a timer's task has run.
     A thread is no alternative: while one computes, each of a heartbeat's packets waits 5 ms for the GIL.
     """
     await asyncio.sleep(1e-6)

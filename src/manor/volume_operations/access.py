@@ -64,7 +64,7 @@ class VolumeAccess:
         return str(self._send_action(action, key, **fields)["message"])
 
     def check_move(self, key: str, target: str) -> list[str]:
-        """Return the volumes that must move together, if their users can run on the target."""
+        """Return the volumes that must move together, if their services can run on the target."""
         answer = self._send_action("check_volume_move", key, node=target)
         return list(answer.get("volumes") or answer["message"].split())  # an older leader sends only the message
 
@@ -121,7 +121,7 @@ class VolumeAccess:
     def stopped(
         self, keys: Sequence[str], reason: str, may_unlock: Callable[[], bool] = lambda: True
     ) -> Iterator[None]:
-        """Stop the volumes' users. On success they stay locked, with a fresh lease that was never interrupted."""
+        """Stop the volumes' services. On success they stay locked, with a fresh lease that was never interrupted."""
         done = threading.Event()
 
         def renew() -> None:

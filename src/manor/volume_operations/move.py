@@ -10,7 +10,7 @@ from manor.deployment.verifier import verify_services
 from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory
-from manor.volume_operations.verify import working_users
+from manor.volume_operations.verify import working_services
 from manor.volumes.operation import Operation, Step
 from manor.volumes.pin import State, VolumePin
 from manor.volumes.space import Space, require_space
@@ -42,7 +42,7 @@ def move_volume(access: VolumeAccess, request: MoveRequest) -> list[str]:
     Raises ManorError.
     """
     volumes = fetch_inventory(access).volumes
-    working = set(working_users(access, *volumes.values()))
+    working = set(working_services(access, *volumes.values()))
     moved = move_data(access, request)
     services = {service for key in moved if key in volumes for service in volumes[key].users}
     verify_services(access.agent, sorted(services & working), access.say)

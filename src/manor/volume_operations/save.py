@@ -22,7 +22,7 @@ from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
 from manor.volume_operations.node_streams import Watch, write_locally
-from manor.volume_operations.verify import warn_unless_ready, working_users
+from manor.volume_operations.verify import warn_unless_ready, working_services
 from manor.volumes.capture import CaptureFailed, capture, dump_arguments
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
@@ -60,7 +60,7 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
             elif source.command:
                 _download(access, source, output, access.watch(volume.name, source.node))
             else:
-                stopped = working_users(access, volume)
+                stopped = working_services(access, volume)
                 write_archive(access, volume.name, source.node, output)
     except CaptureFailed as error:
         raise ManorError(f"nothing was saved from {source.node}: {error}") from error

@@ -15,8 +15,8 @@ from manor.volumes.operation import Operation
 def verify_operation(access: VolumeAccess, operation: Operation) -> None:
     """Wait for the services of an operation's volumes, and check that they use the data. Raises ManorError."""
     volumes = fetch_inventory(access).volumes
-    users = {user for key in operation.volumes if key in volumes for user in volumes[key].users}
-    verify_services(access.agent, sorted(users), access.say)
+    services = {service for key in operation.volumes if key in volumes for service in volumes[key].users}
+    verify_services(access.agent, sorted(services), access.say)
     require_used(access, operation.steps)
 
 
@@ -32,21 +32,21 @@ def verify_volume(access: VolumeAccess, key: str) -> None:
     verify_services(access.agent, sorted(services), access.say)
 
 
-def warn_unless_ready(access: VolumeAccess, users: list[str]) -> None:
+def warn_unless_ready(access: VolumeAccess, services: list[str]) -> None:
     """Wait for services whose failure would not be that of the command."""
     try:
-        verify_services(access.agent, users, access.say, must_serve=False)
+        verify_services(access.agent, services, access.say, must_serve=False)
     except ManorError as error:
         access.say(f"warning: {error}")
 
 
-def working_users(access: VolumeAccess, *volumes: VolumeInfo) -> list[str]:
+def working_services(access: VolumeAccess, *volumes: VolumeInfo) -> list[str]:
     """Return the volumes' services, without those that have an instance down."""
     view = ClusterView.fetch(access.agent)
-    return [user for volume in volumes for user in volume.users if not _is_failing(view, user)]
+    return [service for volume in volumes for service in volume.users if not _is_failing(view, service)]
 
 
-def _is_failing(view: ClusterView, user: str) -> bool:
-    project, _, name = user.partition("/")
+def _is_failing(view: ClusterView, qualified_name: str) -> bool:
+    project, _, name = qualified_name.partition("/")
     service = view.services(project).get(name) if project in view.projects else None
     return service is not None and any(not instance.is_up for instance in service.instances)

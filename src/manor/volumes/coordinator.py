@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.volumes.operation import Operation, Phase, Progress, Stage, Step
+from manor.volumes.operation import Milestone, Operation, Phase, Progress, Step
 from manor.volumes.pin import RestorePoint, VolumeLock, VolumePin
 from manor.volumes.transitions import Event, advance, begin_generation, create
 
@@ -91,11 +91,11 @@ class Coordinator:
             if obstacle := operation.error or self._failed_node(id, operation) or self._changed_volume(id, operation):
                 return self._abort(operation, obstacle)
         match operation.phase:
-            case Phase.PREPARING if self._all_reached(id, operation.nodes, Stage.PREPARED):
+            case Phase.PREPARING if self._all_reached(id, operation.nodes, Milestone.PREPARED):
                 return self._lock(id, operation)
             case Phase.STOPPING:
                 return self._await_stop(operation)
-            case Phase.SEALING if self._all_reached(id, operation.nodes, Stage.SEALED):
+            case Phase.SEALING if self._all_reached(id, operation.nodes, Milestone.SEALED):
                 return self._decide(id, operation)
             case Phase.COMMITTING | Phase.ABORTING:
                 return self._await_majority(id, operation)
@@ -117,8 +117,8 @@ class Coordinator:
     def _progress_of(self, node: str, id: str) -> Progress:
         return self.progress.get(node, {}).get(id, Progress())
 
-    def _all_reached(self, id: str, nodes: Collection[str], stage: Stage) -> bool:
-        return all(self._progress_of(node, id).stage >= stage for node in nodes)
+    def _all_reached(self, id: str, nodes: Collection[str], milestone: Milestone) -> bool:
+        return all(self._progress_of(node, id).stage >= milestone for node in nodes)
 
     def _pins_of(self, operation: Operation) -> dict[str, VolumePin]:
         return {key: self.pins[key] for key in operation.volumes if key in self.pins}
@@ -215,7 +215,7 @@ class Coordinator:
     def _note_swaps(self) -> None:
         for key, pin in self.pins.items():
             progress = self.resumed.get(key) or self._progress_of(pin.host, pin.swap)
-            if not pin.swap or progress.stage < Stage.SWAPPED:
+            if not pin.swap or progress.stage < Milestone.SWAPPED:
                 continue
             self.pins[key] = advance(pin, Event.SWAPPED)
             if (operation := self.operations.get(pin.swap)) is not None:
@@ -236,7 +236,7 @@ class Coordinator:
         """
         operation = self._count_stores(operation)
         sources = [step.source for step in operation.steps if id in self.progress.get(step.source, ())]
-        is_clean = self._all_reached(id, sources, Stage.CLEANED) or self._is_older(operation, STOP_WITHIN_MS)
+        is_clean = self._all_reached(id, sources, Milestone.CLEANED) or self._is_older(operation, STOP_WITHIN_MS)
         return self._enter(operation, Phase.DONE) if is_clean and self._is_stored(operation) else operation
 
     def _unlock(self, id: str, operation: Operation) -> None:

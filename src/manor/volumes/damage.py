@@ -13,7 +13,7 @@ from manor.volumes.replication import StorageReport
 
 
 class Damage(IntEnum):
-    """A kind of damage to a volume's image.
+    """A kind of damage to a volume's RBD image.
 
     Reported as a plain number, so that a new kind cannot make a leader discard the report.
     """

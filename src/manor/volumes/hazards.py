@@ -209,10 +209,10 @@ class _Change:
     def _unmounted(self, service: str, successor: str | None) -> Iterator[VolumeHazard]:
         old = self.before[service]
         for volume in sorted(old.volumes & self.existing):
-            users = [name for name, new in self.after.items() if volume in new.volumes]
-            if not users:
+            services = [name for name, new in self.after.items() if volume in new.volumes]
+            if not services:
                 consequence = f"no service would mount the volume `{volume}`, which has the data of `{service}`"
-            elif successor is not None and successor not in users and old.may_write(volume):
+            elif successor is not None and successor not in services and old.may_write(volume):
                 consequence = f"`{successor}` would no longer mount the volume `{volume}`, which has its data"
             else:
                 continue

@@ -33,8 +33,8 @@ class Phase(IntEnum):
     DONE = 80
 
 
-class Stage(IntEnum):
-    """How far one node has come."""
+class Milestone(IntEnum):
+    """The last part of an operation that one node has completed."""
 
     STARTED = 0
     PREPARED = 10
@@ -59,7 +59,7 @@ class Step(_Record, frozen=True, kw_only=True):
 
 
 class Progress(_Record, frozen=True, kw_only=True):
-    stage: int = Stage.STARTED.value
+    stage: int = Milestone.STARTED.value
     error: str = ""
     deferred: list[str] = []  # volumes whose dump is loaded when their service is deployed
     kept: dict[str, str] = {}  # volume -> the directory with its previous content

@@ -15,7 +15,7 @@ from manor.volumes.replication import Replication
 
 class State(StrEnum):
     CHOSEN = "chosen"  # it has a node, but no majority has stored that
-    RESERVED = "reserved"  # its first user creates it
+    RESERVED = "reserved"  # its first service creates it
     AWAITING_DUMP = "awaiting_dump"  # its node creates it from a dump, once its service is deployed
     SWAPPING = "swapping"  # an operation is committed, and its node has yet to swap the content in
     ARRIVING = "arriving"  # data was put on its node, which has not reported it yet
@@ -27,7 +27,7 @@ class _Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class VolumeLock(_Record, frozen=True, kw_only=True):
-    """A lease that keeps a volume's users stopped. If its holder dies, it expires and they start again."""
+    """A lease that keeps a volume's services stopped. If its holder dies, it expires and they start again."""
 
     id: str
     reason: str

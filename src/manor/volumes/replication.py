@@ -22,12 +22,12 @@ class Stage(IntEnum):
     Stored as a plain number, so that a new stage cannot make a leader discard the state.
     """
 
-    COPYING_IN = 10  # its users run on the node's own disk
+    COPYING_IN = 10  # its services run on the node's own disk
     SWITCHING_IN = 20  # they are stopped for the rest of the copy; a new volume starts here
-    INITIALIZING = 25  # its users start for the first time, and only what they flush is safe
+    INITIALIZING = 25  # its services start for the first time, and only what they flush is safe
     LIVE = 30
-    GROWING = 40  # they are stopped, because Ceph does not resize an image that is mapped exclusively
-    COPYING_OUT = 50  # they run on the image
+    GROWING = 40  # they are stopped, because Ceph does not resize an RBD image that is mapped exclusively
+    COPYING_OUT = 50  # they run on the RBD image
     SWITCHING_OUT = 60
 
 
@@ -53,25 +53,25 @@ class Replication(_Record, frozen=True, kw_only=True):
     stage: int
     previous_size: int = 0  # while it grows
     error: str = ""  # why the last stage was given up
-    waits_for: str = ""  # what keeps the leader from stopping its users for the next stage
+    waits_for: str = ""  # what keeps the leader from stopping its services for the next stage
     obstacle: str = ""  # why no other node could take over
     failing_ts: int | None = None  # since when its node fails to attach it
-    copied_to: str = ""  # the last node that began to switch it to its disk, and may have retired the image
-    lost_on: str = ""  # that node, once it is forgotten: the image is then the newest copy after all
+    copied_to: str = ""  # the last node that began to switch it to its disk, and may have retired the RBD image
+    lost_on: str = ""  # that node, once it is forgotten: the RBD image is then the newest copy after all
 
     @property
     def is_local(self) -> bool:
-        """Return whether its users still mount the directory on its node's disk."""
+        """Return whether its services still mount the directory on its node's disk."""
         return self.stage == Stage.COPYING_IN
 
     @property
     def is_served(self) -> bool:
-        """Return whether its users may run on the image."""
+        """Return whether its services may run on the RBD image."""
         return self.stage in (Stage.INITIALIZING, Stage.LIVE, Stage.COPYING_OUT)
 
     @property
     def is_movable(self) -> bool:
-        """Return whether the image is known to have every write, so that any node may attach it."""
+        """Return whether the RBD image is known to have every write, so that any node may attach it."""
         return self.is_served or self.stage == Stage.GROWING
 
     @property
@@ -89,14 +89,14 @@ class Assignment(_Record, frozen=True, kw_only=True):
 
 
 class HeldVolume(_Record, frozen=True, kw_only=True):
-    """A node's report on an image that it has, wants, or is releasing."""
+    """A node's report on an RBD image that it has, wants, or is releasing."""
 
     generation: int = 0  # of the assignment that `is_done` and `error` are about
     is_done: bool = False
     error: str = ""
     is_mapped: bool = False  # and it responds
     is_usable: bool = False  # containers may mount it
-    exists: bool = False  # the image has the volume's directory
+    exists: bool = False  # the RBD image has the volume's directory
     is_busy: bool = False  # with a backup or an upload
     size: int = 0
     used_percent: int = 0  # of its space or inodes, rounded down to a multiple of 5
@@ -113,9 +113,9 @@ class PoolHealth(_Record, frozen=True, kw_only=True):
     is_clean: bool = False  # everything has all its copies
     is_recovering: bool = False  # some daemon that is up lacks writes
     is_nearly_full: bool = False
-    capacity: int = 0  # the most that all images together may have
+    capacity: int = 0  # the most that all RBD images together may have
     images: dict[str, int] = {}  # name -> size
-    unmapped: list[str] = []  # the images that no responding client has open
+    unmapped: list[str] = []  # the RBD images that no responding client has open
 
     @property
     def unallocated(self) -> int:
@@ -139,12 +139,12 @@ class StorageReport(_Record, frozen=True, kw_only=True):
     servers: list[str] = []  # the storage nodes; none for an external Ceph cluster
     reserved_memory: int = 0  # for Ceph's daemons on this node
     pool: PoolHealth | None = None  # three nodes observe it
-    held: dict[str, HeldVolume] = {}  # by image
+    held: dict[str, HeldVolume] = {}  # by RBD image
     on_disk: list[str] = []  # replicated volumes of which the node's own disk has a copy too
 
 
 def image_name(key: str, generation: int) -> str:
-    """Return the name of a volume's Ceph image.
+    """Return the name of a volume's RBD image.
 
     Every leader derives the same name, so one that has missed a conversion finds its result.
     """
@@ -153,7 +153,7 @@ def image_name(key: str, generation: int) -> str:
 
 
 def volume_of(image: str) -> str | None:
-    """Return an image's volume as `SANDBOX/NAME`; None if it is not a volume's."""
+    """Return an RBD image's volume as `SANDBOX/NAME`; None if it is not a volume's."""
     found = _IMAGE.fullmatch(image)
     return None if found is None else f"{found[1]}/{found[2]}"
 

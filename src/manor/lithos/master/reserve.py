@@ -22,7 +22,7 @@ class SpaceReserve:
         self._is_complete = False
 
     def balance(self) -> None:
-        """Call before writing to the directory. Usually costs one system call."""
+        """Give up or take back reserved space before a write to the directory. Usually costs one system call."""
         with contextlib.suppress(OSError):  # the write that follows reports it
             space = os.statvfs(self._directory)
             free = space.f_bavail * space.f_frsize

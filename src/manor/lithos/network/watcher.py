@@ -62,7 +62,7 @@ class NetworkWatcher:
             self._reconcile(verify=False)  # `drain_delay` is needed before the supervisor's first decision
 
     def record_changed(self, record: Record) -> None:
-        """Call after writing a container's record."""
+        """Schedule an update of the routes, after a container's record was written."""
         if self._router.in_use:
             if record.state == "running" and record.ready_at is not None:
                 self._unrouted[record.name] = record

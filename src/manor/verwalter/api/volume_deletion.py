@@ -62,8 +62,8 @@ class VolumeDeletion:
             return Ok()
         sandbox, name = _volume(request)
         key, schedule = f"{sandbox}/{name}", self._schedule()
-        if users := users_of(schedule, key):
-            raise HttpProblem(409, f"{key} is used by {', '.join(users)}")
+        if services := users_of(schedule, key):
+            raise HttpProblem(409, f"{key} is used by {', '.join(services)}")
         if key in read_pins(schedule):
             raise HttpProblem(409, f"{key} still belongs to a node; delete it with `manor volumes remove`")
         if any(

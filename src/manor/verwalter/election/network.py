@@ -197,7 +197,7 @@ class Network(asyncio.DatagramProtocol):
     # Tasks of the daemon.
 
     async def run_timers(self) -> None:
-        """Call the node at its moments, until cancelled."""
+        """Tick the node whenever one of its timers is due, until cancelled."""
         while True:
             self._wake.clear()
             pause_s = min(SLEEP_MAX_S, self.node.wake_at() - time.monotonic())

@@ -21,7 +21,7 @@ class VolumeInfo:
     name: str  # SANDBOX/NAME
     node: str | None = None  # to which it is pinned
     copies: list[str] = field(default_factory=list)  # nodes with another copy: stale, or of a `per-node` daemon
-    users: list[str] = field(default_factory=list)
+    users: list[str] = field(default_factory=list)  # the services that mount it, as PROJECT/NAME
     backups: list[StoredBackup] = field(default_factory=list)
     size: int | None = None  # bytes on disk
     id: str = ""  # new at each creation; empty if an older release created it
@@ -38,7 +38,7 @@ class Inventory:
 
     volumes: dict[str, VolumeInfo]
     live_nodes: set[str]
-    unwritten: dict[str, set[str]] = field(default_factory=dict)  # shipped directories -> the nodes of their users
+    unwritten: dict[str, set[str]] = field(default_factory=dict)  # shipped directories -> the nodes of their services
 
 
 def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inventory:
@@ -58,7 +58,7 @@ def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inv
         for key in _stale_on_disk(node, pins):
             inventory.volumes[key].copies.append(host)
     for role, part in (schedule.get("roles") or {}).items():
-        _add_users(inventory, schedule, role, part.get("sandbox"))
+        _add_services(inventory, schedule, role, part.get("sandbox"))
     return inventory
 
 
@@ -66,7 +66,7 @@ def users_of(schedule: ScheduleData, key: str) -> list[str]:
     """Return the daemons and commands that mount a volume, whether or not it is pinned."""
     inventory = Inventory({key: VolumeInfo(key)}, set())
     for role, part in (schedule.get("roles") or {}).items():
-        _add_users(inventory, schedule, role, part.get("sandbox"))
+        _add_services(inventory, schedule, role, part.get("sandbox"))
     return inventory.volumes[key].users
 
 
@@ -110,12 +110,12 @@ def _observe(key: str, pin: VolumePin, node: NodeInfo | None) -> Observation | N
     )
 
 
-def _add_users(inventory: Inventory, schedule: ScheduleData, role: str, sandbox: str) -> None:
+def _add_services(inventory: Inventory, schedule: ScheduleData, role: str, sandbox: str) -> None:
     slots = msgspec.convert(found_at(schedule, "state", role, "slots") or {}, dict[str, Slot])
-    for user, setup in (pair for slot in slots.values() for pair in (slot.daemons | slot.commands).items()):
+    for service, setup in (pair for slot in slots.values() for pair in (slot.daemons | slot.commands).items()):
         for name in (*setup.volumes, *setup.shipped_volumes):
             if volume := inventory.volumes.get(key := f"{sandbox}/{name}"):
-                volume.users = sorted({*volume.users, f"{role}/{user}"})
+                volume.users = sorted({*volume.users, f"{role}/{service}"})
             elif name in setup.shipped_volumes:
                 places = msgspec.convert(found_at(schedule, "state", role, "place") or {}, Places)
-                inventory.unwritten.setdefault(key, set()).update(*places.get(user, {}).values())
+                inventory.unwritten.setdefault(key, set()).update(*places.get(service, {}).values())

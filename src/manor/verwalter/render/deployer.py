@@ -564,7 +564,7 @@ class Deployer:
     async def _run_job(self, id: str, sandbox: str, order: RenderRequest, backup: object) -> None:
         last_line = ""
         try:
-            if backup is not None:  # never queued: the volume's users may be stopped for it
+            if backup is not None:  # never queued: the volume's services may be stopped for it
                 done = await self._back_up(order, backup)
                 last_line = done.error or ""
             else:

@@ -204,7 +204,8 @@ class Reporter:
         incoming: Callable[[str], dict[str, float]],
         wake_round: Callable[[str], None],
     ) -> None:
-        """
+        """Connect the reporter to the sources of the node's report.
+
         Args:
             image_id: sandbox, image -> the id of its manifest, if it was delivered.
             incoming: sandbox -> images on their way, each with the share that is here.

@@ -1,4 +1,4 @@
-"""The scheduler's reason for holding back the user of a volume, as the API and the health checks read it."""
+"""The scheduler's reason for holding back a service with a volume, as the API and the health checks read it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The scheduler's side of `manor volumes`: locks that stop a volume's users, and changing or dropping its pin.
+"""The scheduler's side of `manor volumes`: locks that stop a volume's services, and changing or dropping its pin.
 
 A command takes a lock to save a volume, or if some node is too old for `coordinator.py`. A lock is a lease:
-renewing one that has expired is refused, which tells the command that the users may have written again.
+renewing one that has expired is refused, which tells the command that the services may have written again.
 """
 
 from __future__ import annotations
@@ -141,9 +141,9 @@ class PinActions:
         return f"volume {key} was saved to {place}"
 
     def _forget(self, key: str) -> str:
-        users = sorted({service.name for role in self.roles for service in role.services if key in service.binding})
-        if users:
-            raise VolumeActionRefused(f"{key} is used by {', '.join(users)}")
+        services = sorted({service.name for role in self.roles for service in role.services if key in service.binding})
+        if services:
+            raise VolumeActionRefused(f"{key} is used by {', '.join(services)}")
         self.deleted[key] = next_generation(self.pins.pop(key), self.now)
         return f"volume {key} is forgotten"
 
@@ -184,7 +184,7 @@ class PinActions:
     def check_move(self, key: str, host: str) -> list[str]:
         """Return the volumes that must move together with this one.
 
-        Refuses a node on which their users could not run.
+        Refuses a node on which their services could not run.
         """
         node = self.nodes.get(host)
         if node is None or (node.state, node.mode) != ("alive", "active"):
@@ -222,7 +222,7 @@ class PinActions:
             )
 
     def update_locks(self, wake: Callable[[int], None]) -> None:
-        """Expire leases, and mark those whose users had left the previous schedule and have now exited."""
+        """Expire leases, and mark those whose services had left the previous schedule and have now exited."""
         for key, pin in self.pins.items():
             if pin.lock is not None:
                 wake(pin.lock.until_ts)

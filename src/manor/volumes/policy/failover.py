@@ -79,7 +79,7 @@ class FailoverPolicy(ReplicationFacts):
         return since + (_LOST_MAX_MS if is_lost else FAILING_MAX_MS)
 
     def _is_unmapped(self, pin: VolumePin) -> bool:
-        """Return whether all other nodes see the volume's image as unmapped."""
+        """Return whether all other nodes see the volume's RBD image as unmapped."""
         assert pin.replication is not None
         return all(
             pin.replication.image in pool.unmapped for host, pool in self.working_pools.items() if host != pin.host

@@ -1,7 +1,7 @@
 """Bring each volume to the replication and the size that its role declares, a stage at a time.
 
 - A volume that no role mentions stays as it is, so a rollback never takes the replication away.
-- The users stop only once the node has copied the data, and has no backup or job on it.
+- The services stop only once the node has copied the data, and has no backup or job on it.
 - A stage that fails while they are stopped is given up, and tried again later.
 """
 
@@ -54,7 +54,7 @@ class ReplicationPolicy(ReplicationFacts):
         if is_unsettled or pin.lock is not None or key in self.in_operation:
             return current
         if current is not None and current.stage == Stage.SWITCHING_OUT and (node is None or node.state == "dead"):
-            return _enter(current, Stage.COPYING_OUT)  # it fails over, unless the image says that it is too late
+            return _enter(current, Stage.COPYING_OUT)  # it fails over, unless the RBD image says that it is too late
         if node is None or node.state != "alive" or not node.reported:
             return current
         return self._begin(key, pin, wanted) if current is None else self._continue(key, pin, current, wanted)
@@ -71,7 +71,7 @@ class ReplicationPolicy(ReplicationFacts):
         return Replication(image=image, size=wanted.size or SIZE_DEFAULT, stage=stage.value)
 
     def _earlier_image(self, key: str, pin: VolumePin) -> str | None:
-        """Return the image that a missing volume may have been converted to.
+        """Return the RBD image that a missing volume may have been converted to.
 
         A leader may have missed a conversion, and an older one drops its record. The node checks the image.
         """
@@ -189,7 +189,7 @@ class ReplicationPolicy(ReplicationFacts):
     def _can_grow(self, current: Replication, size: int) -> bool:
         """Return whether the pool has space for a larger size.
 
-        The node checks this again. Here it only spares the users a stop in vain.
+        The node checks this again. Here it only spares the services a stop in vain.
         """
         fits = (size - pool.images.get(current.image, 0) <= pool.unallocated for pool in self.working_pools.values())
         return size > current.size and any(fits)

@@ -1,6 +1,6 @@
 """Scheduled volume backups: a job `backup-VOLUME` on the volume's node, then `backup-copy-VOLUME` on another.
 
-Without a `command`, the volume is locked first, so that its users are stopped while it is archived. A backup that is
+Without a `command`, the volume is locked first, so that its services are stopped while it is archived. A backup that is
 due waits for a running update, or for the volume's node. The nodes' side is `verwalter/backup_store.py`.
 """
 
@@ -57,13 +57,13 @@ def advance(this: RoleRound) -> None:
 def _with_run(this: RoleRound, known: Cron, run: str | None) -> Cron:
     """Record the current backup run.
 
-    Times that came due during a backup are skipped, or a slow one would keep the volume's users stopped.
+    Times that came due during a backup are skipped, or a slow one would keep the volume's services stopped.
     """
     return known if run == known.run else Cron(last_ts=this.now, run=run)
 
 
 def _prepare(this: RoleRound, key: str, declared: Backup) -> bool:
-    """Return whether the backup can start now; stops the volume's users if it needs that."""
+    """Return whether the backup can start now; stops the volume's services if it needs that."""
     pin = this.pins.get(key)
     node = None if pin is None else this.nodes.get(pin.host)
     if pin is None or node is None or node.state != "alive" or not pin.exists or is_gone(key, pin, this.nodes):

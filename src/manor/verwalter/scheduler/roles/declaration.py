@@ -273,7 +273,7 @@ class VolumeOptions(_Options, frozen=True, kw_only=True):
 
 
 class Backup(_Options, frozen=True, kw_only=True):
-    """Scheduled backups of a named volume: the output of `command`, or else an archive made while its users stop."""
+    """Scheduled backups of a named volume: the output of `command`, or else an archive made while its services stop."""
 
     schedule: Annotated[str, Check(schedule_problem)] | None = None  # None: `command` serves `manor backup` only
     timezone: Annotated[str, Check(_is_zone)] = "UTC"

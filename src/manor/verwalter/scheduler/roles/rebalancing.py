@@ -133,7 +133,7 @@ def _is_usable(node: Node | None) -> bool:
 
 
 def _is_movable(this: RoleRound, daemon: str) -> bool:
-    """Return whether a daemon may be rebalanced. `find_move` leaves the users of volumes alone."""
+    """Return whether a daemon may be rebalanced. `find_move` leaves the services with volumes alone."""
     release = this.versions.usable.get(this.state.version)
     process = None if release is None else release.daemons.get(daemon)
     if process is None or not process.rebalance or this.state.update is not None or daemon not in this.wanted:

@@ -1,7 +1,7 @@
 """Volumes that start as a copy of a release's files. They have no node until a service writes there.
 
 Each node makes its own copy, and reports it only once it was written to. The volume is then pinned to that node like
-any other, and its users follow.
+any other, and its services follow.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ def placement_for(this: RoleRound, pins: dict[str, VolumePin], deleted: Collecti
 
 
 def hosts_of_sharers(this: RoleRound, shipped: Collection[str]) -> set[str]:
-    """Return the nodes to which the users of these shipped volumes are pinned."""
-    users = (setup for setup in _setups(this) if not set(setup.shipped_volumes).isdisjoint(shipped))
-    return _hosts(this, (name for setup in users for name in (*setup.volumes, *setup.shipped_volumes)))
+    """Return the nodes to which the services with these shipped volumes are pinned."""
+    services = (setup for setup in _setups(this) if not set(setup.shipped_volumes).isdisjoint(shipped))
+    return _hosts(this, (name for setup in services for name in (*setup.volumes, *setup.shipped_volumes)))
 
 
 def _hosts(this: RoleRound, names: Iterable[str]) -> set[str]:

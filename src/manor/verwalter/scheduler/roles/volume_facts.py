@@ -66,10 +66,11 @@ def _is_starting_on(role: RoleRound, volume: str) -> bool:
 
 
 def _is_in_use(role: RoleRound, volume: str, host: str) -> bool:
-    users = {name for name, setup in setups_of(role) if volume in binding_volumes(role, setup)}
-    return not users.isdisjoint(jobs_holding_volumes(role)) or any(
-        user in role.state.place or role.lingering(user, "a", host) or role.lingering(user, "b", host) for user in users
-    )
+    services = {name for name, setup in setups_of(role) if volume in binding_volumes(role, setup)}
+    if not services.isdisjoint(jobs_holding_volumes(role)):
+        return True
+    is_placed = any(name in role.state.place for name in services)
+    return is_placed or any(role.lingering(name, slot, host) for name in services for slot in ("a", "b"))
 
 
 @dataclass(frozen=True)

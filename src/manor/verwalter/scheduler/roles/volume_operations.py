@@ -15,7 +15,7 @@ from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefus
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import ClusterState
 from manor.volumes.coordinator import Coordinator
-from manor.volumes.operation import Operation, OperationId, Phase, Progress, Stage, running_on
+from manor.volumes.operation import Milestone, Operation, OperationId, Phase, Progress, running_on
 from manor.volumes.pin import VolumePin
 from manor.volumes.policy.copies import held_by, status_of
 
@@ -53,7 +53,7 @@ def make_coordinator(
 def _resumed_swaps(pins: Mapping[str, VolumePin], nodes: Mapping[str, Node]) -> dict[str, Progress]:
     reports = {key: held_by(nodes[pin.host], pin) for key, pin in pins.items() if pin.swap and pin.host in nodes}
     return {
-        key: Progress(stage=Stage.SWAPPED, kept={key: held.kept} if held.kept else {})
+        key: Progress(stage=Milestone.SWAPPED, kept={key: held.kept} if held.kept else {})
         for key, held in reports.items()
         if held.swapped == pins[key].swap
     }

@@ -88,7 +88,7 @@ def _lock_awaits_job(role: RoleRound, pin: VolumePin) -> bool:
 
 
 def why_cannot_run(this: RoleRound, user: str, setup: Setup, node: Node) -> str | None:
-    """Return what keeps the user of a volume off a node, apart from its image's delivery and its resources."""
+    """Return what keeps a service with a volume off a node, apart from its image's delivery and its resources."""
     if user in this.role.daemons and (rule := node.unmet(this.role.daemons[user].placement.require)):
         return f"{this.name}/{user} requires `{rule}`, which {node.host} does not satisfy"
     if not this.can_run(node, setup.image):
@@ -116,29 +116,32 @@ def pin_volumes(
 
 def _choose(this: RoleRound, group: Sequence[str], room: NodeUsage) -> tuple[str | None, str]:
     """Return the suitable node with the most free disk, or why there is none."""
-    users = {name: setup for name, setup in setups_of(this) if set(setup.volumes) & set(group)}
+    services = {name: setup for name, setup in setups_of(this) if set(setup.volumes) & set(group)}
     require = [
-        rule for name in users if name in this.role.daemons for rule in this.role.daemons[name].placement.require
+        rule for name in services if name in this.role.daemons for rule in this.role.daemons[name].placement.require
     ]
-    need = amounts(sum(one.cpu or 0 for one in users.values()), sum(one.memory or 0 for one in users.values()))
-    running = {host for name in users for counts in this.state.place.get(name, {}).values() for host in counts}
+    cpu = sum(setup.cpu or 0 for setup in services.values())
+    memory = sum(setup.memory or 0 for setup in services.values())
+    need = amounts(cpu, memory)
+    running = {host for name in services for counts in this.state.place.get(name, {}).values() for host in counts}
     suitable = [
         node
         for node in this.nodes.values()
         if (node.state, node.mode) == ("alive", "active")
         and node.unmet(require) is None
-        and all(this.can_run(node, setup.image) for setup in users.values())
+        and all(this.can_run(node, setup.image) for setup in services.values())
         and (node.host in running or room.lacks(node.host, need) is None)
     ]
     if any(options.replicated for name, options in this.role.volumes.items() if name in group):
         suitable = [node for node in suitable if node.can_attach] or suitable
     # A running daemon may have data in an anonymous volume, which it takes along only on that node.
     suitable = [node for node in suitable if node.host in running] or suitable
-    suitable = [node for node in suitable if all(node.has_image(this.sandbox, one.image) for one in users.values())]
+    images = {setup.image for setup in services.values()}
+    suitable = [node for node in suitable if all(node.has_image(this.sandbox, image) for image in images)]
     if not suitable:
-        return None, f"no active node has the image, labels and resources for {', '.join(users)}"
+        return None, f"no active node has the image, labels and resources for {', '.join(services)}"
 
-    sharing = hosts_of_sharers(this, {name for setup in users.values() for name in setup.shipped_volumes})
+    sharing = hosts_of_sharers(this, {name for setup in services.values() for name in setup.shipped_volumes})
 
     def rank(node: Node) -> tuple[bool, int, int]:
         free_gib = node.sandboxes.get(this.sandbox or "", {}).get("free_gib", 0)
