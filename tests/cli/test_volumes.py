@@ -20,8 +20,9 @@ from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.provision.clusters import Host
+from manor.verwalter.projects.volumes import VolumeInfo
 from manor.volume_operations import legacy, move
-from manor.volume_operations.load import LoadRequest, prepare_load
+from manor.volume_operations.load import LoadPlan, LoadRequest, prepare_load, run_load
 from manor.volume_operations.save import _new_file
 from manor.volume_operations.sources import stage
 from manor.volumes.disk.volume import Volume
@@ -251,6 +252,26 @@ def test_a_volume_is_not_loaded_from_itself(tmp_path):
     with pytest.raises(ManorError, match="is site/data itself"):
         prepare_load(nodes, LoadRequest(name=KEY, source=Path(f"n1:/var/lib/manor/volumes/{KEY}/")))
     nodes.assert_serves_all_rows_on("n1")
+
+
+def test_a_load_gives_way_to_a_later_upload_before_it_involves_the_cluster(tmp_path):
+    nodes = Nodes(tmp_path)
+    ids = {"first": "0" * 16, "second": "1" * 16}
+    for name in ids:
+        nodes.id = ids[name]
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "rows").write_text(name)
+        stage(nodes, KEY, "n1", tmp_path / name)
+
+    nodes.id = ids["first"]
+    nodes.steps_left = 1  # only the query of the node
+    with pytest.raises(ManorError, match="another command is replacing the content of site/data"):
+        run_load(nodes, LoadPlan(volume=VolumeInfo(KEY, "n1"), node="n1", warning=""))
+
+    nodes.id = ids["second"]
+    nodes.steps_left = float("inf")
+    nodes.activate(KEY, "n1")
+    assert (nodes.data("n1") / "rows").read_text().startswith("second")
 
 
 def test_a_backup_is_not_taken_for_a_user(tmp_path):

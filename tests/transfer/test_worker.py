@@ -220,6 +220,16 @@ def test_a_restore_that_fails_for_one_volume_changes_none(make_cluster, monkeypa
     assert (waiting / "dump").read_text() == "of an earlier restore"
 
 
+def test_a_load_whose_upload_was_overwritten_stops_nothing(make_cluster):
+    cluster = make_cluster("data")
+    with Volume(cluster.path("n1")).staging("another upload"):
+        pass
+    cluster.submit("n1", contents={"site/data": Content(upload="this upload")})
+    cluster.run(until=lambda: cluster.operation.has_ended or not running(cluster.play))
+    assert running(cluster.play)
+    assert cluster.operation.phase == Phase.FAILED and "has overwritten it" in cluster.operation.error
+
+
 def test_an_operation_without_an_order_from_root_stops_nothing(make_cluster):
     cluster = make_cluster("data")
     before = running(cluster.play)

@@ -101,7 +101,9 @@ class Stager:
             may_defer = content.may_defer and self.node.config_file.exists()  # or no daemon runs that would load it
             save_point(self.node.target(key), self.order.id)
             restore.stage(self.node, content.snapshot, key, self.order.id, may_defer=may_defer)
-        elif not content.upload:
+        elif content.upload:
+            self.volume(key).require_staged(content.upload)  # before the services are stopped for it
+        else:
             with self.volume(key).staging(self.order.id) as data:
                 remove_tree(data)
                 data.mkdir()

@@ -78,6 +78,7 @@ def respond(request: VolumeRequest, master: Path = Path(lithos.DEFAULT_MASTER_CO
         "send-in-place": lambda volume: volume.send(final=True, in_place=True),
         "staged-links": Volume.staged_links,
         "staged-surprise": Volume.staged_surprise,
+        "staged-transfer": Volume.staged_transfer,
         "receive": lambda volume: volume.receive(request.transfer),
         "extract": lambda volume: volume.extract(request.transfer, gzip=False),
         "extract-gzip": lambda volume: volume.extract(request.transfer, gzip=True),

@@ -54,6 +54,7 @@ def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
 
 def run_load(access: VolumeAccess, plan: LoadPlan) -> None:
     """Swap the content in, and wait for the volume's services. Raises ManorError."""
+    _require_own_upload(access, plan)
     activate(access, plan.volume.name, plan.node)
     verify_volume(access, plan.volume.name)
     require_used(access, [Step(volume=plan.volume.name, target=plan.node)])
@@ -69,6 +70,18 @@ def activate(access: VolumeAccess, key: str, node: str) -> None:
         raise ManorError(f"{key} was deleted during the upload, so nothing was loaded")
     step = Step(volume=key, target=node, generation=pin.generation, lost=pin.host != node)
     access.operations.run(Operation(reason="a load", steps=[step]), {key: Content(upload=access.id)})
+
+
+def _require_own_upload(access: VolumeAccess, plan: LoadPlan) -> None:
+    """Give way to a command that has uploaded since. A doomed operation would make the cluster refuse that one too."""
+    staged = access.id
+    with contextlib.suppress(ManorError):  # an older node, whose swap still checks this
+        staged = access.on_node(plan.node, "staged-transfer", plan.volume.name)
+    if staged != access.id:
+        raise ManorError(
+            f"nothing was loaded, because another command is replacing the content of {plan.volume.name}; "
+            "repeat this one when that has ended"
+        )
 
 
 def _pin_if_unwritten(access: VolumeAccess, inventory: Inventory, request: LoadRequest) -> None:

@@ -18,6 +18,7 @@ FileOperation = Literal[
     "send-in-place",
     "staged-links",
     "staged-surprise",
+    "staged-transfer",
     "receive",
     "extract",
     "extract-gzip",

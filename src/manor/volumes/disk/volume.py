@@ -219,6 +219,13 @@ class Volume:
             sync_file_system(staging)
             write_whole(staging / "complete", id.encode())
 
+    def staged_transfer(self) -> str:
+        """Return the id of the transfer whose content is staged, once a running one has ended; empty if none is."""
+        staging = self.hidden(".incoming")
+        with contextlib.suppress(FileNotFoundError), locked_directory(staging):
+            return (staging / "complete").read_text()
+        return ""
+
     def require_staged(self, id: str) -> None:
         complete = self.hidden(".incoming") / "complete"
         if not complete.exists() or complete.read_text() != id:
