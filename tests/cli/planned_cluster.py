@@ -9,7 +9,7 @@ from manor.delivery.releases import Releases, encode_release
 from manor.deployment.services import ClusterView
 from manor.http.client import Refused
 from manor.verwalter.default_sandbox import DefaultSandbox
-from manor.verwalter.models import NodeInfo
+from manor.verwalter.models import NodeInfo, NodeOffer
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, simulate
 
 
@@ -28,7 +28,7 @@ class PlannedCluster:
         self._is_database = is_database
         self._releases = Releases(directory)
         self._volumes = set()
-        self._play = simulate("schema: 1\nroles: {}", "nodes: {node1: {}}")
+        self._play = simulate("schema: 1\nroles: {}", "nodes: {node1: {capacity: {memory: 1Gi}}}")
         edit_input(self._play, self._report_volumes)
         after(self._play, 1)
 
@@ -70,6 +70,7 @@ class PlannedCluster:
             "/v1/nodes": view.nodes,
             "/v1/roles": view.projects | self.other_roles,
             "/v1/instances": view.instances,
+            "/v1/placement": {"node1": NodeOffer(reported=True, labels={}, capacity={"memory": 2**30})},
             "/v1/problems": {"at": 0, "problems": []},
             "/v1/logs/shipped/shop": [],
             "/v1/default-sandbox": DefaultSandbox(roles_from_releases=True, own_sandboxes=["shop"]),

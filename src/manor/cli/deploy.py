@@ -34,6 +34,7 @@ from manor.deployment.executables import require_executables
 from manor.deployment.host_access import record_host_access
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
+from manor.deployment.overlap_room import stop_first_without_room
 from manor.deployment.plan import Plan
 from manor.deployment.preflight import check_native_roles, check_project, require_right_to_deploy
 from manor.deployment.published_routes import check_routes
@@ -253,7 +254,10 @@ def _roll_out(
     for release in releases:
         if compose is not None and compose.native is not None:
             record_host_access(release, compose.native.configs)
-        declare_role(reads, release, roles.get(release.name) or {}, session.display)
+        role = roles.get(release.name) or {}
+        declare_role(reads, release, role, session.display)
+        for warning in stop_first_without_room(reads, release, role):
+            session.display.say(warning)
     check_routes(reads, releases, roles)
     for release in releases:
         if release.name in roles:

@@ -59,7 +59,7 @@ def check_project(reads: CachedReads, project: Project, native: NativeProject) -
         hosts[service] = {pinned[name] for name in names if name in pinned}
     return [
         f"{project.at('services', service, *_COMPOSE_KEYS[obstacle.option])}: {service}: {obstacle.text}"
-        for service, obstacle in _obstacles(reads, native.name, native.release["role"], hosts)
+        for service, obstacle in find_obstacles(reads, native.name, native.release["role"], hosts)
     ]
 
 
@@ -73,7 +73,7 @@ def check_native_roles(reads: CachedReads, directory: Path, roles: Mapping[str, 
         require_known_options(reads, draft.metadata["role"])
         check_replication(reads, draft.name, draft.metadata["role"], partial("{}: {}".format, draft.role.release))
         if require_declarable(reads, draft, present.get(draft.name) or {}):
-            obstacles = _obstacles(reads, draft.name, draft.metadata["role"], {})
+            obstacles = find_obstacles(reads, draft.name, draft.metadata["role"], {})
             lines += [f"{draft.role.release}: {daemon}: {obstacle.text}" for daemon, obstacle in obstacles]
     check_routes(reads, drafts, present)
     return lines
@@ -125,9 +125,13 @@ def _check_default_sandbox(reads: CachedReads, project: Project, native: NativeP
     refuse_sandbox_errors(native.name, errors)
 
 
-def _obstacles(
-    reads: CachedReads, role: str, declaration: Any, volume_hosts: Mapping[str, Collection[str]]
+def find_obstacles(
+    reads: CachedReads, role: str, declaration: Any, volume_hosts: Mapping[str, Collection[str]], *, spare: int = 0
 ) -> Iterator[tuple[str, Obstacle]]:
+    """Yield each daemon whose instances can never all be placed, with the reason.
+
+    With `spare`, yield instead those that fit, but leave no room for so many more.
+    """
     if not any(daemon and daemon.keys() & _COMPOSE_KEYS for daemon in (declaration.get("daemons") or {}).values()):
         return
     try:
@@ -142,7 +146,12 @@ def _obstacles(
         if name in unplaced:  # as after the loss of a node, which must not keep a fix from the other services
             continue
         count = _least_count(daemon, overrides[name].count if name in overrides else None)
-        if obstacle := find_obstacle(daemon, count, nodes, volume_hosts.get(name, ())):
+        hosts = volume_hosts.get(name, ())
+        obstacle = find_obstacle(daemon, count, nodes, hosts)
+        if spare:
+            is_placed = count > 0 and obstacle is None
+            obstacle = find_obstacle(daemon, count + spare, nodes, hosts) if is_placed else None
+        if obstacle is not None:
             yield name, obstacle
 
 

@@ -211,6 +211,8 @@ def _placement_remedy(snapshot: Snapshot, role: str, waits: Sequence[VolumeWait]
         remedy = "Add or activate a node, or relax the daemon's `placement` or `resources`."
         if is_compose_project(snapshot.schedule, role):
             remedy = "Add or activate a node, or relax the service's `deploy.placement` or `deploy.resources`."
+            if found_at(snapshot.schedule, "state", role, "update") is not None:
+                remedy += " With `order: stop-first`, an update needs no room for an extra instance."
         return remedy, _explain_command(snapshot, role)
     first = waits[0]
     sentences = [VOLUME_REMEDIES[first.cause].format(node=first.node)]

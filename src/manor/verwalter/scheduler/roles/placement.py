@@ -72,7 +72,7 @@ class Budget:
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """Return the only node on which a service with named volumes may run; None if there is none now."""
+    """The only node on which a service with named volumes may run; None if there is none now."""
 
     host: str | None
     reason: str
