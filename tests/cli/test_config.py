@@ -27,6 +27,16 @@ def test_x_manor_is_kept(tmp_path, monkeypatch, capsys):
     assert Compiled(tmp_path, capsys.readouterr().out).role == Compiled(tmp_path, PROJECT).role
 
 
+def test_routes_claim_no_port_that_only_the_image_knows(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "compose.yaml").write_text(PROJECT)
+    assert config.main(["--routes"]) == 0
+    assert capsys.readouterr().out == "a.test (password)  web:8000\nshop.test  web:8000\n"
+    (tmp_path / "compose.yaml").write_text("services: {web: {image: web, x-manor: {routes: [{domain: a.test}]}}}")
+    assert config.main(["--routes"]) == 0
+    assert capsys.readouterr().out == "a.test  web:(its image's lowest port, or 80)\n"
+
+
 def test_a_scheduled_job_is_kept_whatever_its_profile(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "compose.yaml").write_text(PROJECT.replace("[purge]", "[purge], profiles: [jobs]"))

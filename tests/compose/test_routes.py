@@ -10,11 +10,13 @@ from manor.compose.passwords import hash_password
 from manor.compose.service import NOT_ENCRYPTED_YET
 from manor.compose.traefik.rules import Match, parse_rule
 from manor.config.errors import ConfigError
-from manor.deployment.published_routes import route_problems
+from manor.deployment.published_routes import route_problems, routes_of
 from manor.verwalter.default_sandbox import DefaultSandbox
-from manor.verwalter.ingress.routes import declared_routes
+from manor.verwalter.ingress.routes import declared_routes, scheduled_routes
 from manor.verwalter.scheduler.reports import INGRESS_FORMAT
+from tests.cli.planned_cluster import PlannedCluster
 from tests.compose.test_compiler import Compiled
+from tests.compose.unbuilt_release import unbuilt_release
 
 HASH = "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/"
 WEB = "services:\n  web:\n    image: web\n    expose: [8000]\n"
@@ -205,6 +207,18 @@ def test_the_limit_on_ports_is_for_the_whole_project(tmp_path):
     assert Compiled(tmp_path, text % 1128).role["daemons"].keys() == {"a", "b"}
     with pytest.raises(ConfigError, match=r"compose\.yaml:3:.*257 ports.*256"):
         Compiled(tmp_path, text % 1129)
+
+
+@pytest.mark.parametrize(("exposed", "target"), [(["9000/tcp", "53/udp", "8080/tcp"], 8080), ([], 80)])
+def test_a_deployment_checks_the_port_that_the_cluster_routes_to(tmp_path, exposed, target):
+    text = "services: {web: {image: web, x-manor: {routes: [{domain: a.test}]}}}"
+    release = unbuilt_release(tmp_path, text)
+    release.metadata["daemons"]["web"]["exposed_ports"] = exposed
+    cluster = PlannedCluster(tmp_path / "runtime", is_written=False, is_database=False)
+    release.version = "v1"
+    cluster.deliver_all(None, None, [release])
+    assert routes_of(release) == scheduled_routes(cluster.view().schedule)
+    assert [route.target for route in routes_of(release)] == [target]
 
 
 def test_listings_show_a_loopback_address():

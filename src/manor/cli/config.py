@@ -38,12 +38,15 @@ def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
     services = [Service(name, project, diagnostics) for name in project.spec.services]
     ports.check_routes(services, Target())
     for service in services:
-        routes = [long_route(service.name, declared) for declared in ports.routes(service).values()]
+        for declared in ports.routes(service).values():
+            target = declared.port or "(its image's lowest port, or 80)"
+            lines.append(f"{long_route(service.name, declared).summary}  {service.name}:{target}")
         try:
-            routes += map(parse_domain, ports.domains(service))
+            routes = list(map(parse_domain, ports.domains(service)))
         except ValueError as error:
             service.error(("x-manor", "domains"), str(error))
-        lines += [f"{route.summary}  {service.name}:{route.target}" for route in routes]
+        else:
+            lines += [f"{route.summary}  {service.name}:{route.target}" for route in routes]
     return sorted(lines)
 
 

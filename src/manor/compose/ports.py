@@ -117,7 +117,8 @@ def _published_ports(service: Service) -> dict[KeyPath, str]:
             remedy = f"remove it, since services reach `{service.name}:{target}` without"
             service.warn(path, f"port {published} is open to everyone who can reach your machines; {remedy}")
         if published in ("80", "443") and service.has_domains:
-            service.warn(path, f"port {published} serves this service under its `domains` only; remove this line")
+            remedy = f"write `expose: [{target}]` instead"
+            service.warn(path, f"port {published} serves this service under its `domains` only; {remedy}")
             continue
         by_key[path] = f"{prefix}{published}:{target}/{port.protocol}".removesuffix("/tcp")
     return by_key

@@ -131,7 +131,10 @@ def is_in_roles_file(role: Mapping[str, Any]) -> bool:
 
 
 def routes_of(release: Release) -> list[Route]:
-    return _role_routes(release.name, release.metadata.get("role"))
+    """Return a built release's routes. One without a port leads to a port of its image, as on the cluster."""
+    processes = release.metadata.get("daemons") or {}
+    exposed = {name: process.get("exposed_ports", ()) for name, process in processes.items()}
+    return _role_routes(release.name, release.metadata.get("role"), exposed)
 
 
 def has_routes(metadata: Mapping[str, Any]) -> bool:
@@ -151,12 +154,14 @@ def refuse_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Col
             raise DeployFailed(f"{problem}; deploy with --remove-orphans to move it")
 
 
-def _role_routes(project: str, role: Any) -> list[Route]:
+def _role_routes(project: str, role: Any, exposed_ports: Mapping[str, Sequence[str]] = {}) -> list[Route]:
     daemons = (role.get("daemons") or {}) if isinstance(role, dict) else {}
     if any(isinstance(daemon, dict) and daemon.get("routes") for daemon in daemons.values()):
         parsed = declared_role(role, (), ()).daemons  # sizes and durations are still text
-        routes = {name: {"routes": msgspec.to_builtins(daemon.routes)} for name, daemon in parsed.items()}
-        daemons = {name: (daemons[name] or {}) | routes[name] for name in routes}
+        daemons = dict(daemons)
+        for name, daemon in parsed.items():
+            listen = exposed_ports.get(name, ()) if daemon.listen is None else daemon.listen
+            daemons[name] = (daemons[name] or {}) | {"routes": msgspec.to_builtins(daemon.routes), "listen": listen}
     try:
         return [route for name, daemon in daemons.items() for route in declared_routes(f"{project}/{name}", daemon)]
     except ValueError as error:

@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from manor.lithos.formats.expected_ports import ExpectedPorts, ListeningPorts
+from manor.verwalter.ingress.routes import scheduled_routes
 from manor.verwalter.scheduler.simulation import NewVersion
 from manor.verwalter.views import describe_nodes, describe_roles, list_instances
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, images, role, settle, simulate
@@ -302,6 +303,29 @@ def test_only_a_target_port_with_one_replacement_has_moved(play, before, publish
     settle(play)
     deploy_api(play, "v3", [1, 2, 3], publish=publish, state="starting")
     assert play.schedule["network"]["services"]["site/api"].get("moved_ports") == moves
+
+
+@pytest.mark.parametrize(
+    ("port", "exposed", "moves"),
+    [
+        pytest.param(8080, 8080, None, id="named later"),
+        pytest.param(None, 3000, [{"old": 8080, "new": 3000}], id="the image moves it"),
+    ],
+)
+def test_a_route_without_a_port_follows_the_image_of_each_version(play, port, exposed, moves):
+    def start_update(version, port, exposed):
+        api = {"image": f"api{version}", "exposed_ports": [f"{exposed}/tcp"]}
+        declared = {"daemons": {"api": {"routes": [{"domain": "a.test", "port": port}]}}}
+        play.runtime["site"][version] = release(api=api) | {"role": declared}
+        answer_to(play, role="site", action="start_update", version=version)
+
+    start_update("v2", None, 8080)
+    settle(play)
+    report_for(play, "apiv3", state="starting")
+    start_update("v3", port, exposed)
+    schedule = play.round().outcome.data
+    assert schedule["network"]["services"]["site/api"].get("moved_ports") == moves
+    assert [route.target for route in scheduled_routes(schedule)] == [8080]
 
 
 def test_a_rollback_does_not_call_its_image_new(play, states):

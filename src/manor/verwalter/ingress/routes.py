@@ -126,12 +126,17 @@ Domain = Annotated[str, _check(parse_domain)]
 PublishedPort = Annotated[str, _check(parse_published)]
 
 
+def default_target(listen: Iterable[object]) -> int:
+    """Return the port of a route that names none: the daemon's lowest TCP port, or 80. Raises ValueError."""
+    ports = (parse_service_port(str(port)) for port in listen)
+    return min((port for port, protocol in ports if protocol == "tcp"), default=80)
+
+
 def long_route(service: str, declared: DeclaredRoute, listen: Iterable[object] = ()) -> Route:
     """Build a route from its long form. `listen` has the daemon's ports. Raises ValueError."""
     for _, problem in declared.__problems__():
         raise ValueError(problem)
-    ports = (parse_service_port(str(port)) for port in listen)
-    target = declared.port or min((port for port, protocol in ports if protocol == "tcp"), default=80)
+    target = declared.port or default_target(listen)
     return Route(service=service, domain=declared.domain.lower(), target=target, options=declared.options)
 
 

@@ -12,9 +12,11 @@ from typing import Final, NamedTuple
 
 from manor.verwalter.ingress.routes import Route, long_route, parse_domain, parse_published, scheduled_routes
 from manor.verwalter.ingress.status import routes_digest
+from manor.verwalter.scheduler.roles.daemon_ports import routes_with_ports
 from manor.verwalter.scheduler.roles.declaration import Daemon
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Slot
 
 _RELOAD_MS: Final = 10_000  # for the report, the schedule and the reload of nginx on a busy node
 _LATE_RELOAD_MS: Final = 60_000  # one broken node must not hold up the update for ever
@@ -85,16 +87,18 @@ def moved_ports(role: RoleRound, daemon: str) -> list[tuple[int, int]]:
 
 
 def _tcp_targets(role: RoleRound, daemon: str, slot: str) -> dict[str, int]:
-    declared = role.role_of(role.state.slots[slot]).daemons.get(daemon)
+    content = role.state.slots[slot]
+    declared = role.role_of(content).daemons.get(daemon)
     if declared is None:
         return {}
-    forwarded = (route for route in _routes(daemon, declared) if not (route.options and route.options.redirect))
+    routes = _routes(daemon, declared, content)
+    forwarded = (route for route in routes if not (route.options and route.options.redirect))
     return {str(route): route.target for route in forwarded if not route.udp}
 
 
-def _routes(name: str, daemon: Daemon) -> list[Route]:
+def _routes(name: str, daemon: Daemon, slot: Slot) -> list[Route]:
     routes = [*map(parse_domain, daemon.domains), *map(parse_published, daemon.publish)]
-    return routes + [long_route(name, route, daemon.listen or ()) for route in daemon.routes]
+    return routes + [long_route(name, route) for route in routes_with_ports(daemon, slot.daemons.get(name))]
 
 
 def _has_taken_over(this: RoleRound, daemon: str) -> bool:
@@ -139,8 +143,9 @@ def _handovers(this: RoleRound) -> Iterator[_Handover]:
 def _owners(this: RoleRound, slot: str) -> dict[str, str]:
     """Return the daemon of each route."""
     owners = {}
-    for name, daemon in this.role_of(this.state.slots[slot]).daemons.items():
-        owners.update({str(route): name for route in _routes(name, daemon)})
+    content = this.state.slots[slot]
+    for name, daemon in this.role_of(content).daemons.items():
+        owners.update({str(route): name for route in _routes(name, daemon, content)})
     return owners
 
 

@@ -13,6 +13,7 @@ from manor.verwalter.ingress.routes import hide_from_old_leaders
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.roles import backups, jobs, pacing, rollout, volumes
+from manor.verwalter.scheduler.roles.daemon_ports import listening_ports, routes_with_ports
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
 from manor.verwalter.scheduler.roles.handover import is_predecessor, moved_ports, standby_routes
 from manor.verwalter.scheduler.roles.nodes import Node
@@ -186,8 +187,8 @@ def _services(this: RoleRound) -> dict[str, dict[str, Any]]:
     found: dict[str, dict[str, Any]] = {}
     for _, slot in sorted(this.state.slots.items(), key=lambda item: item[0] != this.state.slot):
         for key, daemon in this.role_of(slot).daemons.items():
-            exposed = slot.daemons[key].exposed_ports if key in slot.daemons else ()
-            ports = exposed if daemon.listen is None else daemon.listen
+            setup = slot.daemons.get(key)
+            ports = listening_ports(daemon, setup)
             if ports or daemon.domains or daemon.publish or daemon.networks or daemon.routes:
                 known = found.get(key, {"listen": [], "aliases": []})
                 found[key] = {
@@ -198,7 +199,8 @@ def _services(this: RoleRound) -> dict[str, dict[str, Any]]:
                 for option, texts in lists.items():
                     if merged := list(dict.fromkeys([*known.get(option, ()), *texts])):  # the serving version's first
                         found[key][option] = merged
-                routes = [*known.get("routes", ()), *msgspec.json.decode(msgspec.json.encode(daemon.routes))]
+                declared = msgspec.json.decode(msgspec.json.encode(routes_with_ports(daemon, setup)))
+                routes = [*known.get("routes", ()), *declared]
                 if routes:
                     found[key]["routes"] = routes
     for key, standby in standby_routes(this).items():
