@@ -10,9 +10,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.backup import databases, deferred, dumps, isolated, paused_copy, restore, stored, take
+from manor.backup import databases, deferred, dumps, isolated, on_node, paused_copy, restore, stored, take
 from manor.backup.inside import Ended
 from manor.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
+from manor.backup.protocol import Request
 from manor.verwalter.backup_status import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.disk.volume import Volume
@@ -255,7 +256,6 @@ def test_each_form_of_a_postgres_dump_is_loaded_or_refused(machine, node, reques
 @pytest.mark.parametrize(
     ("start", "client", "statement"),
     [
-        pytest.param(POSTGRES.format(options="--waldir=/wal"), PSQL, None, id="postgres-log"),
         pytest.param(POSTGRES.format(options=""), PSQL, "create tablespace s location $$/wal$$", id="tablespace"),
         pytest.param(MARIADB.format(options="--innodb-log-group-home-dir=/wal"), MYSQL, None, id="mariadb-log"),
         pytest.param(MARIADB.format(options=""), MYSQL, 'create table u (n int) data directory "/wal"', id="table"),
@@ -270,5 +270,28 @@ def test_a_database_on_two_volumes_gets_no_paused_copy(machine, node, request, s
     assert (snapshot.method, take.back_up(node, "shop/wal").method) == ("dump", "live")
     with pytest.raises(BackupFailed, match=r"outside this volume|TABLESPACE"):
         restore.stage(node, snapshot, KEY, "transfer")
+    assert "can only be loaded by hand" in on_node.perform(node, Request(operation="back-up", volume=KEY)).doubt
     machine.stop()
     assert take.back_up(node, KEY).method == "live"
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@on_demand
+@pytest.mark.parametrize("log", ["/wal", "/wal/log"])
+def test_postgres_with_its_log_in_another_volume_is_restored_into_one(machine, node, request, log):  # noqa: F811
+    database = Database(machine, node, request, POSTGRES.format(options=f"--waldir={log}"), PSQL)
+    database.query("insert into t values (1)")
+    response = on_node.perform(node, Request(operation="back-up", volume=KEY))
+    (snapshot,) = response.snapshots
+    assert (snapshot.method, take.back_up(node, "shop/wal").method, response.doubt) == ("dump", "live", "")
+    assert not drill_result(node).failed
+    machine.stop()
+    assert take.back_up(node, KEY).method == "live"
+    database.start()
+
+    database.query("delete from t")
+    database.restore(snapshot)
+    assert database.query("select n from t order by n") == ["0", "1"]
+    assert take.back_up(node, KEY).method == "paused"

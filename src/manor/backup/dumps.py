@@ -16,7 +16,7 @@ from manor.backup.dump_coverage import files_beside, require_covered
 from manor.backup.dump_files import require_complete
 from manor.backup.loader import Loader
 from manor.backup.model import BackupFailed, Capture, Restored, ServiceNotDeployed, Target
-from manor.backup.split_databases import outside_parts
+from manor.backup.split_databases import LinkedLog, linked_logs, move_log_inside, outside_parts
 from manor.kernel.process import set_parent_death_signal
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.start import is_alive
@@ -97,19 +97,53 @@ def feed(target: Target, restored: Restored) -> None:
     if restored.data.stat().st_uid != 0:  # else lithos creates it, with the owner that a new volume gets
         restored.data.rename(volume)
 
+    outside_logs: list[LinkedLog] = []
+
     def load(container: Record) -> None:
         servers = list(_wait_until_serving(target, container, volume).values())
         server = servers[0] if len(servers) == 1 else None
         Loader(target, container, server, dump, log).load(declared.get("command") or ())
-        if parts := outside_parts(volume, find_servers(volume), [container]):
-            raise BackupFailed("method", f"the database keeps {parts[0]} outside this volume; move it inside")
+        logs, other_parts = _split_parts(volume, [container])
+        if other_parts:
+            raise _part_outside(other_parts[0])
+        outside_logs.extend(logs)
 
     if (failure := isolated.try_service(target, service, volumes, log, load)) is not None:
         lines = log.read_text(errors="replace").strip().splitlines() if log.exists() else []
         output = f" (its last line: {lines[-1][:200]})" if lines else ""
         raise BackupFailed("method", f"cannot load the dump into {service.name.process}: {failure}{output}")
+    for outside_log in outside_logs:  # only this volume is kept
+        if not move_log_inside(outside_log, volume, volumes):
+            raise _part_outside(outside_log.part)
     require_covered(target, volume, dump, restored.time)
     volume.rename(restored.data)
+
+
+def describe_unloadable(target: Target) -> str:
+    """Return why `feed` would refuse a dump of the running database, or nothing."""
+    try:
+        _, parts = _split_parts(target.path, inside.containers_using(target))
+    except OSError:  # the server has just exited
+        return ""
+    if not parts:
+        return ""
+    return (
+        f"this dump can only be loaded by hand, because the database keeps {parts[0]} outside this volume;"
+        " for `manor backup restore`, keep the whole database in one"
+    )
+
+
+def _split_parts(volume: Path, containers: list[Record]) -> tuple[list[LinkedLog], list[str]]:
+    """Return a database's parts outside the volume: the logs that can be moved inside, and the others."""
+    servers = find_servers(volume)
+    parts = outside_parts(volume, servers, containers)
+    logs = [log for log in linked_logs(volume, servers, containers) if log.part in parts]
+    movable = {log.part for log in logs}
+    return logs, [part for part in parts if part not in movable]
+
+
+def _part_outside(part: str) -> BackupFailed:
+    return BackupFailed("method", f"the database keeps {part} outside this volume; move it inside")
 
 
 def _find_service(target: Target, preferred: Sequence[str]) -> Instance:

@@ -6,7 +6,7 @@ import sys
 
 import msgspec
 
-from manor.backup import content_check, drill, methods, restore, stored, take
+from manor.backup import content_check, drill, dumps, methods, restore, stored, take
 from manor.backup.model import STORED, BackupFailed, DumpDeferred, Snapshot, failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
@@ -32,7 +32,9 @@ def perform(node: Node, request: Request) -> Response:
             cluster = node.config().cluster if node.config_file.exists() else ""
             return Response(id=cluster, status=read_backup_status(node.status_file))
         case "back-up" if not methods.is_excluded(node.target(request.volume)):
-            return Response(snapshots=[take.back_up(node, request.volume)])
+            snapshot = take.back_up(node, request.volume)
+            doubt = dumps.describe_unloadable(node.target(request.volume)) if snapshot.is_dump else ""
+            return Response(snapshots=[snapshot], doubt=doubt)
         case "stage" if request.snapshot is not None:
             may_defer = request.may_defer and node.config_file.exists()  # or no daemon runs that would load it
             try:

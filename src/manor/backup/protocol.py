@@ -43,5 +43,5 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     space: Space = Space()  # after `measure`: what the snapshot needs, and what the volume has available
     snapshots: list[Snapshot] = []
     restore_points: list[PublishedPoint] = []  # after `list`
-    doubt: str = ""  # after `check-upload` and `check-used`
+    doubt: str = ""  # after `back-up`, `check-upload` and `check-used`
     status: NodeBackups = NodeBackups()

@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from manor.backup.databases import MONGODB, MYSQL, POSTGRES, Server, processes
 from manor.kernel.rooted_paths import open_beneath_no_symlinks, open_inside, read_inside
@@ -18,6 +18,15 @@ _INNODB_FILE: Final = re.compile(r"/(ibdata\d+|ib_logfile\d+|#ib_redo\d+|undo_?\
 LOGS: Final = {POSTGRES: ("pg_wal", "pg_xlog"), MYSQL: ("ib_logfile0", "#innodb_redo"), MONGODB: ("journal",)}
 
 
+class LinkedLog(NamedTuple):
+    """PostgreSQL's write-ahead log, where a symlink in the data directory leads to it. No setting names its place."""
+
+    data_directory: str  # relative to the volume
+    name: str  # of the link
+    part: str  # as `outside_parts` names it
+    target: os.stat_result
+
+
 def outside_parts(volume: Path, servers: Mapping[str, Server], containers: list[Record]) -> list[str]:
     """Return the running servers' parts outside the volume, by their paths in the container."""
     found = set()
@@ -26,6 +35,35 @@ def outside_parts(volume: Path, servers: Mapping[str, Server], containers: list[
             root, pid = running
             found |= set(_outside(volume, root, _parts(root, pid, server)))
     return sorted(found)
+
+
+def linked_logs(volume: Path, servers: Mapping[str, Server], containers: list[Record]) -> list[LinkedLog]:
+    """Return the logs that running PostgreSQL servers reach through a symlink."""
+    logs = []
+    for directory, server in servers.items():
+        running = _find_process(volume / directory, server, containers) if server is POSTGRES else None
+        if running is None:
+            continue
+        root, pid = running
+        top = os.readlink(f"/proc/{pid}/cwd")
+        for name in LOGS[POSTGRES]:
+            if (volume / directory / name).is_symlink():
+                part = f"{top}/{name}"
+                with closing_fd(open_inside(root, part, os.O_PATH | os.O_DIRECTORY)) as descriptor:
+                    logs.append(LinkedLog(directory, name, part, os.fstat(descriptor)))
+    return logs
+
+
+def move_log_inside(log: LinkedLog, volume: Path, volumes: Path) -> bool:
+    """Replace a stopped server's link with its log. Return False if that is not below the directory `volumes`."""
+    found = (path for path, _, _, descriptor in os.fwalk(volumes) if os.path.samestat(os.fstat(descriptor), log.target))
+    source = next(found, None)
+    if source is None:
+        return False
+    with closing_fd(open_beneath_no_symlinks(volume, log.data_directory, os.O_PATH)) as data_directory:
+        os.unlink(log.name, dir_fd=data_directory)
+        os.rename(source, log.name, dst_dir_fd=data_directory)
+    return True
 
 
 def without_fragments(volume: Path, servers: Mapping[str, Server], containers: list[Record]) -> dict[str, Server]:

@@ -134,4 +134,6 @@ class BackupNodes:
         if (pin := self.transfer.pins().get(key)) is None:
             raise ManorError("it was deleted meanwhile")
         response = self.call(pin.host, Request(operation="back-up", volume=key))
+        if response.doubt:
+            self.transfer.say(f"warning: {key}: {response.doubt}")
         return next(iter(response.snapshots), None)
