@@ -96,7 +96,7 @@ class Slot:
     oom_kills: int = 0
     exit_status: int | None = None
     final_exit: FinalExit | None = None  # it stays stopped
-    waits_for: str | None = None  # a service in `depends-on`
+    waits_for: str | None = None  # a service in `depends-on`, or the confirmation of a volume
     hook_run: str | None = None  # the last one requested in this phase
     awaited_database: str | None = None  # the volume on which another container runs the server
     crashed_after_ms: int = 0  # its longest run that ended in a crash

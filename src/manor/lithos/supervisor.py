@@ -65,7 +65,7 @@ class Supervisor:
             earlier: the statuses that the previous master published.
             to_epoch_s: the offset from this clock to Unix time.
             final_exits: the stored exits of instances that stay stopped.
-            unready_dependency: names a service that an instance still waits for, after so many seconds.
+            unready_dependency: names what an instance still waits for, after so many seconds.
             plan_drain: describes the drain of a service's instance, which `Drained` can end early.
         """
         self._wanted = wanted
@@ -374,14 +374,18 @@ class Supervisor:
     def _waits_for_dependency(self, slot: Slot, instance: Instance, now: float) -> bool:
         """Return whether the instance has to wait for a dependency.
 
-        `depends-on` holds up the first start of an instance in this boot, and no restart.
+        `depends-on` and volumes hold up the first start of an instance in this boot, and no restart.
         """
-        if slot.started_before or slot.awaited_database or not instance.container.depends_on:
+        may_wait = instance.container.depends_on or instance.container.volumes
+        if slot.started_before or slot.awaited_database or not may_wait:
             return False
+        was_waiting = slot.waits_for is not None
         slot.waits_for = self._unready_dependency(instance, now - slot.since)
-        slot.error = slot.waits_for and f"waits for {slot.waits_for}"
         if slot.waits_for is not None:
+            slot.error = f"waits for {slot.waits_for}"
             slot.not_before = now + DEPENDENCIES_EVERY_S
+        elif was_waiting:
+            slot.error = None
         return slot.waits_for is not None
 
     def _awaited(self, instance: Instance, now: float) -> tuple[list[str], Actions]:

@@ -288,7 +288,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         oom_kills: how many of its exits the OOM killer caused.
         exit_status: that of its last exit; 128 + N after signal N.
         pending: a configuration change that the running container has not picked up.
-        waits_for: the service in `depends-on` that holds up its first start.
+        waits_for: what holds up its first start, such as a service in `depends-on`.
         check_cannot_run: present while the program of its readiness check is missing or not executable.
         writes_to_host: present if it has a `!Persistent` volume.
         hook_failed: present while the last attempt of a `post-start` hook has failed.

@@ -49,6 +49,7 @@ from manor.lithos.instance.start import (
     start,
     with_oom_cause,
 )
+from manor.lithos.instance.volume_guard import volume_in_doubt
 from manor.lithos.log import LEVELS, log
 from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS
 from manor.lithos.master.file_watcher import FileWatcher
@@ -423,6 +424,11 @@ class Master:
             log.error("cannot write %s: %s; completed instances may run again after a reload", path, error.strerror)
 
     def _unready_dependency(self, instance: Instance, waited_s: float) -> str | None:
+        volume = volume_in_doubt(instance, self._host, waited_s)
+        if volume is not None:
+            return f"the leader to confirm that volume `{volume}` is still on this node"
+        if not instance.container.depends_on:
+            return None
         ready = {entry: count for entry, (_, _, count) in self._supervisor.levels().items()}
         return unready_dependency(instance, self._services.read(), ready, waited_s)
 
