@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,8 @@ import pytest
 from manor.cli.push import main
 from manor.delivery.manifest import build
 from manor.http.client import Client, NotAuthorised
+from manor.provision.clusters import Cluster as SavedCluster
+from manor.provision.clusters import ClusterFile, Host
 from manor.trust.keys import generate_key
 from manor.trust.tokens import make_token
 from tests.verwalter.cluster import ALONE, Cluster, until, with_sandbox
@@ -109,6 +112,12 @@ def test_a_limited_token_delivers_only_to_the_sandboxes_of_its_roles(tmp_path, c
         what = {"sandbox": "site", "name": "app.1", "id": build(image)[0].id}
         for method, path in (("POST", "commit"), ("POST", "spread"), ("PUT", f"objects/site/app.1/{what['id']}")):
             assert agent.ask(method, f"/v1/delivery/{path}", what).status == 403
+        saved = SavedCluster("live", tmp_path, ClusterFile())
+        monkeypatch.delenv("VERWALTER_TOKEN")
+        monkeypatch.setenv("HOME", str(tmp_path))
+        without_token = replace(saved.agent(Host(login="a", name="a", address="")), url=agent.url, through=None)
+        with pytest.raises(NotAuthorised, match="run `manor login`, or in CI set VERWALTER_TOKEN"):
+            without_token.get("/v1/roles")
         release = b"daemons: {web: {image: app.1, config: /config/web.yaml}}"
         with pytest.raises(NotAuthorised, match=r"^`bank` is limited to bank\*; this needs .* `--project shop`$"):
             agent.send("PUT", "/v1/delivery/runtime/shop/v9", release)

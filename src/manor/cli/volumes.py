@@ -230,6 +230,7 @@ main = Command(
             "write a consistent copy: by its backup command, or else while its services stop",
             _with_volumes(Volumes.save),
             _save_arguments,
+            interrupted="nothing was saved, and services that it had stopped start again",
         ),
         Command(
             "load",

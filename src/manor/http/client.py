@@ -92,6 +92,7 @@ class Client:
         ssh: the ssh command, with options.
         ca: CA certificates to trust for https.
         action_within_s: the timeout of `send_action`. By default it outlasts the server's.
+        token_remedy: how the user gets a token, for the error if there is none.
     """
 
     url: str
@@ -105,6 +106,7 @@ class Client:
     dial: Callable[[str, int], socket.socket] | None = None  # opens connections instead of the default
     connection: http.client.HTTPConnection | None = None  # set by `keep_alive`
     action_within_s: float = ACTION_WITHIN_S
+    token_remedy: str = ""
 
     def at(self, address: str) -> Client:
         """Return a client with the same settings for another `HOST:PORT`."""
@@ -143,6 +145,8 @@ class Client:
             return
         problem = answer.problem
         text = f"{self.url}{path}: {problem.get('error') or f'{method} returned HTTP status {answer.status}'}"
+        if answer.status == 401 and self.token is None and self.token_remedy:
+            raise NotAuthorised(f"this needs a token; {self.token_remedy}")
         if answer.status in (401, 403):
             raise NotAuthorised(problem.get("error") or text)
         raise Refused(text, answer.status, problem)
