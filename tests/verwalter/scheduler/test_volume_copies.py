@@ -168,3 +168,14 @@ def test_an_entry_of_a_later_release_costs_no_other(unknown):
     merged = merge_cluster([Parent("a", 1, {"state": {"_cluster": stored}})])
     assert {key: pin.host for key, pin in merged.volumes.items()} == {"site/data": "n1"}
     assert {host: mode.mode for host, mode in merged.modes.items()} == {"n1": "drain"}
+
+
+def test_a_removal_can_be_sent_again_to_the_next_leader(play):
+    settle(play)
+    assert answer_to(play, role="_cluster", action="drain_node", node="n3")["ok"]
+    after(play, 2)
+    first = answer_to(play, role="_cluster", action="remove_node", node="n3")
+    assert first["ok"], first
+    del play.machines["n3"]
+    assert answer_to(play, role="_cluster", action="remove_node", node="n3") == first
+    assert "unknown node" in answer_to(play, role="_cluster", action="remove_node", node="n9")["error"]

@@ -29,6 +29,8 @@ class NodeActions:
             return self._readmit(host)
         if name == "admit_node":
             return self._retire_former_ids(self._member(host))
+        if name == "remove_node" and is_out:  # a leader that removes itself may resign before it responds
+            return f"{host} is removed"
         if name == "remove_node":
             return self._remove(self._member(host), abandon_volumes=action.get("abandon_volumes") is True)
         return apply_to_cluster(self.cluster, self.nodes, action, self.now)
