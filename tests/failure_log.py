@@ -14,6 +14,12 @@ def pytest_configure(config):
         config.pluginmanager.register(_SkipLog(path))
 
 
+def record_failure(name, cause):
+    """Record the failure of a stage that runs without pytest."""
+    if path := os.environ.get("MANOR_FAILURE_LOG"):
+        _append_failure(path, name, cause)
+
+
 class _SkipLog:
     def __init__(self, path):
         self._path = path
@@ -33,16 +39,19 @@ class _FailureLog:
 
     def pytest_runtest_logreport(self, report):
         if report.failed:
-            with open(self._path, "a", errors="backslashreplace") as log:
-                print(report.nodeid, *_cause(report), sep="\n    ", file=log)
+            crash = getattr(report.longrepr, "reprcrash", None)
+            _append_failure(self._path, report.nodeid, crash.message if crash else report.longreprtext)
 
     pytest_collectreport = pytest_runtest_logreport
 
 
-def _cause(report):
+def _append_failure(path, name, cause):
+    with open(path, "a", errors="backslashreplace") as log:
+        print(name, *_shortened(cause), sep="\n    ", file=log)
+
+
+def _shortened(message):
     """Return both ends of a long message: it often quotes a command's output, which ends with the error."""
-    crash = getattr(report.longrepr, "reprcrash", None)
-    message = crash.message if crash else report.longreprtext
     lines = [line[:_LINE_CHARACTERS_MAX] for line in message.splitlines() if line.strip()]
     if len(lines) > _CAUSE_LINES_MAX:
         lines[2 : 3 - _CAUSE_LINES_MAX] = ["..."]

@@ -45,6 +45,13 @@ def test_all_stages_run_and_the_summary_names_each_failure_once(tmp_path):
         assert summary.count(cause) == 1
 
 
+def test_a_stage_without_pytest_names_its_failure_too(tmp_path):
+    script = "from tests.failure_log import record_failure; record_failure('step 7', 'a row is lost'); exit(1)"
+    status, summary = run_stages(tmp_path, shlex.join([sys.executable, "-c", script]))
+    assert status == 1
+    assert summary.endswith("  step 7\n      a row is lost\n")
+
+
 def test_the_status_is_zero_if_all_stages_pass(tmp_path):
     status, summary = run_stages(tmp_path, "true", "true")
     assert status == 0

@@ -14,6 +14,7 @@ from manor.config.errors import ManorError
 from tests.chaos import plan
 from tests.chaos.run import describe, start_run
 from tests.chaos.testbed import open_testbed
+from tests.failure_log import record_failure
 
 
 def main():
@@ -52,7 +53,9 @@ def play(run, episodes, options, saved):
         played.append(episode)
         plan.save(saved, played)
         if violations := run.play(episode):
-            print(describe(run, episode, violations))
+            report = describe(run, episode, violations)
+            print(report)
+            record_failure(f"episode {len(played)} of {saved}", report)
         count += len(violations)
         progress = f"{run.injected.total()} faults so far, recovery took {run.recoveries_s[-1]:.0f} s"
         print(f"episode {len(played)}: {progress}, {len(violations)} violations", flush=True)

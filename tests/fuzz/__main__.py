@@ -7,6 +7,7 @@ import sys
 import time
 import traceback
 
+from tests.failure_log import record_failure
 from tests.fuzz.runner import TARGETS, fuzz
 
 CASES_PER_SEED = 300
@@ -33,9 +34,10 @@ def main():
                 )
                 seed += 1
             print(f"{name}: {count} cases passed, seeds {options.seed} to {seed - 1}", flush=True)
-        except Exception:
+        except Exception as error:
             traceback.print_exc()
             print(f"{name}: FAILED; repeat it with `make fuzz TARGET={name} SEED={seed} SECONDS=0`", flush=True)
+            record_failure(f"fuzzing {name} with seed {seed}", f"{type(error).__name__}: {error}")
             failed = True
     return int(failed)
 

@@ -13,6 +13,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.demo.main import CACHE, exclusive_lock
 from tests.demo.snapshot import installed_tree
+from tests.failure_log import record_failure
 from tests.sequences import plan
 from tests.sequences.model import Step, Violation
 from tests.sequences.run import Run
@@ -53,6 +54,7 @@ def main():
         except Violation as violation:
             bed.save_journals(run.model.running)
             print(f"{violation}\nthe output of all commands and the nodes' journals are in {bed.directory}")
+            record_failure(f"step {len(run.steps)} of {saved}", str(violation))
             return 1
         except KeyboardInterrupt:
             return 130

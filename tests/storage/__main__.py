@@ -14,6 +14,7 @@ from itertools import islice
 from pathlib import Path
 
 from manor.provision.clusters import act
+from tests.failure_log import record_failure
 from tests.storage.testbed import SMALL, open_testbed
 
 CEPH_ONLY = "tcp dport { 3300, 6800-6831 }"
@@ -99,4 +100,8 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except Exception as error:
+        record_failure("random faults under replicated volumes", f"{type(error).__name__}: {error}")
+        raise
