@@ -3,11 +3,21 @@
 import msgspec
 import pytest
 
+from manor.deployment.services import ClusterView
 from manor.lithos.formats.expected_ports import ExpectedPorts, ListeningPorts
 from manor.verwalter.ingress.routes import scheduled_routes
 from manor.verwalter.scheduler.simulation import NewVersion
 from manor.verwalter.views import describe_nodes, describe_roles, list_instances
-from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, images, role, settle, simulate
+from tests.verwalter.scheduler.simulated_cluster import (
+    after,
+    answer_to,
+    edit_input,
+    images,
+    role,
+    running,
+    settle,
+    simulate,
+)
 
 
 @pytest.fixture
@@ -29,8 +39,13 @@ def missing_checks():
 
 
 @pytest.fixture
-def play(states, restarts, missing_checks):
-    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 2}}")
+def node_count():
+    return 2
+
+
+@pytest.fixture
+def play(states, restarts, missing_checks, node_count):
+    play = simulate("schema: 1\nroles: {}", f"nodes: {{n: {{count: {node_count}}}}}")
     play._versions["slow"] = NewVersion(role="site", name="", like="", broken=True)
 
     def report(document):
@@ -72,6 +87,66 @@ def test_a_completed_job_completes_the_update(play, states):
     assert (found.wanted, found.ready, found.completed, found.given_up) == (2, 2, 1, {})
     states["seed"] = "failed"
     assert (summary(play).ready, summary(play).given_up) == (1, {"seed": "has failed"})
+
+
+def hosts_of(play, entry="seed"):
+    return [host for host, name in running(play) if name.startswith(f"site/{entry}-")]
+
+
+def seed_state(play):
+    schedule = play.round().outcome.data
+    return ClusterView(schedule, describe_nodes(play._input()["nodes"], schedule)).services("site")["seed"].state
+
+
+@pytest.mark.parametrize("node_count", [3])
+@pytest.mark.parametrize("event", ["drain", "death", "lock"])
+def test_a_completed_service_runs_again_only_on_request(play, states, event):
+    def assert_it_stays_away():
+        assert not any(hosts_of(play) for _ in play.rounds(2))
+        assert seed_state(play) == "completed"
+
+    states["seed"] = "completed"
+    seed = {"image": "seed", "named_volumes": ["data"] if event == "lock" else []}
+    update(play, "v2", seed=seed)
+    settle(play)
+    after(play, 0.1)
+    (host,) = hosts_of(play)
+    lock = {"role": "_cluster", "volume": "site/data", "id": "0" * 16}
+    if event == "drain":
+        answer_to(play, role="_cluster", action="drain_node", node=host)
+    elif event == "death":
+        play.machines[host].off_since = play.now
+    else:
+        assert answer_to(play, action="lock_volume", reason="a restore", **lock)["ok"]
+    assert not any(set(hosts_of(play)) - {host} for _ in play.rounds(0.5))
+
+    play.machines[host].off_since = None
+    answer_to(play, role="_cluster", action="active_node", node=host)
+    answer_to(play, action="unlock_volume", **lock)
+    after(play, 1)
+    assert_it_stays_away()
+    update(play, "v3", seed=seed, web={"image": "web3"})
+    assert_it_stays_away()
+    assert role(play.round())["version"] == "v3"
+
+    answer_to(play, role="site", action="restart", daemon="seed")
+    settle(play)
+    assert len(hosts_of(play)) == 1
+
+
+def test_a_migration_does_not_wait_for_a_completed_service_that_has_left_its_node(play, states):
+    states["seed"] = "completed"
+    update(play, "v2", seed={"image": "seed"})
+    settle(play)
+    answer_to(play, role="_cluster", action="drain_node", node=hosts_of(play)[0])
+    after(play, 1)
+    migrating = release(seed={"image": "seed"}, web={"image": "web3"}) | {"commands": {"migrate": {"image": "web3"}}}
+    migrating["role"]["daemons"] = {"web": {}, "seed": {}}
+    migrating["role"]["commands"] = {"migrate": {"before-deploy": True, "after": ["seed"]}}
+    play.runtime["site"]["v3"] = migrating
+    answer_to(play, role="site", action="start_update", version="v3")
+    assert role(settle(play))["version"] == "v3"
+    assert not hosts_of(play)
 
 
 def test_a_job_that_fails_for_good_rolls_back_without_waiting(play, states):

@@ -149,6 +149,8 @@ class ClusterServices:
             state = "completed"
         elif self._has_surplus(project, name, instances):
             state = "stopping"
+        elif not instances and found_at(self.schedule, "state", project, "completed", name) is not None:
+            state = "completed"
         elif not instances and role.waits_for and not (manual and manual.count == 0):
             state, error = "starting", f"waits for {role.waits_for}"
         elif not instances and self._awaits_successor(project, name) and not (manual and manual.count == 0):

@@ -9,6 +9,7 @@ from functools import cached_property
 
 from manor.verwalter.scheduler.roles import pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
+from manor.verwalter.scheduler.roles.completion import without_completed
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
 from manor.verwalter.scheduler.roles.nodes import Node, amounts
 from manor.verwalter.scheduler.roles.placement import Budget, Counts, Needs, NodeUsage, Placed, Request, place, place_on
@@ -54,6 +55,7 @@ class Allocator:
         if self.rebalancer is not None:
             self.rebalancer.withdraw(this)
         state.place = {key: slots for key, slots in state.place.items() if key in daemons}
+        state.completed = {key: completion for key, completion in state.completed.items() if key in daemons}
         state.ports = {key: slots for key, slots in state.ports.items() if key in daemons}
         return {key: self._place(this, key, daemon) for key, daemon in daemons.items()}
 
@@ -88,6 +90,8 @@ class Allocator:
             case int(count):
                 this.wanted[key] = 0 if stopped else count if override.count is None else override.count
                 this.why[key] = by if override.count is not None else "declared"
+                if not stopped:
+                    this.wanted[key] = without_completed(this, key, this.wanted[key])
         if stopped:
             this.why[key] = this.waits_for or "no majority here"
 

@@ -134,7 +134,8 @@ def _dependencies_ready(this: RoleRound, update: Update, command: str) -> bool:
 
 def _is_up(this: RoleRound, daemon: str) -> bool:
     slot = this.state.slot
-    return this.ready(daemon, slot, this.placed(daemon, slot), since=this.state.version_ts) > 0
+    ready = this.ready(daemon, slot, this.placed(daemon, slot), since=this.state.version_ts)
+    return ready > 0 or daemon in this.state.completed
 
 
 def _waits_for_migrations(this: RoleRound) -> bool:

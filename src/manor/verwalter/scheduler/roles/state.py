@@ -182,6 +182,13 @@ class Scaling(_Fixed, frozen=True, kw_only=True):
     low_max: int = 0
 
 
+class Completion(_Fixed, frozen=True, kw_only=True):
+    """The instances of a daemon that have all exited with 0."""
+
+    entry: str
+    count: int
+
+
 class Run(_Fixed, frozen=True, kw_only=True):
     """A one-shot job that was requested and is not known to have finished."""
 
@@ -231,6 +238,7 @@ class RoleState(_State, kw_only=True):
     wrong_port_ts: dict[str, int] = {}  # daemon -> since when a new instance listens elsewhere than expected
     maintenance: Maintenance = Maintenance()
     scaling: dict[str, Scaling] = {}
+    completed: dict[str, Completion] = {}
     place: Places = {}
     ports: Ports = {}
     runs: dict[str, Run] = {}
