@@ -82,7 +82,8 @@ def _arguments(parser: Parser) -> None:
     add("--access", action="store_true", help="show the requests that the ingress has served, instead of the output")
     add("-f", "--follow", action="store_true", help="keep printing new lines until Ctrl-C")
     count = parser.add_mutually_exclusive_group().add_argument
-    count("--tail", metavar="N", type=_parse_count, help="show the last N lines of each container, or `all`")
+    text = f"show the last N lines of each container, up to {LINES_MAX} on a node, or `all`"
+    count("--tail", metavar="N", type=_parse_count, help=text)
     text = f"show the last N lines of each node, or `all` (default: {DEFAULT_LINES}, or all with --since)"
     count("-n", "--lines", metavar="N", type=_parse_count, help=text)
     add("--since", metavar="TIME", type=_parse_time, help="start at an age (10m) or a time (2027-01-31T14:00)")

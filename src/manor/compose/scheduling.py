@@ -130,7 +130,8 @@ def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) 
         if volume.has_driver:
             diagnostics.error(at, f"volume drivers are not supported; {_instead_of_driver(project, key)}")
         if volume.external and target.volumes is not None and name not in target.volumes:
-            diagnostics.error(at, f"the project has no volume `{name}` yet; remove `external` to create it")
+            problem = f"the project has no volume `{name}` yet, and projects cannot share one"
+            diagnostics.error(at, f"{problem}; remove `external` to create an empty one, or use one project")
         try:
             match volume.extension:
                 case None:
