@@ -326,3 +326,5 @@ def test_a_rollback_is_not_awaited_if_the_old_release_cannot_start_either():
     old.cannot_start = True
     failure = observe(rollout, 2, role, [old])[-1]
     assert failure.is_final and "still waits for db of v1" in failure.remedy
+    failure = observe(rollout, 3, role | {"ready": 0, "wanted": 1}, [old])[-1]
+    assert "to become ready, and only 0 of 1 instances are ready." in failure.remedy

@@ -382,7 +382,10 @@ def _describe_outcome(name: str, role: RoleInfo, followed: _Followed) -> str:
     """Return what was observed of a role whose update has failed."""
     update = role.update
     if update is not None and update.direction == "backward":
-        return f"The rollback to {role.version} still waits for {update.waits_for or 'its instances'}."
+        wait = f"The rollback to {role.version} still waits for {update.waits_for or 'its instances'}"
+        if role.ready < role.wanted:
+            return f"{wait}, and only {role.ready} of {role.wanted} instances are ready."
+        return f"{wait}."
     if update is not None and update.to == followed.version:
         reason = ", because this image may have changed the data in its volume" if update.overdue else ""
         return f"It is not rolled back{reason}; first run `manor rollback -p {name}` to return to {role.version}."
