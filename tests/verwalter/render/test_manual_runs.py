@@ -16,8 +16,7 @@ from manor.verwalter.storage import Storage
 RUN = "site.clean.1"
 
 
-async def run_deployer(directory, until):
-    """Run a new deployer until the run meets a condition, and return the run as stored."""
+def new_deployer(directory, on_change):
     master = directory / "master.yaml"
     master.write_text(f"runtime-dir: {directory}")
     identity = Identity(id="1", hostname="alpha", name="alpha", cluster="test", host="127.0.0.1", port=1)
@@ -26,8 +25,13 @@ async def run_deployer(directory, until):
         identity=identity, settings=settings, settings_file=directory / "none", settings_must_exist=False,
         config_dir=directory, storage_dir=directory, log_dir=directory, cantal_url="",
     )  # fmt: skip
+    return Deployer(options, Storage(directory), Errors(), on_change)
+
+
+async def run_deployer(directory, until):
+    """Run a new deployer until the run meets a condition, and return the run as stored."""
     reports = asyncio.Queue()
-    deployer = Deployer(options, Storage(directory), Errors(), lambda: reports.put_nowait(None))
+    deployer = new_deployer(directory, lambda: reports.put_nowait(None))
     job = {"id": RUN, "sandbox": "site", "command": "clean", "deadline": 1, "manual": True}
     deployer.want(Envelope(hash="a", timestamp=1, origin="1", epoch=1, data={"jobs": {"alpha": [job]}}))
     task = asyncio.create_task(deployer.run())

@@ -299,6 +299,7 @@ class Deployer:
         works = self._wanted_work(envelope)
         self._scheduled = {work.role for work in works}
         self._note_orphans({work.role for work in works if not work.removes})
+        outdated = set(self._rendering)  # from an earlier schedule, even if that ends during the wait below
         idle = [(work, self._asked(work.role)) for work in works if work.role not in self._busy]
         hashes = await asyncio.to_thread(lambda: [self._inputs(work, envelope, lookups) for work, lookups in idle])
         was_busy = len(self._busy)
@@ -317,7 +318,7 @@ class Deployer:
             self._busy[work.role], self._rendering[work.role] = task, work
         if len(self._busy) > was_busy:
             self._write()  # before any of their commands runs
-        self._start_jobs(envelope)
+        self._start_jobs(envelope, unrendered={*outdated, *self._rendering})
         self._changed()
 
     def _wanted_work(self, envelope: Envelope) -> list[RoleWork]:
@@ -482,7 +483,7 @@ class Deployer:
 
     # Jobs.
 
-    def _start_jobs(self, envelope: Envelope) -> None:
+    def _start_jobs(self, envelope: Envelope, unrendered: Collection[str]) -> None:
         """Start each job once, after its role has been rendered."""
         listed = (envelope.data.get("jobs") or {}).get(self._options.identity.hostname) or []
         for job in listed:
@@ -499,7 +500,7 @@ class Deployer:
                 if isinstance(part, Mapping) and part.get("sandbox", role) == sandbox
             ]
             if "backup" not in job and any(
-                role in self._busy or role not in self.deployed or not self.deployed[role].ok for role in of_sandbox
+                role in unrendered or role not in self.deployed or not self.deployed[role].ok for role in of_sandbox
             ):
                 continue
             self.jobs[id] = JobRun(started=_now_ms(), deadline=None if "backup" in job else int(job.get("deadline", 0)))
