@@ -13,6 +13,7 @@ SERVICES = {
     "web": {"state": "starting", "error": "waits for migrate"},
     "worker": {"state": "stopped", "manual_count": 0},
     "migrate": {"state": "job"},
+    "seed": {"state": "completed"},
 }
 
 
@@ -41,6 +42,10 @@ def run(monkeypatch, names, deployed):
 def test_a_service_without_instances_is_refused(monkeypatch, names, deployed, cause):
     with pytest.raises(ManorError, match=cause):
         run(monkeypatch, names, deployed)
+
+
+def test_a_completed_service_that_has_left_its_node_is_run_again(monkeypatch):
+    assert run(monkeypatch, ["seed"], SERVICES) == ["seed"]
 
 
 def test_restarting_a_project_names_what_it_skips(monkeypatch):

@@ -23,14 +23,19 @@ def _run(context: Context) -> None:
     known = view.services(project) if project in view.projects else {}
     if len(names) != 1 or names[0] in known:  # a custom scheduler may know other names
         services = long_running(view, project, names)
-        skipped = [_describe_skipped(service) for service in services if not service.instances]
-        running = [service.service for service in services if service.instances]
+        skipped = [_describe_skipped(service) for service in services if not _can_restart(service)]
+        running = [service.service for service in services if _can_restart(service)]
         if skipped and (names or not running):
             raise ManorError(f"nothing was restarted: {'; '.join(skipped)}")
         for reason in skipped:
             context.warn(f"not restarted: {reason}")
         names = running
     change_services(context, Change(read_state(view, project), Wanted(restarted=tuple(names)), served=names))
+
+
+def _can_restart(service: ServiceStatus) -> bool:
+    """Return whether it has instances, or had some that completed on a node which they have since left."""
+    return bool(service.instances) or service.state == "completed"
 
 
 def _describe_skipped(service: ServiceStatus) -> str:

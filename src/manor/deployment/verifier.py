@@ -206,6 +206,8 @@ def _describe_count(goal: Goal, service: ServiceStatus) -> str:
         return f"{name}: its schedule is {'paused' if service.manual_count == 0 else 'resumed'}"
     if service.wanted:
         return f"{name}: {service.ready} of {service.wanted} ready"
+    if service.state == "completed":
+        return f"{name}: completed; `manor restart` runs it again"
     return f"{name}: {'killed' if goal.kill else 'stopped'}"
 
 
