@@ -20,14 +20,18 @@ def _store(node):
 
 @contextlib.contextmanager
 def paused_store(bed):
+    def pauses():
+        return [_store(node).pause for node in bed.nodes.values()]
+
     def has_stopped():
-        pauses = [_store(node).pause for node in bed.nodes.values()]
-        return all(pause and pause.has_stopped for pause in pauses)
+        return all(pause and pause.has_stopped for pause in pauses())
 
     def unlock():
         bed.book.act(action="unlock_volume", **LOCK)
         return True
 
+    # The store serves before the leader ends its pause. A lock in between continues that pause, with `has_stopped` set.
+    wait_until("an earlier pause has ended", lambda: not any(pauses()), within_s=60)
     bed.book.act(action="lock_volume", **LOCK)
     try:
         wait_until("the store is paused", has_stopped, within_s=60)
