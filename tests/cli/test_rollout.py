@@ -259,6 +259,9 @@ def migrating(run):
         (looping, 20),
         (lambda now: looping(3 + now // 45), 45),
         (lambda now: {"ready": 0}, 181),  # its health check never passes
+        (lambda now: {"ready": 0, "up_timeout_s": 130}, 181),
+        (lambda now: {"ready": 0, "up_timeout_s": 270}, 271),  # it has a long `start_period`
+        (lambda now: looping(now) | {"up_timeout_s": 270}, 20),
         (lambda now: looping(now, wanted=2, ready=int(now >= 100)), 160),  # its database takes 100 s
         (lambda now: migrating(now // 5), 65),
     ],

@@ -12,7 +12,7 @@ from manor.deployment.settling import Attempts, CutoverWait
 from manor.verwalter.health.snapshot import name_nodes
 from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo
 
-FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress
+FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress, unless `up-timeout` is longer
 _LONG_PAUSE_S: Final = 30.0  # the default `max-wait`
 LEADER_WITHIN_S: Final = 180.0
 ROLLED_BACK_WITHIN_S: Final = 180.0
@@ -122,7 +122,8 @@ class Rollout:
 
         While one role is still starting, the others may be failing for want of it.
         """
-        if seen.now - self._progressed_at > FIRST_RELEASE_WITHIN_S:
+        up_timeouts_s = [role.up_timeout_s or 0 for name, role in seen.roles.items() if name in self.left]
+        if seen.now - self._progressed_at > max([FIRST_RELEASE_WITHIN_S, *up_timeouts_s]):
             return True
         is_alone = not any(role.ready for role in seen.roles.values())
         return all(

@@ -299,6 +299,7 @@ class RoleInfo(Struct, kw_only=True):
     update: Update | None = None
     verdict: Verdict | None = None  # on the latest release that was watched
     jobs: dict[str, JobInfo] = {}
+    up_timeout_s: float | None = None  # its `up-timeout`, if that is longer than the default
     restart_error: str | None = None  # why the last restart was rolled back
     maintenance_services: list[str] = []  # their routes show the maintenance page
     declared_by: str | None = None

@@ -79,6 +79,13 @@ def summary(play):
     return describe_roles(schedule, nodes, list_instances(schedule, nodes))["site"]
 
 
+def test_clients_learn_how_long_a_first_release_may_take(play):
+    play.runtime["slow"] = {"v1": release() | {"role": {"update": {"up-timeout": "7m"}}}}
+    settle(play)
+    roles = describe_roles(play.round().outcome.data, {}, [])
+    assert {name: one.up_timeout_s for name, one in roles.items()} == {"site": None, "slow": 420}
+
+
 def test_a_completed_job_completes_the_update(play, states):
     states["seed"] = "completed"
     update(play, "v2", seed={"image": "seed"})

@@ -680,6 +680,7 @@ export type RoleInfo = {
   update: Update | null
   verdict: Verdict | null
   jobs: Record<string, JobInfo>
+  up_timeout_s: number | null
   restart_error: string | null
   maintenance_services: Array<string>
   declared_by: string | null

@@ -14,7 +14,7 @@ from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.roles import backups, jobs, pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.daemon_ports import listening_ports, routes_with_ports
-from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
+from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled, Update
 from manor.verwalter.scheduler.roles.handover import is_predecessor, moved_ports, standby_routes
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import Placed
@@ -122,7 +122,9 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
     for volume, backup in role.backups.items():
         schedules |= dict.fromkeys(backups.job_names(volume) if backup.schedule else (), backup.schedule)
     contained = ", ".join(f"`{name}`" for name in sorted(current.daemons))
+    up_timeout_s = role.update.up_timeout
     return {
+        "up_timeout_s": up_timeout_s if up_timeout_s > Update().up_timeout else None,
         "bad_versions": dict(this.versions.bad),
         "failed_versions": {version: _describe_failure(failure) for version, failure in sorted(state.failed.items())},
         "unplaced_reasons": {key: _why_unplaced(one) for key, one in placed.items() if one.unplaced},
