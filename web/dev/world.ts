@@ -270,6 +270,7 @@ export class World {
           waits_for: `${own.at(-1)!.node} to be ready`,
         },
         error: null,
+        up_timeout_s: null,
         restart_error: null,
         maintenance_services: [],
         waits_for: null,
