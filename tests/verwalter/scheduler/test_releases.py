@@ -350,7 +350,12 @@ def test_a_command_runs_on_the_node_of_its_volume(play):
 
 
 def volume_action(play, action, id="mine", **fields):
-    return answer_to(play, role="_cluster", action=action, volume="site/data", id=id, **fields)
+    """Send the action twice, as a client does when the leader changes before it has responded."""
+    document = {"role": "_cluster", "action": action, "volume": "site/data", "id": id, **fields}
+    answer = answer_to(play, **document)
+    if answer["ok"]:
+        assert answer_to(play, **document) == answer
+    return answer
 
 
 def pin(play):
@@ -379,7 +384,8 @@ def test_a_volume_may_leave_a_dead_node_once_a_release_without_that_constraint_h
 
 def test_a_lock_stops_the_users_until_its_lease_expires(play):
     settle(play)
-    assert volume_action(play, "lock_volume")["ok"] and not pin(play)["lock"].get("stopped")
+    assert answer_to(play, role="_cluster", action="lock_volume", volume="site/data", id="mine")["ok"]
+    assert not pin(play)["lock"].get("stopped")
     assert after(play, 1).ready == {"site/web": 3} and pin(play)["lock"]["stopped"]
     assert "is locked" in volume_action(play, "lock_volume", id="other")["error"]
     assert after(play, 1).ready["site/db"] == 1

@@ -2,6 +2,8 @@
 
 A command takes a lock to save a volume, or if some node is too old for `coordinator.py`. A lock is a lease:
 renewing one that has expired is refused, which tells the command that the services may have written again.
+
+Every action may arrive twice, because a command repeats it when the leader changes before it has responded.
 """
 
 from __future__ import annotations
@@ -51,6 +53,8 @@ class PinActions:
                 return self._pin(key, host)
             case "pin_volume_for_dump":
                 return self._pin_for_dump(key, host)
+            case "forget_volume" if key in self.deleted and key not in self.pins:
+                return f"volume {key} is forgotten"
         self._require_access(key, id, host)
         match name:
             case "check_volume_move":
@@ -130,8 +134,8 @@ class PinActions:
             reports = {host: node.storage for host, node in self.nodes.items() if node.storage and node.state != "dead"}
             if refusal := why_not_abandon(key, pin.replication.image, reports):
                 raise VolumeActionRefused(refusal)
-        local = advance(with_replication(pin, None, self.now), Event.NODE_FAILED)
-        self.pins[key] = replace(local, oldest_copy=local.generation) if pin.is_movable else local
+            local = advance(with_replication(pin, None, self.now), Event.NODE_FAILED)
+            self.pins[key] = replace(local, oldest_copy=local.generation) if pin.is_movable else local
         return f"the replicated data of {key} is given up"
 
     def _note_save(self, key: str, place: str, size: str) -> str:
@@ -175,10 +179,11 @@ class PinActions:
             raise VolumeActionRefused(f"`{host}` has no copy of {key}, or is dead")
         if pin is not None and pin.lock is not None:
             raise VolumeActionRefused(f"{key} is locked for {pin.lock.reason}")
-        if pin is not None and pin.state is State.PRESENT and not status_of(key, pin, self.nodes).is_lost:
+        if pin is None or pin.state is not State.PRESENT or status_of(key, pin, self.nodes).is_lost:
+            self.pins[key] = begin_generation(pin or self._create(key, host), Event.ADOPTED, host, self.now)
+        elif pin.host != host:
             remedy = f"to replace it, run `manor volumes load {key} {host}:/var/lib/manor/volumes/{key}`"
             raise VolumeActionRefused(f"the live copy of {key} is on {pin.host}, which is not dead; {remedy}")
-        self.pins[key] = begin_generation(pin or self._create(key, host), Event.ADOPTED, host, self.now)
         return f"the copy of {key} on {host} is live"
 
     def check_move(self, key: str, host: str) -> list[str]:
