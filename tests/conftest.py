@@ -20,9 +20,10 @@ pytest_plugins = ["tests.failure_log", "tests.scheduling"]
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 # Tests that were started in the background have these ignored, and so has every program that they start.
+# Python's own handler of SIGINT lets the fixtures remove their nodes.
 for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
     if signal.getsignal(number) is signal.SIG_IGN:
-        signal.signal(number, signal.SIG_DFL)
+        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
 
 # Builds use any Docker engine that they can reach. A test that wants one starts it, and sets DOCKER_HOST itself.
 keep_from_docker()
