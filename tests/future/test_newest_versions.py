@@ -166,7 +166,7 @@ def test_the_ordinary_project_is_served_over_https_and_updated_under_traffic(use
         user.manor(project, "deploy")
         user.wait_for_version(2)
     print(f"{len(requests)} requests, longest wait {max(request.wait_s for request in requests):.1f} s")
-    assert failures(requests) == []
+    assert failures(requests) == [], user.manor(project, "logs", "--tail=50", status=None)
     assert orders.lost(sites(user)[0], requests) == []
 
 
@@ -229,7 +229,7 @@ def test_an_update_of_libc_on_all_nodes_at_once_fails_no_request(user, project, 
         wait_until("the advice", lambda: "reboot" in user.manor(user.directory, "status", status=None), within_s=WAIT_S)
         storage.wait_until_healthy()
         storage.check()
-    assert failures(requests) == []
+    assert failures(requests) == [], user.manor(project, "logs", "--tail=50", status=None)
     assert orders.lost(sites(user)[0], requests) == []
     assert pids("^/usr/bin/ceph-") == ceph
     assert storage.runs_app(holder) == ledger

@@ -4,6 +4,7 @@ from django.conf import settings
 
 app = Celery("orders")
 app.conf.broker_transport_options = {"confirm_publish": True}
+app.conf.broker_connection_timeout = 30  # a busy RabbitMQ can miss the default of 4 s, which fails the request
 
 
 @app.task
