@@ -118,8 +118,9 @@ class Machine:
         return image
 
     def processes(self, entries: Mapping[str, Any] | str, sandbox: str = "shop") -> Path:
+        """Replace the file at once, as lithos_switch does: a reload in progress would take an empty one for a stop."""
         path = self.root / f"processes/{sandbox}.yaml"
-        path.write_text(entries if isinstance(entries, str) else json.dumps(entries))
+        write_whole(path, (entries if isinstance(entries, str) else json.dumps(entries)).encode())
         return path
 
     def new_processes(self, entries: Mapping[str, Any] | str) -> Path:
