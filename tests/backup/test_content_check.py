@@ -8,18 +8,21 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from manor.backup import restore, stored, take
+from manor.backup import on_node, restore, stored, take
 from manor.backup.content_check import check_staged, require_used
 from manor.backup.dump_coverage import has_more_than_a_database, require_covered
 from manor.backup.model import BackupFailed
+from manor.backup.protocol import Request
 from manor.config.errors import ManorError
 from manor.verwalter.projects.volumes import VolumeInfo, users_of
 from manor.volume_operations.usage import check_mounted
 from manor.volumes.disk.unopened import mark_opened
 from manor.volumes.disk.volume import Volume
 from manor.volumes.operation import Step
+from manor.volumes.presence import OWN_VOLUMES_FILE, Label, OwnVolumes, write_label
 from tests.backup.test_dumps import POSTGRES, PSQL, Database, declare
 from tests.backup.test_methods import config, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY, make_node
@@ -71,6 +74,30 @@ def test_an_application_that_creates_its_sqlite_file_again_does_not_use_the_load
     create(target.path / "app.db")
     with pytest.raises(BackupFailed, match=r"created an empty database.*'_data/app\.db'"):
         require_used(target)
+
+
+@pytest.mark.system
+def test_content_is_checked_on_the_disk_while_its_volume_switches_to_replicated_storage(tmp_path):
+    host = make_node(tmp_path)
+    target = host.target(KEY)
+    upload(target, "_data/app.db")
+    Volume(target.path).activate("load")
+    host.master.write_text(f"services-file: {tmp_path}/services.json\n")
+    own = OwnVolumes(node=host.name, replicated={KEY: host.name}, oldest_copies={KEY: 2})
+    (tmp_path / OWN_VOLUMES_FILE).write_bytes(msgspec.json.encode(own))
+
+    def check():
+        return on_node.perform(host, Request(operation="check-used", volume=KEY)).doubt
+
+    assert check() == ""
+    create(target.path / "app.db")
+    with pytest.raises(BackupFailed, match="created an empty database"):
+        check()
+
+    write_label(target.path, Label(id="data", generation=1))
+    assert "detached before that could be checked" in check()
+    shutil.rmtree(target.path)
+    assert "detached before that could be checked" in check()
 
 
 @pytest.mark.system

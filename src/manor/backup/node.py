@@ -27,7 +27,7 @@ from manor.verwalter.backup_status import (
     VolumeBackupStatus,
     read_backup_status,
 )
-from manor.verwalter.volume_files import find_volume
+from manor.verwalter.volume_files import find_current_local_volume, find_volume
 from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
 
@@ -79,6 +79,11 @@ class Node:
     def target(self, key: str) -> Target:
         sandbox, _, name = key.partition("/")
         return Target(sandbox, name, find_volume(self.master, key).path, self.schedule(), self.master)
+
+    def local_target(self, key: str) -> Target:
+        """Return the directory on this node's disk, also of a replicated volume. Raises OutdatedCopy."""
+        sandbox, _, name = key.partition("/")
+        return Target(sandbox, name, find_current_local_volume(self.master, key).path, self.schedule(), self.master)
 
     @contextlib.contextmanager
     def locked(self, key: str, *, wait: bool = True) -> Iterator[Path]:

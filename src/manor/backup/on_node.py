@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 
 import msgspec
@@ -14,6 +15,8 @@ from manor.backup.restic import Restic
 from manor.backup.restore_points import list_points
 from manor.config.errors import ManorError
 from manor.verwalter.backup_status import read_backup_status
+from manor.volumes.attached import NotAttached
+from manor.volumes.presence import OutdatedCopy
 
 
 def perform(node: Node, request: Request) -> Response:
@@ -51,11 +54,25 @@ def perform(node: Node, request: Request) -> Response:
         case "check-upload":
             return Response(doubt=content_check.check_staged(node.target(request.volume)))
         case "check-used":
-            return Response(doubt=content_check.require_used(node.target(request.volume)))
+            return Response(doubt=_check_used(node, request.volume))
         case "mark-restored":
             node.follow_pin(request.volume, node.pin(request.volume))
             node.update_status(request.volume, restored=True)
     return Response()
+
+
+def _check_used(node: Node, key: str) -> str:
+    """Return a doubt that the services use a volume's new content, or nothing. Raises BackupFailed if they do not.
+
+    Replication can begin as soon as they run. Until the RBD image is attached, the content is on this node's disk.
+    """
+    with contextlib.suppress(NotAttached):
+        return content_check.require_used(node.target(key))
+    with contextlib.suppress(OutdatedCopy):
+        local = node.local_target(key)
+        if local.path.exists():
+            return content_check.require_used(local)
+    return "it was detached before that could be checked; see `manor storage status`"
 
 
 def _remove(node: Node, snapshot: Snapshot) -> None:
