@@ -25,6 +25,8 @@ def replicated_blog(directory):
         write(project / "images" / name)
         edit(file, f"{name}:${{TAG}}", f"oci:images/{name}")
     edit(file, "    ports:\n", "    volumes: [html:/var/www/html]\n    ports:\n")
+    # On Ceph and a busy machine, MariaDB can take minutes to create its first tables.
+    edit(file, "      retries: 30\n", "      retries: 30\n      start_period: 10m\n")
     line = "{ x-manor: { replicated: true } }"
     edit(file, "\nvolumes:\n  db:\n", f"\nvolumes:\n  db: {line}\n  html: {line}\n")
     return project
