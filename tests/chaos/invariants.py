@@ -49,6 +49,21 @@ def _is_usable(run, samples, request, web):
     return all(web in can_serve(run, sample, request) for sample in samples)
 
 
+def waits_at_an_open_socket(samples, node):
+    """Return whether a node's load balancer listed only starting or hung instances, for half of a request's time.
+
+    Their sockets accept connections, so nginx does not go on to its last resort. Only a leader can correct its list.
+    """
+
+    def is_waiting(sample):
+        first = sample.upstreams.get(node, set())
+        listed = [one for one in sample.instances if one.service == "site/web" and one.node in first]
+        return bool(listed) and not any(one.ready for one in listed)
+
+    periods = (list(period) for waiting, period in itertools.groupby(samples, is_waiting) if waiting)
+    return any(period[-1].at - period[0].at >= WITHIN_S / 2 for period in periods)
+
+
 def availability(run, episode):
     requests, run.traffic.requests = run.traffic.requests, []
     run.totals["requests"] += len(requests)
@@ -57,7 +72,11 @@ def availability(run, episode):
         if not one.ok:
             run.totals["failed requests"] += 1
             samples = run.observer.between(one.at - SAMPLE_EVERY_S, one.at + WITHIN_S)
-            if usable := [web for web in run.bed.nodes if samples and _is_usable(run, samples, one, web)]:
+            usable = [web for web in run.bed.nodes if samples and _is_usable(run, samples, one, web)]
+            around = run.observer.between(one.at - WITHIN_S, one.at + WITHIN_S)  # a backlog outlasts its cause
+            if usable and one.project == "site" and waits_at_an_open_socket(around, one.node):
+                run.totals["requests that waited at an open socket"] += 1
+            elif usable:
                 yield one.at, f"{what} for {WITHIN_S:.0f} s, although it could use {', '.join(sorted(usable))}"
                 continue
         if episode.is_planned and one.at >= run.began and (one.errors or not one.ok):

@@ -39,6 +39,7 @@ class Sample(NamedTuple):
     instances: list
     ingress: set  # nodes on which it runs
     cut_links: set
+    upstreams: dict  # node -> the nodes that its load balancer tries first
 
     def hosts(self, service):
         return {one.node for one in self.instances if one.ready and one.service == service}
@@ -61,6 +62,16 @@ def read_instances(node, processes):
     return found
 
 
+def read_upstreams(node, nodes):
+    """Return the nodes that a node's load balancer tries first."""
+    try:
+        config = node.path("/etc/guestbook/balancer/nginx.conf").read_text()
+    except OSError:
+        return set()
+    addresses = re.findall(r"server ([\d.]+):\d+ max_fails=1 ", config)
+    return {one.name for one in nodes if one.address in addresses}
+
+
 class Observer:
     def __init__(self, bed):
         self.samples = []
@@ -75,11 +86,12 @@ class Observer:
         return [(self._watch,), *((task, node) for node in nodes for task in (self._journal, self._poll_problems))]
 
     def sample(self):
-        found = Sample(time.time(), {}, [], set(), self._bed.network.cut_links())
+        found = Sample(time.time(), {}, [], set(), self._bed.network.cut_links(), {})
         for node in self._bed.nodes.values():
             with contextlib.suppress(NotApplicable):
                 found.boots[node.name], processes = node.pid, node.processes()
                 found.instances.extend(read_instances(node, processes))
+                found.upstreams[node.name] = read_upstreams(node, self._bed.nodes.values())
                 if any(one.unit == "manor-ingress.service" and one.name == "nginx" for one in processes):
                     found.ingress.add(node.name)
         return found
