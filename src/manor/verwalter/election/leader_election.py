@@ -192,7 +192,7 @@ class Election:
         self._note_stall(now)
         if message.epoch < self.epoch:
             self.counts["outdated"] += 1
-            return []
+            return self._tell_epoch(message, source, view)
         if isinstance(self.state, Leader) and _overslept(self, now, view):
             # Packets queued while the process was stopped must not count as a live quorum.
             self.counts["overslept"] += 1
@@ -210,6 +210,14 @@ class Election:
             return []
         self.counts["epoch_lift"] += 1
         return [*self._set_epoch(max(epoch, self.epoch) + 1), PingAll(self.epoch)]
+
+    def _tell_epoch(self, outdated: Message, source: NodeId, view: View) -> list[Action]:
+        """Respond to a leader of an older epoch if this node has no leader and is no candidate.
+
+        A candidate's votes make that leader raise its epoch. Any other node would ignore the heartbeats for ever.
+        """
+        is_stranded = isinstance(self.state, Starting) and not view.candidate
+        return [SendPong(self.epoch, source)] if is_stranded and isinstance(outdated, Ping) else []
 
     # Message transitions. Each returns its actions; `reason` labels the state change.
 
@@ -481,7 +489,7 @@ class Row:
 
 
 MESSAGE_TABLE: Final[tuple[Row, ...]] = (
-    # The first matching row applies. Messages of older epochs are only counted.
+    # The first matching row applies. Messages of older epochs change no state; see `_tell_epoch`.
     # Split brain heals: two leaders of one epoch meet. A new election merges their schedules.
     Row(2, Ping, "equal", _leading, Election._stand_above, "elect_conflict"),
     # Split brain within one epoch: a node that reaches both leaders keeps its current one.
