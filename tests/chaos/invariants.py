@@ -18,6 +18,7 @@ TICK_PERIOD_S = 10
 NOTICED_WITHIN_S = 10  # a node that is off
 CLEARED_WITHIN_S = 60
 JOURNAL_WITHIN_S = 10  # after a boot
+DELAYING_CONDITIONS = ("daemon", "off", "network", "disk", "upgrade")
 # These describe the past, or the host whose CPUs and memory the nodes see.
 LASTING = {"update_rolled_back", "job_failed", "crash_loop", "cpu_high", "memory_low"}
 NEVER_TRUE = {"role_frozen", "release_unusable", "daemon_missing", "node_drained", "version_skew"}
@@ -64,6 +65,12 @@ def waits_at_an_open_socket(samples, node):
     return any(period[-1].at - period[0].at >= WITHIN_S / 2 for period in periods)
 
 
+def may_have_stale_list(run, request):
+    """Return whether a fault of a daemon, a node or the network may have held up the load balancers' lists."""
+    suspects = itertools.product(DELAYING_CONDITIONS, run.bed.nodes)
+    return any(run.had(name, node, request.at - WITHIN_S, request.at + WITHIN_S) for name, node in suspects)
+
+
 def availability(run, episode):
     requests, run.traffic.requests = run.traffic.requests, []
     run.totals["requests"] += len(requests)
@@ -74,7 +81,8 @@ def availability(run, episode):
             samples = run.observer.between(one.at - SAMPLE_EVERY_S, one.at + WITHIN_S)
             usable = [web for web in run.bed.nodes if samples and _is_usable(run, samples, one, web)]
             around = run.observer.between(one.at - WITHIN_S, one.at + WITHIN_S)  # a backlog outlasts its cause
-            if usable and one.project == "site" and waits_at_an_open_socket(around, one.node):
+            may_wait = one.project == "site" and may_have_stale_list(run, one)
+            if usable and may_wait and waits_at_an_open_socket(around, one.node):
                 run.totals["requests that waited at an open socket"] += 1
             elif usable:
                 yield one.at, f"{what} for {WITHIN_S:.0f} s, although it could use {', '.join(sorted(usable))}"

@@ -11,7 +11,7 @@ from tests.chaos.plan import Episode, Fault
 from tests.chaos.traffic import Request
 
 
-def violations(upstreams, starting_s):
+def violations(upstreams, starting_s, condition="network"):
     """Check a failed request to node1, where everything is ready. The site on node2 starts at the same time."""
     observer = Observer(bed=None)
     ready = [Instance("node1", 1, f"{name}-a.0", 1, True, None) for name in ("site/web", "balancer/nginx")]
@@ -24,13 +24,18 @@ def violations(upstreams, starting_s):
         traffic=SimpleNamespace(requests=[Request(0, "node1", "site", False, [])]),
         bed=SimpleNamespace(nodes=["node1", "node2"]),
         totals=Counter(),
-        had=lambda *_: [],
+        had=lambda name, *_: [name] if name == condition else [],
     )
     return [message for _, message in availability(run, Episode(1, [Fault("power_loss", "node2")]))]
 
 
 def test_a_request_may_wait_for_the_only_instance_that_its_balancer_lists():
     assert violations({"node2"}, starting_s=15) == []
+
+
+def test_a_slow_update_of_the_list_in_a_healthy_cluster_is_a_violation():
+    (message,) = violations({"node2"}, starting_s=15, condition=None)
+    assert message.endswith("although it could use node1")
 
 
 @pytest.mark.parametrize(
