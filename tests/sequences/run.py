@@ -23,6 +23,12 @@ OTHERS_EVERY = 8  # of these rounds, for the projects that the step does not nam
 FIRST_DURATION_S = 4.0  # assumed for a command that has not run yet
 
 
+def _failure(who, done):
+    """Describe a command that ended with an unexpected status, or with a traceback."""
+    invariant = Invariant.CREDENTIALS if done.returncode else Invariant.RESULTS
+    return invariant, f"{who}: manor {' '.join(done.args)}: status {done.returncode}\n{done.stdout}"
+
+
 class Run:
     """Methods raise Violation."""
 
@@ -32,6 +38,7 @@ class Run:
         self.step = Step("start")
         self.steps = []  # for a replay
         self.may_stop = set()  # what the current step gives a reason to stop; see `needless_restarts`
+        self.failed_repetitions = []  # of the current step's killed commands; they may explain a violation
         self.sessions = {}  # see `bystander.py`
         self.played, self.totals = Counter(), Counter()
         self._durations_s = {}
@@ -69,6 +76,13 @@ class Run:
         return self.bed.agent(node or min(self.model.current or self.model.up), self.observer_token)
 
     def play(self, step, action, *, settle_within_s=SETTLE_WITHIN_S):
+        self.failed_repetitions = []
+        try:
+            self._play(step, action, settle_within_s)
+        except Violation as violation:
+            raise Violation(*self.failed_repetitions, *violation.findings) from None
+
+    def _play(self, step, action, settle_within_s):
         bed, model = self.bed, self.model
         self.step = step
         bed.timeline.add("step", repr(step))
@@ -121,6 +135,8 @@ class Run:
         if done.returncode == -signal.SIGKILL:
             self._wait_for_leftovers()
             done = self.once(*words, statuses=(*statuses, 1))
+            if done.returncode not in statuses:
+                self.failed_repetitions.append(_failure(self.step.who, done))
         return done
 
     def attempt(self, *words, statuses=(0,)):
@@ -141,8 +157,7 @@ class Run:
         done = self.bed.manor(who, list(map(str, words)), kill_after_s=kill_after_s, variables=variables)
         self.totals["invocations of manor"] += 1
         if done.returncode not in statuses or "Traceback" in done.stdout:
-            invariant = Invariant.CREDENTIALS if done.returncode else Invariant.RESULTS
-            raise Violation((invariant, f"{who}: manor {' '.join(done.args)}: status {done.returncode}\n{done.stdout}"))
+            raise Violation(_failure(who, done))
         return done
 
     def _wait_for_leftovers(self):
