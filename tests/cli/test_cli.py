@@ -97,7 +97,7 @@ def test_a_node_that_is_off_delays_no_command_much(monkeypatch: pytest.MonkeyPat
 
 
 def test_an_action_that_a_leader_has_lost_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clusters, "ASK_AGAIN_S", 0.0)
+    monkeypatch.setattr("manor.delivery.retry.RETRY_EVERY_S", 0.0)
     answers: list[Any] = [Refused("lost", 503, {}), Refused("no leader is known", 503, {}), {"ok": True}]
 
     class Agent:

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import ANY
 from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
@@ -191,7 +192,7 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
     found = Path(), project.Project(roles={"site": project.ProjectRole(image="")})
     monkeypatch.setattr(deploy, "find_project", lambda _: found)
     assert deploy.main(["--rollback", "--json"]) == 0
-    assert said == [{"role": "site", "action": "revert"}]
+    assert said == [{"role": "site", "action": "revert", "request_id": ANY}]
     assert answers == []
 
 
@@ -378,4 +379,4 @@ def test_a_rollback_goes_to_the_named_version_or_nowhere():
         start_rollbacks(agent, ["site"], "v0", LinesDisplay())
     assert start_rollbacks(agent, ["site"], "v1", LinesDisplay()) == {"site": "v1"}
     assert start_rollbacks(agent, ["site"], "v3", LinesDisplay()) == {"site": "v3"}  # runs already
-    assert sent == [{"role": "site", "action": "rollback", "version": "v1", "exact": True}]
+    assert sent == [{"role": "site", "action": "rollback", "version": "v1", "exact": True, "request_id": ANY}]

@@ -2,6 +2,7 @@
 
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +14,7 @@ from manor.deployment.release import Release
 from manor.deployment.release_diff import differs
 from manor.http.client import Client, Refused
 from manor.kernel import mounts
+from manor.provision.clusters import act
 from manor.trust.keys import generate_key
 from tests.verwalter.cluster import ALONE, running_cluster, until
 
@@ -40,6 +42,26 @@ def test_an_action_that_only_the_leader_has_is_not_acknowledged(pair):
     pair.signal(min(set(pair.names) - {leader}), signal.SIGSTOP)
     status, response = pair.ask(leader, "action", SCALE | {"count": 6})
     assert (status, response["code"]) == (504, "unconfirmed")
+
+
+def test_a_command_outlasts_the_end_of_the_leadership_that_got_its_action(pair):
+    leader = pair.wait_leader()
+    (follower,) = set(pair.names) - {leader}
+    agent, codes = Client(f"{pair.address[leader]}:{pair.port}"), []
+
+    def send_action(action):
+        try:
+            return agent.send_action(action)
+        except Refused as refusal:
+            codes.append(refusal.document.get("code"))
+            pair.signal(follower, signal.SIGCONT)
+            raise
+
+    pair.signal(follower, signal.SIGSTOP)
+    response = act(SimpleNamespace(send_action=send_action), role="site", action="remove")
+    assert codes[0] == "unconfirmed"
+    assert response == {"ok": True, "message": "removed"}
+    until(lambda: all(pair.ask(name, "schedule")[1]["data"]["roles"]["site"]["version"] is None for name in pair.names))
 
 
 def test_two_deployers_never_share_a_version_name(pair):

@@ -15,20 +15,33 @@ T = TypeVar("T")
 
 
 def retrying(request: Callable[[], T], *, extra_s: float = 0.0) -> T:
-    """Repeat a request while the node, or the one it forwards to, is unavailable. Raises the last ClientError."""
+    """Repeat a request while the node, or the one it forwards to, is unavailable.
+
+    Raises the last ClientError, unless an earlier one has said that the request may have taken effect.
+    """
     deadline = None
+    unconfirmed: ClientError | None = None
     while True:
         try:
             return request()
         except ClientError as error:
             deadline = deadline or time.monotonic() + RESTART_WITHIN_S + extra_s
-            if not _is_temporary(error) or time.monotonic() > deadline:
+            unconfirmed = error if _is_unconfirmed(error) else unconfirmed
+            if not _is_temporary(error):
+                raise
+            if time.monotonic() > deadline:
+                if unconfirmed is not None:
+                    raise unconfirmed from None
                 raise
         time.sleep(RETRY_EVERY_S)
 
 
+def _is_unconfirmed(error: ClientError) -> bool:
+    return isinstance(error, Refused) and error.document.get("code") == "unconfirmed"
+
+
 def _is_temporary(error: ClientError) -> bool:
-    if isinstance(error, Refused) and error.document.get("code") == "unconfirmed":  # the other nodes are slow
+    if _is_unconfirmed(error):  # the other nodes are slow, or have elected another leader
         return True
     if isinstance(error, Refused):  # a node without a cluster key never forwards: it names the address to use
         return error.status == 503 and error.document.get("code") != "no-key" and not error.document.get("address")

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
 import shlex
 import time
 from collections.abc import Iterator
@@ -22,7 +23,8 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.delivery.retry import RESTART_WITHIN_S, retrying
+from manor.http.client import Client, ClientError, NoConnection
 from manor.kernel.files import write_whole
 from manor.ports import CANTAL_PORT as CANTAL_PORT
 from manor.ports import VERWALTER_PORT as VERWALTER_PORT
@@ -35,7 +37,7 @@ from manor.verwalter.ctl.session import read_token
 
 DEFAULT: Final = "default"
 SSH_VARIABLE: Final = "MANOR_SSH_COMMAND"
-LED_AGAIN_WITHIN_S: Final = 60.0
+LED_AGAIN_WITHIN_S: Final = RESTART_WITHIN_S
 ASK_AGAIN_S: Final = 0.5
 QUICK_S: Final = 5.0  # timeout of the first attempt, so that a dead node causes little delay
 LEADERLESS_MAX: Final = 3
@@ -193,12 +195,9 @@ def kept() -> Iterator[str]:
 
 
 def act(agent: Client, **action: Any) -> dict[str, Any]:
-    """Send an action to the scheduler and return its response, retrying during a leader election."""
-    deadline = time.monotonic() + LED_AGAIN_WITHIN_S
-    while True:
-        try:
-            return agent.send_action(action) or {}
-        except Refused as error:
-            if error.status != 503 or time.monotonic() > deadline:
-                raise
-        time.sleep(ASK_AGAIN_S)
+    """Send an action to the scheduler, and return its response once a majority of the nodes has stored it.
+
+    It is sent again while the leader changes or a node restarts. The id tells the scheduler that it is the same one.
+    """
+    request = {**action, "request_id": secrets.token_hex(8)}
+    return retrying(lambda: agent.send_action(request)) or {}

@@ -69,7 +69,7 @@ class VolumeAccess:
         return list(answer.get("volumes") or answer["message"].split())  # an older leader sends only the message
 
     def _send_action(self, action: str, key: str, **fields: str) -> Any:
-        answer = retrying(lambda: act(self.agent, role="_cluster", action=action, volume=key, id=self.id, **fields))
+        answer = act(self.agent, role="_cluster", action=action, volume=key, id=self.id, **fields)
         if not answer.get("ok"):
             raise ManorError(answer.get("error") or "the cluster's scheduler does not manage volumes")
         return answer

@@ -168,7 +168,7 @@ class Operations:
         return msgspec.convert(retrying(lambda: self.agent.get("/v1/nodes")), dict[str, NodeInfo])
 
     def _act(self, action: str, id: str, **fields: object) -> None:
-        response = retrying(lambda: act(self.agent, role="_cluster", action=action, id=id, **fields))
+        response = act(self.agent, role="_cluster", action=action, id=id, **fields)
         if not response.get("ok"):
             raise ManorError(response.get("error") or "the cluster's scheduler does not manage volumes")
 

@@ -28,6 +28,7 @@ from manor.verwalter.scheduler.roles import (
     backups,
     jobs,
     operator_actions,
+    receipts,
     rollout,
     slots,
     volume_actions,
@@ -128,6 +129,7 @@ class _Round:
         self.cluster.forget(given_up, self.now)
         self.majority = bool(document["partition"]["majority"])
         self.rounds: dict[str, RoleRound] = {}
+        self.removed: dict[str, RoleRound] = {}
         self.parts: dict[str, Part] = {}
         self._frozen: set[str] = set()
         self.changes: list[str] = []
@@ -263,7 +265,7 @@ class _Round:
             deleted_volumes=self.cluster.deleted_volumes, previous_schedule=self.newest,
         )  # fmt: skip
         if this.state.removed is not None:
-            self.parts[name] = removed_part(this)
+            self._list_as_removed(this)
             return
         if state is None:
             this.state.hosts = hosts
@@ -282,7 +284,12 @@ class _Round:
                     raise ManorError("it is not in roles.yaml, and no release has a valid `role:` section")
                 this.state.slots[key] = msgspec.structs.replace(slot, declaration=release.role)
         this.refresh_role()
+        jobs.confirm(this)  # before the actions: the nodes have stored none of their runs yet
         self.rounds[name] = this
+
+    def _list_as_removed(self, this: RoleRound) -> None:
+        self.removed[this.name] = this
+        self.parts[this.name] = removed_part(this)
 
     def apply_actions(self) -> None:
         given: Mapping[str, Any] = self.document.get("actions") or {}
@@ -309,6 +316,9 @@ class _Round:
         if not isinstance(action, Mapping) or not isinstance(action.get("role"), str):
             raise ActionRefused('an action is an object such as {"role": "site", "action": "restart"}')
         name, by = action["role"], f" (by {action['by']})" if action.get("by") else ""
+        known = self.rounds.get(name) or self.removed.get(name)
+        if known is not None and (earlier := receipts.earlier_response(known.state, action)) is not None:
+            return earlier
         if name == CLUSTER and action.get("action") in (*volume_actions.ACTIONS, *volume_operations.ACTIONS):
             if not self.majority:
                 raise ActionRefused("this side of the partition has no majority; nothing is decided here")
@@ -320,18 +330,23 @@ class _Round:
         elif name == CLUSTER:
             text = NodeActions(self.cluster, self.nodes, self.document.get("outsiders", {}), self.now).apply(action)
         else:
-            if name in self.parts:
-                raise ActionRefused(f"role `{name}`: {self.parts[name].role['info'].get('error', 'it was removed')}")
-            if name not in self.rounds:
-                raise ActionRefused(f"unknown role `{name}`; known are {', '.join(f'`{role}`' for role in self.names)}")
-            this = self.rounds[name]
-            if not self.majority and this.role.in_minority == "keep":
-                raise ActionRefused("this side of the partition has no majority; nothing is decided here")
-            text = operator_actions.apply(this, action)
-            if this.state.removed is not None:
-                self.parts[name] = removed_part(self.rounds.pop(name))
-                auto_update.link_partners(self.rounds)
+            text = self._apply_to_role(name, action)
         self.changes.append(f"{name}: {text}{by}")
+        return text
+
+    def _apply_to_role(self, name: str, action: Mapping[str, Any]) -> str:
+        if name in self.parts:
+            raise ActionRefused(f"role `{name}`: {self.parts[name].role['info'].get('error', 'it was removed')}")
+        if name not in self.rounds:
+            raise ActionRefused(f"unknown role `{name}`; known are {', '.join(f'`{role}`' for role in self.names)}")
+        this = self.rounds[name]
+        if not self.majority and this.role.in_minority == "keep":
+            raise ActionRefused("this side of the partition has no majority; nothing is decided here")
+        text = operator_actions.apply(this, action)
+        receipts.record_response(this.state, action, text)
+        if this.state.removed is not None:
+            self._list_as_removed(self.rounds.pop(name))
+            auto_update.link_partners(self.rounds)
         return text
 
     def _apply_to_volume(self, action: Mapping[str, Any]) -> str:
@@ -374,7 +389,6 @@ class _Round:
         graph = {name: this.role.with_ for name, this in self.rounds.items()}
         dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())
         for phase in (
-            jobs.confirm,
             backups.advance,
             jobs.forget_ended,
             auto_update.follow_policy,

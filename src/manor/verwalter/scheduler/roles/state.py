@@ -210,6 +210,13 @@ class Cron(_Fixed, frozen=True, kw_only=True):
     unplaced_ts: int | None = None  # since when due runs have found no node
 
 
+class Receipt(_Fixed, frozen=True, kw_only=True):
+    """An action that was applied. See `receipts.py`."""
+
+    request: str  # a digest of the action
+    message: str  # of the response; for a run, its id
+
+
 class RoleState(_State, kw_only=True):
     """A role's persistent state."""
 
@@ -249,6 +256,7 @@ class RoleState(_State, kw_only=True):
     renewed_ts: int = 0  # when the last node got a changed template
     watch: Watch | None = None  # of the latest update
     previous_watch: Watch | None = None  # it resumes if that update is undone
+    receipts: list[Receipt] = []  # oldest first
 
     def pause_of(self, command: str) -> Override | None:
         """Return the override that pauses a scheduled job, if there is one."""
@@ -406,8 +414,16 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
         runs=_best(runs, lambda one: (one.stored_by is None, one.started_ts, one.host, one.abandoned)),
         hosts=sorted({host for state in every for host in state.hosts}),
     )
+    merged.receipts = _merge_receipts(every, base, merged.runs)
     merged.place, merged.ports = _merge_places(by_hash, current[0], merged.slots, deployed)
     return merged
+
+
+def _merge_receipts(states: Sequence[RoleState], base: RoleState, runs: Mapping[str, Run]) -> list[Receipt]:
+    """Return the receipts whose effect has lasted: those of the merged runs, and the base's other ones."""
+    of_base = [receipt for receipt in base.receipts if receipt.message not in base.runs.keys() - runs.keys()]
+    of_runs = [receipt for state in states for receipt in state.receipts if receipt.message in runs]
+    return list(dict.fromkeys([*of_base, *of_runs]))
 
 
 def _changed_ts(state: RoleState) -> int:
