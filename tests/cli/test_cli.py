@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 import pytest
@@ -14,8 +14,7 @@ from manor import VERSION, cli
 from manor.cli import logs, project, status, tunnel
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.config.errors import ManorError
-from manor.http.client import Client, NoConnection, Refused
-from manor.provision import clusters
+from manor.http.client import Client, NoConnection
 
 
 def test_an_unknown_subcommand_is_usage_and_help_lists_all(capsys: pytest.CaptureFixture[str]) -> None:
@@ -94,23 +93,6 @@ def test_a_node_that_is_off_delays_no_command_much(monkeypatch: pytest.MonkeyPat
     assert sum(within_s for through, within_s in asked if through == "off") <= 5
     slow.add("on")  # but one that only is slow is waited for
     assert cluster.any_agent().through == "on"
-
-
-def test_an_action_that_a_leader_has_lost_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("manor.delivery.retry.RETRY_EVERY_S", 0.0)
-    answers: list[Any] = [Refused("lost", 503, {}), Refused("no leader is known", 503, {}), {"ok": True}]
-
-    class Agent:
-        def send_action(self, *_: object) -> Any:
-            answer = answers.pop(0)
-            if isinstance(answer, Exception):
-                raise answer
-            return answer
-
-    assert clusters.act(cast(Client, Agent()), role="site", action="restart") == {"ok": True}
-    answers[:] = [Refused("not yours", 400, {})]
-    with pytest.raises(Refused, match="not yours"):
-        clusters.act(cast(Client, Agent()), role="site", action="restart")
 
 
 def test_a_project_is_found_from_below_and_errors_have_a_place(tmp_path: Path) -> None:

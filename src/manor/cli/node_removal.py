@@ -220,7 +220,7 @@ class NodeRemoval:
                 return False
             return name not in agent.get("/v1/nodes?brief=1")
 
-        with contextlib.suppress(ClientError):  # a leader that removes itself may step down before it responds
+        with contextlib.suppress(ClientError):  # an older leader that has removed itself refuses the repetition
             node_action(agent, "remove_node", name, abandon_volumes=self.abandon_volumes)
         wait_for(FORGOTTEN_WITHIN_S, f"{name}: still a member", attempt)
         return True

@@ -15,33 +15,25 @@ T = TypeVar("T")
 
 
 def retrying(request: Callable[[], T], *, extra_s: float = 0.0) -> T:
-    """Repeat a request while the node, or the one it forwards to, is unavailable.
-
-    Raises the last ClientError, unless an earlier one has said that the request may have taken effect.
-    """
+    """Repeat a request while the node, or the one it forwards to, is unavailable. Raises the last ClientError."""
     deadline = None
-    unconfirmed: ClientError | None = None
     while True:
         try:
             return request()
         except ClientError as error:
             deadline = deadline or time.monotonic() + RESTART_WITHIN_S + extra_s
-            unconfirmed = error if _is_unconfirmed(error) else unconfirmed
-            if not _is_temporary(error):
-                raise
-            if time.monotonic() > deadline:
-                if unconfirmed is not None:
-                    raise unconfirmed from None
+            if not _is_temporary(error) or time.monotonic() > deadline:
                 raise
         time.sleep(RETRY_EVERY_S)
 
 
-def _is_unconfirmed(error: ClientError) -> bool:
+def is_unconfirmed(error: ClientError) -> bool:
+    """Return whether the leader has applied an action, but no majority has stored it."""
     return isinstance(error, Refused) and error.document.get("code") == "unconfirmed"
 
 
 def _is_temporary(error: ClientError) -> bool:
-    if _is_unconfirmed(error):  # the other nodes are slow, or have elected another leader
+    if is_unconfirmed(error):  # the other nodes are slow, or have elected another leader
         return True
     if isinstance(error, Refused):  # a node without a cluster key never forwards: it names the address to use
         return error.status == 503 and error.document.get("code") != "no-key" and not error.document.get("address")

@@ -23,8 +23,8 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.delivery.retry import RESTART_WITHIN_S, retrying
-from manor.http.client import Client, ClientError, NoConnection
+from manor.delivery.retry import RESTART_WITHIN_S, is_unconfirmed, retrying
+from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.kernel.files import write_whole
 from manor.ports import CANTAL_PORT as CANTAL_PORT
 from manor.ports import VERWALTER_PORT as VERWALTER_PORT
@@ -198,6 +198,30 @@ def act(agent: Client, **action: Any) -> dict[str, Any]:
     """Send an action to the scheduler, and return its response once a majority of the nodes has stored it.
 
     It is sent again while the leader changes or a node restarts. The id tells the scheduler that it is the same one.
+    Raises ClientError. Once the action may have lasted, a failure says so: an older scheduler may be refusing its
+    repetition.
     """
     request = {**action, "request_id": secrets.token_hex(8)}
-    return retrying(lambda: agent.send_action(request)) or {}
+    unconfirmed: list[Refused] = []
+
+    def send() -> dict[str, Any]:
+        try:
+            return agent.send_action(request) or {}
+        except Refused as error:
+            if is_unconfirmed(error):
+                unconfirmed.append(error)
+            raise
+
+    try:
+        response = retrying(send)
+    except ClientError as error:
+        if unconfirmed and not is_unconfirmed(error):
+            raise _with_later_failure(unconfirmed[-1], str(error)) from error
+        raise
+    if unconfirmed and response.get("ok") is False:
+        raise _with_later_failure(unconfirmed[-1], str(response.get("error")))
+    return response
+
+
+def _with_later_failure(unconfirmed: Refused, failure: str) -> Refused:
+    return Refused(f"{unconfirmed} (sent again: {failure})", unconfirmed.status, unconfirmed.document)

@@ -1,0 +1,58 @@
+"""A command sends its action again while the leader changes, and never hides that the action may have lasted."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from manor.delivery import retry
+from manor.http.client import NoConnection, Refused
+from manor.provision.clusters import act
+
+UNCONFIRMED = Refused("it may not last", 504, {"code": "unconfirmed"})
+NO_LEADER = Refused("no leader is known", 503, {})
+REFUSAL = {"ok": False, "error": "unknown node"}
+
+
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch):
+    monkeypatch.setattr(retry, "RETRY_EVERY_S", 0.0)
+
+
+def agent_with(*outcomes):
+    """Return an agent that has these outcomes in turn, and repeats the last."""
+    sent = []
+
+    def send_action(action):
+        outcome = outcomes[min(len(sent), len(outcomes) - 1)]
+        sent.append(action)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    return SimpleNamespace(send_action=send_action, sent=sent)
+
+
+def restart(agent):
+    return act(agent, role="site", action="restart")
+
+
+def test_an_action_keeps_its_id_and_the_next_gets_another():
+    agent = agent_with(UNCONFIRMED, NO_LEADER, NoConnection("it restarts"), {"ok": True})
+    assert restart(agent) == restart(agent) == {"ok": True}
+    *attempts, following = (action["request_id"] for action in agent.sent)
+    assert attempts == 4 * attempts[:1] and following not in attempts
+
+
+def test_a_refusal_is_final():
+    assert restart(agent_with(NO_LEADER, REFUSAL, {"ok": True})) == REFUSAL
+    with pytest.raises(Refused, match="not yours"):
+        restart(agent_with(Refused("not yours", 400, {}), {"ok": True}))
+
+
+@pytest.mark.parametrize(("later", "shown"), [(NO_LEADER, "no leader is known"), (REFUSAL, "unknown node")])
+def test_a_later_failure_says_that_the_action_may_have_lasted(monkeypatch, later, shown):
+    agent = agent_with(UNCONFIRMED, later)
+    monkeypatch.setattr(retry, "time", SimpleNamespace(monotonic=lambda: 40 * len(agent.sent), sleep=lambda _: None))
+    with pytest.raises(Refused) as raised:
+        restart(agent)
+    assert str(raised.value) == f"it may not last (sent again: {shown})"
