@@ -3,6 +3,7 @@
 import contextlib
 import resource
 import select
+import selectors
 import signal
 import socket
 import time
@@ -100,6 +101,19 @@ def response(connection):
     return "reset"
 
 
+def responses(connections):
+    """Yield the responses as they arrive. The server takes one client at a time, and one may overtake another."""
+    with selectors.DefaultSelector() as selector:
+        for connection in connections:
+            selector.register(connection, selectors.EVENT_READ)
+        while selector.get_map():
+            events = selector.select(PATIENCE_S)
+            assert events, f"{len(selector.get_map())} connections have no response"
+            for key, _ in events:
+                selector.unregister(key.fileobj)
+                yield response(key.fileobj)
+
+
 @pytest.mark.parametrize("listen", [[80], []])
 def test_no_connection_fails_from_any_container_or_node(lan, listen):
     shop = Shop(lan, listen=listen)
@@ -144,7 +158,7 @@ def test_only_so_many_wait_and_all_of_those_are_served(lan):
     assert shop.remote.fetch(shop.db) == "Connection reset by peer"
     assert is_waiting(*waiting)
     shop.resume()
-    assert set(map(response, waiting)) == {"shop/db_2.0"}
+    assert list(responses(waiting)) == ["shop/db_2.0"] * WAITING_MAX
 
 
 def test_requests_finish_and_keep_alive_connections_close_between_two(lan):
