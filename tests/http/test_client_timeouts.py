@@ -32,6 +32,7 @@ def test_the_client_outwaits_every_node_that_may_hold_an_action():
     assert timeout_of(lambda agent: agent.get("/v1/actions")) == 30
 
 
-def test_actions_have_a_timeout_of_their_own():
+def test_actions_have_a_timeout_of_their_own(monkeypatch):
+    monkeypatch.setattr("manor.delivery.retry.RESTART_WITHIN_S", 0.0)
     assert timeout_of(lambda agent: act(agent, action="restart"), answer_within_s=10) == 160
     assert timeout_of(send_action, action_within_s=2) == 2
