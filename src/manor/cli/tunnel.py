@@ -28,7 +28,7 @@ CHECK_EVERY_S: Final = 1.0  # often enough for the checks to share one ssh proce
 @contextlib.contextmanager
 def tunnel(cluster: Cluster, port: int = 0) -> Iterator[Client]:
     """Forward a local port (0: any free one) to a live node, and yield a client for it."""
-    agent = cluster.any_agent()
+    agent = cluster.any_agent().pinned()
     if agent.through is None:
         yield agent
         return
@@ -83,7 +83,7 @@ class _Forwarder:
 
     def _fail_over(self) -> None:
         previous = self._agent
-        self._agent = self._cluster.any_agent()
+        self._agent = self._cluster.any_agent().pinned()
         if self._agent.through != previous.through:
             self._disconnect()
 

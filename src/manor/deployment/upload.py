@@ -30,7 +30,7 @@ PARALLEL: Final = 4
 
 def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, RsyncTransport]:
     """Return an API client and the rsync settings for the first node that responds."""
-    agent = replace(cluster.any_agent(), answer_within_s=COMMIT_WITHIN_S)
+    agent = replace(cluster.any_agent().pinned(), answer_within_s=COMMIT_WITHIN_S)
     logins = tuple((host.name, host.login) for host in cluster.file.hosts)
     return agent, RsyncTransport(
         host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second, logins=logins

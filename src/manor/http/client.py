@@ -14,7 +14,7 @@ import http.client
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
@@ -83,6 +83,23 @@ class Answer:
         return {}
 
 
+class Failover:
+    """The ssh destination that a client and its copies use. It is chosen again after a connection has failed."""
+
+    def __init__(self, login: str, choose: Callable[[], str]) -> None:
+        self._login: str | None = login
+        self._choose = choose
+
+    def login(self) -> str:
+        """Return the destination for the next connection. Raises NoConnection if none responds."""
+        login = self._login or self._choose()
+        self._login = login
+        return login
+
+    def note_failure(self) -> None:
+        self._login = None
+
+
 @dataclass(frozen=True, slots=True)
 class Client:
     """A client for one agent. `url` is `http://HOST[:PORT]`, `https://…` or `HOST:PORT`.
@@ -93,6 +110,7 @@ class Client:
         ca: CA certificates to trust for https.
         action_within_s: the timeout of `send_action`. By default it outlasts the server's.
         token_remedy: how the user gets a token, for the error if there is none.
+        failover: replaces `through` after a failure. The request that has failed is not repeated.
     """
 
     url: str
@@ -107,6 +125,11 @@ class Client:
     connection: http.client.HTTPConnection | None = None  # set by `keep_alive`
     action_within_s: float = ACTION_WITHIN_S
     token_remedy: str = ""
+    failover: Failover | None = field(default=None, compare=False, repr=False)
+
+    def pinned(self) -> Client:
+        """Return a client that always connects to `through`, for requests that concern that node."""
+        return replace(self, failover=None)
 
     def at(self, address: str) -> Client:
         """Return a client with the same settings for another `HOST:PORT`."""
@@ -204,7 +227,8 @@ class Client:
             connection = http.client.HTTPConnection(host, port, timeout=within_s)
         with contextlib.ExitStack() as opened:
             if self.through is not None:
-                connection.sock = opened.enter_context(self._tunnel(self.through, host, port))
+                login = self.through if self.failover is None else self.failover.login()
+                connection.sock = opened.enter_context(self._tunnel(login, host, port))
             else:
                 opened.callback(connection.close)
                 try:
@@ -226,6 +250,8 @@ class Client:
             with tunnel(command, f"tunnel to {login}, port {port}: ", failures) as connection:
                 yield connection
         except NoConnection as error:
+            if self.failover is not None:
+                self.failover.note_failure()
             if failures:
                 raise type(error)(failures[0]) from error
             raise

@@ -24,7 +24,7 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.delivery.retry import RESTART_WITHIN_S, is_unconfirmed, retrying
-from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.http.client import Client, ClientError, Failover, NoConnection, Refused
 from manor.kernel.files import write_whole
 from manor.ports import CANTAL_PORT as CANTAL_PORT
 from manor.ports import VERWALTER_PORT as VERWALTER_PORT
@@ -145,12 +145,21 @@ class Cluster:
         )
 
     def any_agent(self, port: int = VERWALTER_PORT) -> Client:
-        """Return a client for the first node that responds, trying all with a short timeout first.
+        """Return a client for a node that responds. If it loses that node, its later requests go to another one."""
+        host = self._responding_host(port)
+        client = self.agent(host, port)
+        logins = {other.login for other in self.file.hosts}
+        if len(logins) == 1 or THIS_MACHINE in logins:
+            return client
+        return replace(client, failover=Failover(host.login, lambda: self._responding_host(port).login))
+
+    def _responding_host(self, port: int) -> Host:
+        """Return the first node that responds, trying all with a short timeout first. Raises NoConnection.
 
         A verwalter without a leader, or without its schedule, may be cut off, so a few others are tried too.
         """
         failures: list[str] = []
-        leaderless: list[Client] = []
+        leaderless: list[Host] = []
         for is_quick in (True, False) if len(self.file.hosts) > 1 else (False,):
             failures.clear()
             for host in self.file.hosts:
@@ -159,7 +168,7 @@ class Cluster:
                     path = "/v1/status" if is_quick and port == VERWALTER_PORT else "/v1/health"
                     status = (replace(client, answer_within_s=QUICK_S) if is_quick else client).get(path)
                     if isinstance(status, dict) and None in (status.get("leader", ""), status.get("schedule_id", "")):
-                        leaderless.append(client)
+                        leaderless.append(host)
                         if len(leaderless) < LEADERLESS_MAX:
                             continue
                 except NoConnection as error:
@@ -167,7 +176,7 @@ class Cluster:
                     continue
                 except ClientError:
                     pass  # any response means that the node is up
-                return client
+                return host
             if leaderless:
                 return leaderless[0]
         raise NoConnection(f"no node of cluster `{self.name}` answers: {'; '.join(failures) or 'it has none'}")
