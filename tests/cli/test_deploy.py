@@ -183,9 +183,13 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
     ]
     said: list[Any] = []
     monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
-    monkeypatch.setattr(
-        Client, "get", lambda _, path, *_into: {"site": answers.pop(0)} if path == "/v1/roles" else {"release": {}}
-    )
+
+    def get(_client, path, *_into):
+        if path == "/v1/roles":
+            return {"site": answers.pop(0)}
+        return {} if path.startswith("/v1/nodes") else {"release": {}}
+
+    monkeypatch.setattr(Client, "get", get)
     monkeypatch.setattr(Client, "send", lambda *asked: said.append(asked[3]))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: Client("a"))
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))

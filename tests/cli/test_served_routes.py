@@ -201,11 +201,12 @@ def test_a_revoked_port_is_awaited_until_nginx_has_closed_it():
 
 def test_down_waits_for_the_routes_of_a_stopped_project(monkeypatch):
     reports = [node(), node(routes=routes_digest([]))]
-    fixed = {"/v1/schedule": {"data": {}}, "/v1/roles": {"shop": {"sandbox": "shop"}}, "/v1/nodes": {}}
+    fixed = {"/v1/schedule": {"data": {}}, "/v1/nodes": {}}
 
     def get(path, kind=None):
         return fixed[path] if path in fixed else msgspec.convert({"a": reports.pop(0)}, kind)
 
     monkeypatch.setattr(down, "send_action", lambda *_, **__: None)
+    monkeypatch.setattr(down, "warn_of_silent_nodes", lambda *_: None)
     down.remove_project(SimpleNamespace(get=get), "shop")
     assert not reports

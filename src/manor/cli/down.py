@@ -5,8 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 import time
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from manor.cli.confirmation import confirm
 from manor.cli.local import add_local_option, local_run
@@ -16,12 +15,14 @@ from manor.compose.local.background import BackgroundRun
 from manor.compose.mounts import external_volumes
 from manor.config.errors import ManorError
 from manor.delivery.errors import BadUsage
-from manor.delivery.retry import retrying
 from manor.deployment.external_volumes import fetch_external_volumes
 from manor.deployment.ingress_changes import wait_for_withdrawal
 from manor.deployment.services import ClusterView
+from manor.deployment.silent_nodes import ReportWait, warn_of_silent_nodes
 from manor.deployment.updates import send_action
 from manor.http.client import Client
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.schedule import found_at
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volume_operations.remove import RemovalPlan, RemoveRequest, check_removal, plan_removal, run_removal
@@ -142,22 +143,35 @@ def _external_volumes(selection: ProjectSelection) -> list[str]:
 def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> None:
     """Remove a project, and wait until nothing of it runs on a live node."""
     send_action(agent, role, action="remove")
-    prefix = f"{agent.get('/v1/roles')[role]['sandbox']}/"
+    _wait_until_stopped(agent, role)
+    wait_for_withdrawal(agent, _warn)
+    print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
+    warn_of_silent_nodes(agent, [role], _warn)
+
+
+def _wait_until_stopped(agent: Client, role: str) -> None:
     deadline = time.monotonic() + STOP_WITHIN_S
-    while running := [
-        host
-        for host, node in retrying(lambda: agent.get("/v1/nodes")).items()
-        if node["state"] != "dead" and any(name.startswith(prefix) for name in _containers(node["report"] or {}))
-    ]:
-        if time.monotonic() > deadline:
+    reports = ReportWait(role)
+    while True:
+        view = ClusterView.fetch(agent)
+        sandbox = str(found_at(view.schedule, "roles", role, "sandbox") or role)
+        running = [host for host, node in view.nodes.items() if _runs_containers(node, sandbox)]
+        if reports.is_over(view) and not running:
+            return
+        if running and time.monotonic() > deadline:
             raise ManorError(f"{role} is removed, but still runs on {', '.join(running)}; see `manor status`")
         time.sleep(POLL_S)
-    wait_for_withdrawal(agent, lambda text: print(f"warning: {text}", file=sys.stderr))
-    print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
 
 
-def _containers(report: Mapping[str, Any]) -> list[str]:
-    return [*(report.get("instances") or ()), *(report.get("commands") or ())]
+def _runs_containers(node: NodeInfo, sandbox: str) -> bool:
+    if node.state == "dead" or node.report is None:
+        return False
+    containers = [*(node.report.instances or ()), *(node.report.commands or ())]
+    return any(name.startswith(f"{sandbox}/") for name in containers)
+
+
+def _warn(text: str) -> None:
+    print(f"warning: {text}", file=sys.stderr)
 
 
 down = Command(

@@ -28,6 +28,7 @@ from manor.deployment.scaling import send_counts, wait_for_images
 from manor.deployment.services import ClusterView
 from manor.deployment.session import Session
 from manor.deployment.shipped_notices import has_shipped_volumes
+from manor.deployment.silent_nodes import warn_of_silent_nodes
 from manor.deployment.updates import begin, restart_service, unsettled_version, update_target
 from manor.deployment.verifier import Goal, report_unverified, verify
 from manor.http.client import Client, ClientError
@@ -108,6 +109,8 @@ def apply_changes(
         if advice:
             raise DeployFailed("\n".join([str(error), *advice])) from error
         raise
+    changed = [goal.project for goal in goals if goal.version or goal.counts or goal.ready]
+    warn_of_silent_nodes(session.agent, changed, session.warn)
 
 
 def describe_restore(agent: Client, keys: Collection[str]) -> list[str]:

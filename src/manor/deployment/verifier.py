@@ -22,6 +22,7 @@ from manor.deployment.served_routes import SCHEDULED_WITHIN_S, check_served, des
 from manor.deployment.services import ClusterView, ServiceStatus, schedule_of
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.shipped_notices import fetch_shipped_notices
+from manor.deployment.silent_nodes import ReportWait
 from manor.http.client import Client
 from manor.verwalter.ingress.routes import Route
 
@@ -153,6 +154,7 @@ def settled_services(agent: Client, goal: Goal) -> Iterable[ServiceStatus]:
     """Wait for the goal's services, and yield each of `counts` once it has settled. Raises ManorError."""
     left = list(dict.fromkeys([*goal.counts, *goal.ready]))
     started_at = time.monotonic()
+    reports = ReportWait(goal.project)
     while left:
         view = ClusterView.fetch(agent)
         waited_s = time.monotonic() - started_at
@@ -163,7 +165,7 @@ def settled_services(agent: Client, goal: Goal) -> Iterable[ServiceStatus]:
                     left.remove(name)
             elif name not in services:
                 raise ManorError(f"{goal.project}/{name} was removed meanwhile; see `manor ps`")
-            elif _has_count(agent, services[name], goal.counts[name], waited_s):
+            elif reports.is_over(view) and _has_count(agent, services[name], goal.counts[name], waited_s):
                 left.remove(name)
                 yield services[name]
             elif goal.kill is not None:

@@ -1,0 +1,76 @@
+"""A command does not take a node's silence for a stopped instance."""
+
+import pytest
+from msgspec.structs import replace
+
+from manor.cli import down
+from manor.deployment import change, silent_nodes, verifier
+from manor.deployment.services import ClusterView
+from manor.verwalter.models import NodeInfo
+from tests.cli.test_plan import COMMANDS, kind, project  # noqa: F401
+
+WARNING = "shop: node1 has not confirmed the change, and may still run old instances"
+STOPPING = ["stop shop/app", "scale shop/app=0", "down --yes", "remove shop"]
+READS = 20  # more than a command needs if it does not wait
+
+
+@pytest.fixture
+def shop(project, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(verifier, "POLL_S", 0)
+    monkeypatch.setattr(down, "POLL_S", 0)
+    return project
+
+
+def after_the_action(cluster, describe_node):
+    """Pass node1 through a function for each read that follows an action."""
+    real_view = cluster.view
+
+    def view():
+        found = real_view()
+        if not cluster.changes:
+            return found
+        return ClusterView(found.schedule, {"node1": describe_node(found.nodes["node1"])})
+
+    cluster.view = view
+
+
+@pytest.mark.parametrize("words", STOPPING)
+@pytest.mark.parametrize("state", ["alive", "suspect", "unmanaged"])
+def test_a_stop_waits_for_the_report_that_a_new_leader_lacks(shop, words, state):
+    running = shop.cluster.view().nodes["node1"]
+    pending = [NodeInfo(state=state)] * READS + [running] * READS
+    after_the_action(shop.cluster, lambda stopped: pending.pop(0) if pending else stopped)
+    assert WARNING not in shop.manor(words)
+    assert not pending
+
+
+@pytest.mark.parametrize("words", STOPPING)
+def test_a_stop_names_a_dead_node(shop, words):
+    running = shop.cluster.view().nodes["node1"]
+    after_the_action(shop.cluster, lambda _: replace(running, state="dead"))
+    assert WARNING in shop.manor(words)
+
+
+@pytest.mark.parametrize("words", STOPPING)
+def test_a_stop_names_a_node_that_never_reports(shop, words, monkeypatch):
+    monkeypatch.setattr(silent_nodes, "REPORTED_WITHIN_S", 0.05)
+    after_the_action(shop.cluster, lambda _: NodeInfo(state="unmanaged"))
+    assert WARNING in shop.manor(words)
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_every_change_names_a_node_that_is_silent_at_its_end(shop, command, monkeypatch):
+    words = shop.prepare(command)
+
+    def verify_and_lose_the_node(*arguments, **options):
+        verifier.verify(*arguments, **options)
+        after_the_action(shop.cluster, lambda node: replace(node, state="suspect"))
+
+    monkeypatch.setattr(change, "verify", verify_and_lose_the_node)
+    assert WARNING in shop.manor(words)
+
+
+@pytest.mark.parametrize("words", STOPPING)
+def test_a_node_that_never_ran_the_project_is_not_named(shop, words):
+    shop.cluster.idle_nodes = ["node2"]
+    assert "not confirmed" not in shop.manor(words)
