@@ -36,7 +36,13 @@ def test_an_action_and_later_reads_go_to_another_node(cluster, tmp_path):
     assert agent.get("/v1/nodes") == copy.get("/v1/nodes") == {"node": "b"}
 
 
-def test_the_failed_request_is_not_repeated(cluster, tmp_path):
+def test_a_failed_read_is_repeated_on_another_node(cluster, tmp_path):
+    agent = cluster.any_agent()
+    (tmp_path / "a.off").touch()
+    assert agent.get("/v1/nodes") == {"node": "b"}
+
+
+def test_a_failed_write_is_not_repeated(cluster, tmp_path):
     agent = cluster.any_agent()
     (tmp_path / f"{agent.through}.off").touch()
     with pytest.raises(NoConnection, match="No route to host"):
@@ -49,9 +55,8 @@ def test_it_recovers_after_all_nodes_were_off(cluster, tmp_path):
     agent = cluster.any_agent()
     for name in "ab":
         (tmp_path / f"{name}.off").touch()
-    for cause in ("No route to host", "no node of cluster `c` answers"):
-        with pytest.raises(NoConnection, match=cause):
-            agent.get("/v1/nodes")
+    with pytest.raises(NoConnection, match=r"no node of cluster `c` answers: .*No route to host"):
+        agent.get("/v1/nodes")
     (tmp_path / "b.off").unlink()
     assert agent.get("/v1/nodes") == {"node": "b"}
 

@@ -110,7 +110,7 @@ class Client:
         ca: CA certificates to trust for https.
         action_within_s: the timeout of `send_action`. By default it outlasts the server's.
         token_remedy: how the user gets a token, for the error if there is none.
-        failover: replaces `through` after a failure. The request that has failed is not repeated.
+        failover: replaces `through` after a failure. Only `get` repeats the request that has failed.
     """
 
     url: str
@@ -143,7 +143,19 @@ class Client:
             yield replace(self, connection=connection)
 
     def get(self, path: str, into: Any = Any) -> Any:
-        return self.decoded("GET", path, self.ask("GET", path), into)
+        return self.decoded("GET", path, self._read(path), into)
+
+    def _read(self, path: str) -> Answer:
+        """Send a GET request, and repeat it once if the client has to move to another node."""
+        if self.failover is None or self.connection is not None:
+            return self.ask("GET", path)
+        first_login = self.failover.login()
+        try:
+            return self.ask("GET", path)
+        except NoConnection:
+            if self.failover.login() == first_login:
+                raise
+        return self.ask("GET", path)
 
     def send(self, method: str, path: str, body: Any = None, into: Any = Any) -> Any:
         return self.decoded(method, path, self.ask(method, path, body), into)
