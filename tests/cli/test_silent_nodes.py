@@ -74,3 +74,11 @@ def test_every_change_names_a_node_that_is_silent_at_its_end(shop, command, monk
 def test_a_node_that_never_ran_the_project_is_not_named(shop, words):
     shop.cluster.idle_nodes = ["node2"]
     assert "not confirmed" not in shop.manor(words)
+
+
+@pytest.mark.parametrize("state", ["alive", "dead"])
+def test_a_drain_names_its_node_only_if_that_is_silent(shop, state):
+    shop.manor("stop shop/app")
+    after_the_action(shop.cluster, lambda node: replace(node, state=state))
+    output = shop.manor("node drain node1")
+    assert ("warning: node1 has not confirmed the change" in output) == (state == "dead")

@@ -18,6 +18,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.drain import Tie, describe_residents, host_writers, runs_on
 from manor.deployment.services import ClusterView
+from manor.deployment.silent_nodes import describe_silence
 from manor.provision.forgetting import read_view
 from manor.provision.members import refresh_members
 from manor.verwalter.models import Status
@@ -97,7 +98,10 @@ def _drain(context: Context) -> None:
         print(f"{name} is draining")
     else:
         print(f"{name} is drained; `manor node activate {name}` lets it take instances again")
-    if runs := runs_on(ClusterView.fetch(agent), name):
+    view = ClusterView.fetch(agent)
+    if silence := describe_silence(view, [name]):
+        print(f"warning: {silence}")
+    if runs := runs_on(view, name):
         print(f"warning: a drain moves no job or one-off container, and {name} still runs {', '.join(runs)}")
 
 

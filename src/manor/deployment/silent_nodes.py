@@ -46,10 +46,18 @@ def warn_of_silent_nodes(agent: Client, projects: Collection[str], warn: Callabl
         return
     view = ClusterView.fetch(agent)
     for project in projects:
-        silent = [name for name, node in _nodes_of(view, project).items() if _is_silent(node)]
-        if silent:
-            subject = name_nodes(silent, "has", "have")
-            warn(f"{project}: {subject} not confirmed the change, and may still run old instances; see `manor status`")
+        warning = describe_silence(view, _nodes_of(view, project))
+        if warning is not None:
+            warn(f"{project}: {warning}")
+
+
+def describe_silence(view: ClusterView, hosts: Collection[str]) -> str | None:
+    """Return the warning for those of these nodes that do not report, or None if all do."""
+    silent = [host for host, node in view.nodes.items() if host in hosts and _is_silent(node)]
+    if not silent:
+        return None
+    subject = name_nodes(silent, "has", "have")
+    return f"{subject} not confirmed the change, and may still run old instances; see `manor status`"
 
 
 def _is_silent(node: NodeInfo) -> bool:
