@@ -136,7 +136,8 @@ def boot_without_disk(run, step):
     bed.boot(home)
 
     def has_reacted():
-        return (volumes / key).exists() or "and is gone" in run.once("status", statuses=(0, 1)).stdout
+        statuses = (0, 1, 3)  # on a single node, nothing responds until its verwalter has started
+        return (volumes / key).exists() or "and is gone" in run.once("status", statuses=statuses).stdout
 
     wait_until(f"a problem about {key}", has_reacted, within_s=SETTLE_WITHIN_S)
     if (volumes / key).exists():
