@@ -10,7 +10,7 @@ import pytest
 
 from manor.demo.wait import wait_until
 from manor.volumes.operation import read_operations
-from tests.storage.testbed import WAIT_S, open_testbed
+from tests.storage.testbed import WAIT_S
 from tests.storage.traffic import request
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -20,14 +20,6 @@ SAME_PID = """[Service]
 ExecStart=
 ExecStart=+unshare --pid --fork --kill-child timeout 0 ceph-osd -f -c /etc/manor/ceph/ceph.conf -i ${ID} --setuser ceph
 """
-
-
-@pytest.fixture(scope="module")
-def deployed(tmp_path_factory):
-    with open_testbed(tmp_path_factory.mktemp("user")) as bed:
-        bed.enable()
-        bed.deploy()
-        yield bed
 
 
 @pytest.fixture

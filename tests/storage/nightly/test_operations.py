@@ -13,18 +13,10 @@ from manor.demo.wait import wait_until
 from manor.volumes.attached import attached_path
 from manor.volumes.operation import read_operations
 from tests.demo.machines import rebooting
-from tests.storage.testbed import SMALL, WAIT_S, open_testbed
+from tests.storage.testbed import SMALL, WAIT_S
 from tests.storage.traffic import request
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
-
-
-@pytest.fixture(scope="module")
-def deployed(tmp_path_factory):
-    with open_testbed(tmp_path_factory.mktemp("user")) as bed:
-        bed.enable()
-        bed.deploy()
-        yield bed
 
 
 @pytest.fixture
