@@ -12,7 +12,7 @@ from manor.backup.restic import RepositoryDamaged, classify
 from manor.config.errors import ManorError
 from manor.verwalter.backup_status import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
-from tests.backup.test_dumps import MARIADB, MONGO, MYSQL, POSTGRES, PSQL, Database, on_demand
+from tests.backup.test_dumps import MARIADB, MONGO, MYSQL, POSTGRES, PSQL, Database
 from tests.backup.test_loads import refusal
 from tests.backup.test_methods import drill_result, node  # noqa: F401
 from tests.backup.test_node import KEY
@@ -99,7 +99,7 @@ def assert_drill_finds_corruption(database, check, file, offset):
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("check", ["pg_amcheck", pytest.param("pg_dumpall", marks=on_demand)])
+@pytest.mark.parametrize("check", ["pg_amcheck", pytest.param("pg_dumpall", marks=pytest.mark.backups)])
 def test_a_corrupt_postgres_fails_its_drill(machine, node, request, check):  # noqa: F811
     start = POSTGRES.format(options="")
     if check == "pg_dumpall":
@@ -112,7 +112,7 @@ def test_a_corrupt_postgres_fails_its_drill(machine, node, request, check):  # n
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_demand
+@pytest.mark.backups
 def test_a_corrupt_mariadb_fails_its_drill(machine, node, request):  # noqa: F811
     database = Database(machine, node, request, MARIADB.format(options=""), MYSQL)
     database.query("create table gone (n int); create view outdated as select n from gone; drop table gone")
@@ -134,7 +134,7 @@ exec mongod --dbpath /data --auth --bind_ip_all
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_demand
+@pytest.mark.backups
 def test_mongodb_fails_a_load_with_errors_and_a_drill_if_corrupt(machine, node, request):  # noqa: F811
     variables = "MONGO_INITDB_ROOT_USERNAME: root, MONGO_INITDB_ROOT_PASSWORD: s3cret"
     database = Database(machine, node, request, MONGODB, MONGO, variables, servers="mongo5")

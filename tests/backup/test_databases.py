@@ -1,7 +1,6 @@
 """Real databases on real nodes: their cluster or their node is destroyed, and every earlier row is served again."""
 
 import json
-import os
 import re
 import time
 
@@ -74,8 +73,7 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
             rows = {name: int(shell(name, f"{client} 'select count(*) from t'")) for name, client in CLIENTS.items()}
             return rows | {"uploads": len(shell("app", "ls /uploads").split())}
 
-        is_s3 = "MANOR_TEST_WEED" in os.environ
-        repository = s3_repository(cluster, new, monkeypatch) if is_s3 else sftp_repository(cluster, new, tmp_path)
+        repository = s3_repository(cluster, new, monkeypatch)
         manor("setup", old)
         manor("deploy")
         assert "none of shop/mariadb, shop/postgres, shop/sqlite, shop/uploads" in doctor()

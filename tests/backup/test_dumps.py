@@ -24,7 +24,6 @@ from tests.lithos.conftest import guest, machine  # noqa: F401
 from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 
-on_demand = pytest.mark.backups
 STAGE = """
 import sys
 from pathlib import Path
@@ -213,7 +212,7 @@ class Database:
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_demand
+@pytest.mark.backups
 @pytest.mark.parametrize(("start", "client"), [(POSTGRES, PSQL), (MARIADB, MYSQL)], ids=["postgres", "mariadb"])
 def test_a_busy_database_is_dumped_and_never_frozen(machine, node, request, monkeypatch, start, client):  # noqa: F811
     database = Database(machine, node, request, start.format(options=""), client)
@@ -235,7 +234,7 @@ def test_a_busy_database_is_dumped_and_never_frozen(machine, node, request, monk
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_demand
+@pytest.mark.backups
 def test_each_form_of_a_postgres_dump_is_loaded_or_refused(machine, node, request):  # noqa: F811
     database = Database(machine, node, request, POSTGRES.format(options=""), PSQL)
     database.query("insert into t values (1)")
@@ -256,7 +255,7 @@ def test_each_form_of_a_postgres_dump_is_loaded_or_refused(machine, node, reques
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_demand
+@pytest.mark.backups
 @pytest.mark.parametrize(
     ("start", "client", "statement"),
     [
@@ -282,7 +281,7 @@ def test_a_database_on_two_volumes_gets_no_paused_copy(machine, node, request, s
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_demand
+@pytest.mark.backups
 @pytest.mark.parametrize("log", ["/wal", "/wal/log"])
 def test_postgres_with_its_log_in_another_volume_is_restored_into_one(machine, node, request, log):  # noqa: F811
     database = Database(machine, node, request, POSTGRES.format(options=f"--waldir={log}"), PSQL)

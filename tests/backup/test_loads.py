@@ -12,7 +12,7 @@ from manor.backup.postgres_roles import RoleFinder
 from manor.config.errors import ManorError
 from manor.volume_operations.archives import check_archive
 from manor.volumes.disk.unopened import is_unopened
-from tests.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database, declare, on_demand, store
+from tests.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database, declare, store
 from tests.backup.test_methods import SERVERS, node  # noqa: F401
 from tests.backup.test_node import KEY
 from tests.lithos.conftest import guest, machine  # noqa: F401
@@ -91,7 +91,7 @@ def test_postgres_gets_every_row_back_or_the_restore_fails(machine, node, reques
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_demand
+@pytest.mark.backups
 def test_other_restore_commands_of_postgres(machine, node, request):  # noqa: F811
     database = Database(machine, node, request, postgres_with(TEMPLATES), PSQL)
     database.query(ROWS)
@@ -132,7 +132,7 @@ EXTENSIONS = {
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_demand
+@pytest.mark.backups
 @pytest.mark.parametrize("extension", EXTENSIONS)
 def test_an_extension_that_the_image_installs(machine, node, request, extension):  # noqa: F811
     if extension == "timescaledb" and not Path(SERVERS, "postgres/lib/timescaledb.so").exists():
@@ -163,7 +163,7 @@ exec gosu app postgres -D /data -c 'listen_addresses=*' -c fsync=off
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_demand
+@pytest.mark.backups
 @pytest.mark.parametrize("admin_password", ["", "admin"])
 def test_the_logins_of_bitnami(machine, node, request, admin_password):  # noqa: F811
     variables = "POSTGRESQL_USERNAME: clerk, POSTGRESQL_PASSWORD: word, POSTGRESQL_DATABASE: shop"
@@ -179,7 +179,7 @@ def test_the_logins_of_bitnami(machine, node, request, admin_password):  # noqa:
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_demand
+@pytest.mark.backups
 def test_a_restore_command_of_mariadb(machine, node, request):  # noqa: F811
     database = Database(machine, node, request, MARIADB.format(options=""), MYSQL)
     database.query("insert into t select * from seq_1_to_999")

@@ -25,7 +25,6 @@ from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 
 SERVERS = os.environ.get("MANOR_TEST_SERVERS")
-on_demand = pytest.mark.backups
 CONFIG = """
 executable: /bin/sh
 arguments: [-ec, {start}]
@@ -128,8 +127,10 @@ MYSQL = "mysql -uroot -Ne"
 MONGO = "python -c 'import pymongo; t = pymongo.MongoClient(\"127.0.0.1\").d.t; {}'"
 DATABASES = [
     pytest.param(*key_value_store("redis", "--requirepass s3cret", "bgsave"), id="redis"),
-    pytest.param(*key_value_store("redis", "/tmp/a.conf --appendonly yes", "paused"), id="redis-aof", marks=on_demand),
-    pytest.param(*key_value_store("valkey", "/tmp/a.conf", "bgsave"), id="valkey", marks=on_demand),
+    pytest.param(
+        *key_value_store("redis", "/tmp/a.conf --appendonly yes", "paused"), id="redis-aof", marks=pytest.mark.backups
+    ),
+    pytest.param(*key_value_store("valkey", "/tmp/a.conf", "bgsave"), id="valkey", marks=pytest.mark.backups),
     pytest.param(
         "rm /usr/bin/mariadb; o='--user=root --datadir=/data/db --mysqlx=0';"
         "[ -d db ] || mysqld $o --initialize-insecure; exec mysqld $o",
@@ -138,7 +139,7 @@ DATABASES = [
         f"{MYSQL} 'select count(*) from d.t'",
         "paused",
         id="mysql",
-        marks=on_demand,
+        marks=pytest.mark.backups,
     ),
     pytest.param(
         "exec mongod --dbpath /data",
@@ -147,7 +148,7 @@ DATABASES = [
         MONGO.format("print(t.count_documents({}))"),
         "paused",
         id="mongodb",
-        marks=on_demand,
+        marks=pytest.mark.backups,
     ),
 ]
 

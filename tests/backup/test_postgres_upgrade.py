@@ -10,14 +10,14 @@ import pytest
 import yaml
 
 from manor.demo.wait import wait_until
-from tests.backup.test_methods import SERVERS, on_demand
+from tests.backup.test_methods import SERVERS
 from tests.compose.stand_in_images import files_layer, write_postgres
 from tests.demo.machines import machines
 from tests.docs.pages import DOCS
 from tests.docs.procedures import Computer, parse_procedures
 from tests.lithos.stand_ins.images import unpacked_packages
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200), on_demand]
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200), pytest.mark.backups]
 
 # Like many applications, it exits without its database.
 WRITER = (

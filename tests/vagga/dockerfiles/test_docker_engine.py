@@ -21,7 +21,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
 ]
-on_demand = pytest.mark.targets
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +40,7 @@ def forwarded(node, *options):
             tunnel.kill()
 
 
-@pytest.fixture(scope="module", params=[pytest.param("classic", marks=on_demand), "containerd"])
+@pytest.fixture(scope="module", params=[pytest.param("classic", marks=pytest.mark.targets), "containerd"])
 def engine(request, node, tmp_path_factory):
     choose_image_store(node, request.param)
     return client_environment(node, tmp_path_factory.mktemp("docker"))
@@ -88,7 +87,7 @@ def test_a_base_is_built_first_and_the_tag_behind_it_is_recorded(build, project,
         ]
 
 
-@on_demand
+@pytest.mark.targets
 def test_a_rebuild_text_acts_once_also_on_a_built_base(build, project, engine):
     def stamps(edit, rebuild):
         stamp = "RUN cat /proc/sys/kernel/random/uuid >> /stamps"
@@ -106,7 +105,7 @@ def test_a_rebuild_text_acts_once_also_on_a_built_base(build, project, engine):
     assert subprocess.run(["docker", "images", "-q", "manor-build"], env=engine, capture_output=True).stdout == b""
 
 
-@on_demand
+@pytest.mark.targets
 def test_a_refresh_does_not_pull_a_built_base(build, project):
     contexts = '{ first: !Dockerfile { context: app, text: "FROM scratch\\nCOPY one.txt /" } }'
     text = json.dumps("FROM first\nCOPY two.txt /")
@@ -114,7 +113,7 @@ def test_a_refresh_does_not_pull_a_built_base(build, project):
     assert (project.image("c") / "one.txt").read_text() == "one.txt\n"
 
 
-@on_demand
+@pytest.mark.targets
 def test_an_image_that_only_the_engine_has_is_imported_and_serves_buildah_as_a_base(build, project):
     name = "127.0.0.1:1/base"  # nothing listens there, in the engine's node
     subprocess.run(["docker", "tag", "base", name], env=project.environ, check=True)
@@ -124,7 +123,7 @@ def test_an_image_that_only_the_engine_has_is_imported_and_serves_buildah_as_a_b
     assert (project.image("c") / "ran").read_text() == "ran\n"
 
 
-@on_demand
+@pytest.mark.targets
 def test_secrets_and_contexts_reach_the_build_and_a_failure_shows_its_output(build, project, engine):
     project.environ[VARIABLE] = '{"secrets": {"token": "aHVudGVyMg=="}}'
     text = """\
@@ -145,7 +144,7 @@ def test_secrets_and_contexts_reach_the_build_and_a_failure_shows_its_output(bui
     assert subprocess.run(["docker", "images", "-q", "manor-build"], env=engine, capture_output=True).stdout == b""
 
 
-@on_demand
+@pytest.mark.targets
 def test_the_engine_pulls_with_the_login_of_a_credential_helper(build, project, node, engine):
     config = project.home / ".docker"
     config.mkdir()
@@ -164,7 +163,7 @@ def test_the_engine_pulls_with_the_login_of_a_credential_helper(build, project, 
         assert (project.image("c") / "ran").read_text() == "ran\n"
 
 
-@on_demand
+@pytest.mark.targets
 def test_a_pin_selects_the_recorded_image_after_its_tag_has_moved(build, project, node):
     with moving_registry(project.home) as registry, forwarded(node, "-R", f"{registry.address}:{registry.address}"):
         wait_until("the forwarded port", lambda: registry.address in run(node, "ss -ltn"), within_s=60)
@@ -185,7 +184,7 @@ def test_a_pin_selects_the_recorded_image_after_its_tag_has_moved(build, project
             assert (project.image("c") / "version").read_text() == "17"
 
 
-@on_demand
+@pytest.mark.targets
 def test_an_ssh_key_and_an_agent_reach_the_build(build, project):
     key, agent = project.home / "key", project.home / "agent"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
@@ -212,7 +211,7 @@ def test_an_ssh_key_and_an_agent_reach_the_build(build, project):
 
 
 @pytest.mark.parametrize("engine", ["containerd"], indirect=True)
-@on_demand
+@pytest.mark.targets
 def test_a_rebuild_exports_only_its_new_layer_and_a_damaged_one_can_be_replaced(build, project):
     cache = project.home / 'a,"cache"'
     cache.mkdir()

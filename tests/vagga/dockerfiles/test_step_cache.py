@@ -7,7 +7,6 @@ import pytest
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
-on_demand = pytest.mark.targets
 
 STAMP = "cat /proc/sys/kernel/random/uuid"
 
@@ -68,7 +67,7 @@ def test_a_base_image_with_the_same_layers_but_another_config_is_a_new_base(buil
 
 
 @pytest.mark.parametrize(
-    "start", ["FROM oci:base", pytest.param("FROM scratch\nCOPY --from=oci:base / /", marks=on_demand)]
+    "start", ["FROM oci:base", pytest.param("FROM scratch\nCOPY --from=oci:base / /", marks=pytest.mark.targets)]
 )
 def test_a_forced_build_runs_its_steps_once_and_later_builds_reuse_them(build, project, start):
     def stamp(edit, **options):
@@ -99,7 +98,7 @@ def test_a_mounted_stage_counts_with_its_own_inputs(build, project):
         assert (build(text=text) / "one.txt").read_text() == content
 
 
-@on_demand
+@pytest.mark.targets
 def test_each_input_of_a_mounted_stage_reaches_the_result(build, project):
     stages = {
         "wildcard": ("scratch", "COPY val?e /v"),
@@ -129,7 +128,7 @@ def test_each_input_of_a_mounted_stage_reaches_the_result(build, project):
         assert found == dict.fromkeys(origins, value)
 
 
-@on_demand
+@pytest.mark.targets
 def test_a_mounted_stage_follows_a_download(build, project, url):
     text = f"FROM scratch AS file\nADD {url}/one.txt /\nFROM oci:base\nRUN --mount=from=file,target=/m cp /m/one.txt /"
     for value in "12":
