@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from pathlib import Path
 from typing import Final
@@ -18,12 +17,13 @@ def is_written_after(copy: Path, left_at_ms: int) -> bool:
     """Return whether anything in a directory has changed since its volume left this node.
 
     This compares ctime, which no program can set, and which also shows a deletion in the parent directory.
+    What cannot be read may have changed.
     """
     limit_ns = (left_at_ms + CLOCK_SKEW_MS) * 1_000_000
     waiting = [str(copy)]
     while waiting:
         directory = waiting.pop()
-        with contextlib.suppress(OSError):  # there is no copy, or it is being deleted
+        try:
             if os.lstat(directory).st_ctime_ns > limit_ns:
                 return True
             with os.scandir(directory) as entries:
@@ -32,6 +32,10 @@ def is_written_after(copy: Path, left_at_ms: int) -> bool:
                         waiting.append(entry.path)
                     elif entry.stat(follow_symlinks=False).st_ctime_ns > limit_ns:
                         return True
+        except FileNotFoundError:  # there is no copy, or it is being deleted
+            continue
+        except OSError:
+            return True
     return False
 
 

@@ -21,7 +21,7 @@ from manor.verwalter.scheduler.reports import Sandbox
 from manor.verwalter.volume_files import respond
 from manor.volumes.fence import FenceRequest
 from manor.volumes.request import VolumeRequest
-from manor.volumes.stale_writes import CLOCK_SKEW_MS
+from manor.volumes.stale_writes import CLOCK_SKEW_MS, is_written_after
 from tests.lithos.instance.test_own_ids import config, image, run  # noqa: F401 (a fixture)
 from tests.lithos.machine import BIN, wait_until
 
@@ -164,3 +164,10 @@ def test_a_write_to_a_stale_copy_is_reported(machine, change):
     assert reported(machine).written_copies == ["data"]
     tell(machine, 8)  # it was promoted
     assert reported(machine).written_copies == []
+
+
+def test_a_copy_that_cannot_be_read_counts_as_written(tmp_path):
+    (tmp_path / "copy").symlink_to("copy")
+    now_ms = time.time_ns() // 1_000_000
+    assert is_written_after(tmp_path / "copy", now_ms)
+    assert not is_written_after(tmp_path / "missing", now_ms)
