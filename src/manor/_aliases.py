@@ -550,6 +550,7 @@ NAMES: Final[dict[str, str]] = {
     "verwalter.render.commands:stands_already": "is_up_to_date",
     "verwalter.render.node_report:LithosHere": "LocalLithos",
     "verwalter.render.pipeline:NOWHERE": "verwalter.render.protocol:UNKNOWN_ADDRESS",
+    "verwalter.render.service_map:RETRY_S": "verwalter.render.file_writer:RETRY_S",
     "verwalter.render.protocol:Done": "RenderResult",
     "verwalter.render.protocol:Order": "RenderRequest",
     "verwalter.render.templates:Asked": "ScheduleLookups",

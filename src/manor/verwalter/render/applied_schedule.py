@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Callable, Set
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -14,20 +12,17 @@ from manor.kernel.files import write_whole
 from manor.kernel.process import boot_id
 from manor.lithos.process_config import APPLIED_SCHEDULE_FILE, AppliedSchedule, read_applied_schedule, standby_path
 from manor.verwalter.errors import Errors
+from manor.verwalter.render.file_writer import FileWriter
 
-_RETRY_S: Final = 1.0
 
-
-class AppliedScheduleWriter:
+class AppliedScheduleWriter(FileWriter):
     """Keeps STORAGE_DIR/applied.json current, from the first schedule of this daemon on."""
 
     def __init__(self, storage_dir: Path, errors: Errors, count_nodes: Callable[[], int]) -> None:
-        self._path = storage_dir / APPLIED_SCHEDULE_FILE
-        self._errors = errors
+        super().__init__(storage_dir / APPLIED_SCHEDULE_FILE, errors, "applied")
         self._count_nodes = count_nodes
         self._boot_id = boot_id()
         self._wanted: AppliedSchedule | None = None
-        self._changed = asyncio.Event()
         self._applied: set[str] = set()  # once is enough for a boot, whatever becomes of later schedules
         with contextlib.suppress(OSError, ValueError):
             earlier = read_applied_schedule(self._path)
@@ -44,28 +39,13 @@ class AppliedScheduleWriter:
             self._want(set(self._wanted.pending))
 
     def _want(self, pending: Set[str]) -> None:
-        wanted = AppliedSchedule(
+        self._wanted = AppliedSchedule(
             boot_id=self._boot_id,
             nodes=self._count_nodes(),
             applied=tuple(sorted(self._applied)),
             pending=tuple(sorted(pending)),
         )
-        if wanted != self._wanted:
-            self._wanted = wanted
-            self._changed.set()
-
-    async def run(self) -> None:
-        """Write each change, until cancelled."""
-        while await self._changed.wait():
-            self._changed.clear()
-            try:
-                await asyncio.to_thread(self._write, msgspec.json.encode(self._wanted))
-            except OSError as error:
-                self._errors.set("disk", f"{self._path}: {error.strerror}", "applied")
-                await asyncio.sleep(_RETRY_S)
-                self._changed.set()
-            else:
-                self._errors.set("disk", None, "applied")
+        self._set_text(msgspec.json.encode(self._wanted))
 
     def _write(self, text: bytes) -> None:
         """Write to /run first, so that a slow, full or read-only disk holds up no service. The next boot needs both."""

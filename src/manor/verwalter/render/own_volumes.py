@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
 from manor.kernel.files import write_whole
 from manor.verwalter.errors import Errors
+from manor.verwalter.render.file_writer import FileWriter
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.settings import Options
 from manor.volumes.pin import State, VolumePin, read_pins
 from manor.volumes.policy.copies import left_at
 from manor.volumes.presence import OWN_VOLUMES_FILE, AgentAddress, Label, OwnVolumes
 from manor.volumes.replication import Assignment
-
-_RETRY_S: Final = 1.0
 
 
 def agent_address(options: Options) -> AgentAddress:
@@ -31,16 +28,13 @@ def agent_address(options: Options) -> AgentAddress:
     return AgentAddress(host=host, port=options.identity.port, tls=has_tls, ca=tls.ca)
 
 
-class OwnVolumesWriter:
+class OwnVolumesWriter(FileWriter):
     """Keeps STORAGE_DIR/volumes.json current. The file must survive a power loss, so it is flushed."""
 
     def __init__(self, storage_dir: Path, hostname: str, errors: Errors, agent: AgentAddress | None = None) -> None:
+        super().__init__(storage_dir / OWN_VOLUMES_FILE, errors, "volumes")
         self._agent = agent or AgentAddress()
-        self._path = storage_dir / OWN_VOLUMES_FILE
         self._hostname = hostname
-        self._errors = errors
-        self._wanted: OwnVolumes | None = None
-        self._changed = asyncio.Event()
 
     def want(self, envelope: Envelope, *, has_peers: bool = False) -> None:
         """Take the schedule that is now in force. `has_peers` is deprecated and ignored."""
@@ -70,9 +64,7 @@ class OwnVolumesWriter:
                 if pin.replication is not None
             ],
         )
-        if wanted != self._wanted:
-            self._wanted = wanted
-            self._changed.set()
+        self._set_text(msgspec.json.encode(wanted))
 
     def _is_off_this_disk(self, pin: VolumePin) -> bool:
         """Return whether the volume's data is on replicated storage instead of this node's disk.
@@ -83,15 +75,5 @@ class OwnVolumesWriter:
             return False
         return pin.is_movable or (pin.host == self._hostname and not pin.replication.is_local)
 
-    async def run(self) -> None:
-        """Write each change, until cancelled."""
-        while await self._changed.wait():
-            self._changed.clear()
-            try:
-                await asyncio.to_thread(write_whole, self._path, msgspec.json.encode(self._wanted), durable=True)
-            except OSError as error:
-                self._errors.set("disk", f"{self._path}: {error.strerror}", "volumes")
-                await asyncio.sleep(_RETRY_S)
-                self._changed.set()
-            else:
-                self._errors.set("disk", None, "volumes")
+    def _write(self, text: bytes) -> None:
+        write_whole(self._path, text, durable=True)

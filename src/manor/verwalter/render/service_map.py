@@ -13,14 +13,14 @@ import msgspec
 from manor.kernel.files import write_whole
 from manor.lithos.process_config import standby_path
 from manor.verwalter.errors import Errors
+from manor.verwalter.render.file_writer import FileWriter
 from manor.verwalter.schedule import Envelope, found_at
 
 FILE_NAME: Final = "services.json"
-RETRY_S: Final = 1.0
 POLL_S: Final = 0.25  # for the return of dead nodes
 
 
-class ServiceMapWriter:
+class ServiceMapWriter(FileWriter):
     """Keeps STORAGE_DIR/services.json current. The file survives a reboot, so names resolve before an election.
 
     A node that is dead in the schedule but seen from here is written as alive, so its services wait for no leader.
@@ -29,13 +29,12 @@ class ServiceMapWriter:
     def __init__(
         self, storage_dir: Path, hostname: str, errors: Errors, alive_hosts: Callable[[], Set[str]] = frozenset
     ) -> None:
-        self._path, self._hostname, self._errors = storage_dir / FILE_NAME, hostname, errors
+        super().__init__(storage_dir / FILE_NAME, errors, "services")
+        self._hostname = hostname
         self._alive_hosts = alive_hosts
         self._network: dict[str, Any] = {}
         self._dead: set[str] = set()
         self._returned: set[str] = set()
-        self._text: bytes | None = None
-        self._changed = asyncio.Event()
 
     def want(self, envelope: Envelope) -> None:
         """Take the schedule that is now in force."""
@@ -57,30 +56,17 @@ class ServiceMapWriter:
             alive = {host: {**network["nodes"][host], "dead": False} for host in self._returned}
             network = {**network, "nodes": network["nodes"] | alive}
         text = msgspec.json.encode({**network, "node": self._hostname}, order="sorted") if network else b""
-        if text != self._text:
-            self._text = text
-            self._changed.set()
+        self._set_text(text)
 
-    async def run(self) -> None:
-        """Write each change, until cancelled."""
-        while True:
-            while not self._changed.is_set():
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_S if self._dead else None):
-                        await self._changed.wait()
-                if self._find_returned() != self._returned:
-                    self._encode()
-            self._changed.clear()
-            try:
-                await asyncio.to_thread(self._write, self._text)
-            except OSError as error:
-                self._errors.set("disk", f"{self._path}: {error.strerror}", "services")
-                await asyncio.sleep(RETRY_S)
-                self._changed.set()
-            else:
-                self._errors.set("disk", None, "services")
+    async def _wait_for_change(self) -> None:
+        while not self._changed.is_set():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(POLL_S if self._dead else None):
+                    await self._changed.wait()
+            if self._find_returned() != self._returned:
+                self._encode()
 
-    def _write(self, text: bytes | None) -> None:
+    def _write(self, text: bytes) -> None:
         standby = standby_path(self._path)
         try:
             if text:
