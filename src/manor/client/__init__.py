@@ -1,0 +1,1 @@
+"""How commands talk to a cluster and wait for it: one connection, one loop, and pure conditions."""

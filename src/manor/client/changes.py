@@ -1,0 +1,68 @@
+"""What the running command has changed so far, and what it has not. `cli/runner.py` prints it if the command fails.
+
+A subject, such as a service, has one line: the latest that was recorded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from manor.config.errors import ManorError
+
+
+@dataclass(frozen=True)
+class _Record:
+    text: str
+    is_made: bool
+
+
+_records: dict[str, _Record] = {}
+
+
+def pending(subject: str, text: str) -> None:
+    """Record what has not changed yet, as in "web was not restarted"."""
+    _records[subject] = _Record(text, is_made=False)
+
+
+def made(subject: str, text: str) -> None:
+    _records[subject] = _Record(text, is_made=True)
+
+
+@contextlib.contextmanager
+def attempt(subject: str, text: str) -> Iterator[None]:
+    """Record the change that a block requests, unless it is refused. Without a response, it may have been made."""
+    try:
+        yield
+    except (KeyboardInterrupt, ManorError) as error:
+        if isinstance(error, KeyboardInterrupt) or _may_have_arrived(error):
+            made(subject, f"not confirmed, but the request may have arrived: {text}")
+        raise
+    made(subject, text)
+
+
+def forget(subject: str) -> None:
+    _records.pop(subject, None)
+
+
+def clear() -> None:
+    _records.clear()
+
+
+def any_made() -> bool:
+    return any(record.is_made for record in _records.values())
+
+
+def describe() -> list[str]:
+    """Return the lines, first those of the changes that were made."""
+    records = sorted(_records.values(), key=lambda record: not record.is_made)
+    return list(dict.fromkeys(record.text for record in records))
+
+
+def _may_have_arrived(error: ManorError) -> bool:
+    from manor.http.client import NoConnection, Refused  # commands that need no cluster start without it
+
+    if isinstance(error, Refused):
+        return error.status >= 500 and error.document.get("code") != "not-leader"
+    return isinstance(error, NoConnection)

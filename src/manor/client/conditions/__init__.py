@@ -1,0 +1,1 @@
+"""What commands wait for. A condition maps a snapshot to `Done`, `Waiting` or `Failed`, and reads no clock."""

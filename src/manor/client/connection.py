@@ -1,0 +1,162 @@
+"""A command's connection to the cluster. It retries, and leaves a node that is down, cut off or without a leader."""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+from urllib.parse import urlencode
+
+from manor.client import wait as waiting
+from manor.client.snapshot import ClusterView, Snapshot
+from manor.client.wait import EVERY_S, QUIET_S, Outcome, Say, Unknown, now, poll, retry, to_stderr
+from manor.delivery.retry import RESTART_WITHIN_S, is_unconfirmed
+from manor.http.client import Client, ClientError, NoAnswer, NoConnection, Refused
+from manor.verwalter.models import CurrentSchedule
+
+MAX_AGE_S: Final = 2.0  # of a response that is used again: someone else may deploy during a build
+QUICK_S: Final = 5.0  # timeout of a request that only shows whether a node responds
+
+T = TypeVar("T")
+
+
+class Connection:
+    """Requests and waits through a client. One from `Cluster.any_agent` can move to another node."""
+
+    def __init__(self, agent: Client, say: Say = to_stderr) -> None:
+        self.agent = agent
+        self.say = say
+        self._responses: dict[tuple[str, Any], tuple[float, Any]] = {}
+        self._led_at = -math.inf
+        self._schedule_hash = ""
+
+    def get(self, path: str, into: Any = Any) -> Any:
+        """Return a response that is neither older than MAX_AGE_S, nor than this connection's last change or wait."""
+        expires_at, response = self._responses.get((path, into), (-math.inf, None))
+        if now() >= expires_at:
+            response = self._retry(lambda: self.agent.get(path) if into is Any else self.agent.get(path, into))
+            self._responses[path, into] = now() + MAX_AGE_S, response
+        return response
+
+    def view(self) -> ClusterView:
+        return ClusterView.fetch(self.agent)
+
+    def send(self, method: str, path: str, body: Any = None) -> Any:
+        """Send an idempotent request."""
+        self._responses.clear()
+        return self._retry(lambda: self.agent.send(method, path, body))
+
+    def act(self, **action: Any) -> dict[str, Any]:
+        """Send an action to the scheduler, and return its response once a majority of the nodes has stored it.
+
+        It is sent again while the leader changes or a node restarts. The id tells the scheduler that it is the same
+        one. Raises ClientError. Once the action may have lasted, a failure says so: an older scheduler may be refusing
+        its repetition.
+        """
+        self._responses.clear()
+        request = {**action, "request_id": secrets.token_hex(8)}
+        unconfirmed: list[Refused] = []
+
+        def send() -> dict[str, Any]:
+            try:
+                return self.agent.send_action(request) or {}
+            except Refused as error:
+                if is_unconfirmed(error):
+                    unconfirmed.append(error)
+                raise
+
+        try:
+            response = self._retry(send)
+        except ClientError as error:
+            if unconfirmed and not is_unconfirmed(error):
+                raise _with_later_failure(unconfirmed[-1], str(error)) from error
+            raise
+        if unconfirmed and response.get("ok") is False:
+            raise _with_later_failure(unconfirmed[-1], str(response.get("error")))
+        return response
+
+    def wait(
+        self,
+        condition: Callable[[Snapshot], Outcome[T]],
+        *,
+        within_s: float,
+        every_s: float = EVERY_S,
+        quiet_s: float = QUIET_S,
+        unknown_within_s: float = RESTART_WITHIN_S,
+        error: Callable[[str], Exception] | None = None,
+        needs_leader: bool = True,
+        wake_on_schedule: bool = False,
+    ) -> T:
+        """Evaluate a condition on new snapshots until it is done, and return its value. See `poll`.
+
+        Args:
+            needs_leader: an outcome counts only if it comes from a node that has a leader.
+            wake_on_schedule: a new schedule cuts the pause short.
+        """
+        self._responses.clear()
+
+        def check(waited_s: float) -> Outcome[T]:
+            snapshot = Snapshot(self.agent, now(), waited_s)
+            try:
+                outcome = condition(snapshot)
+                if needs_leader and now() - self._led_at >= MAX_AGE_S:
+                    snapshot.require_leader()
+                    self._led_at = now()
+            except ClientError as failure:
+                self._leave_after(failure)
+                raise
+            return outcome
+
+        return poll(
+            check,
+            within_s=within_s,
+            say=self.say,
+            every_s=every_s,
+            quiet_s=quiet_s,
+            unknown_within_s=unknown_within_s,
+            error=error,
+            pause=self._wait_for_schedule if wake_on_schedule else None,
+        )
+
+    def leave(self) -> None:
+        """Choose the node again before the next request. One with a leader is preferred."""
+        self._led_at = -math.inf
+        if isinstance(self.agent, Client) and self.agent.failover is not None:
+            self.agent.failover.note_failure()
+
+    def _retry(self, request: Callable[[], T]) -> T:
+        def attempt() -> T:
+            try:
+                return request()
+            except ClientError as failure:
+                self._leave_after(failure)
+                raise
+
+        return retry(attempt, self.say)
+
+    def _leave_after(self, failure: ClientError) -> None:
+        if isinstance(failure, Unknown | NoConnection) or (isinstance(failure, Refused) and failure.status == 503):
+            self.leave()
+
+    def _wait_for_schedule(self, at_most_s: float) -> None:
+        """Sleep until the node has another schedule. The first call returns at once."""
+        query = urlencode({"hash": self._schedule_hash, "timeout": round(at_most_s * 1000)})
+        briefly = replace(self.agent, answer_within_s=at_most_s + QUICK_S)
+        try:
+            with waiting.announce_if_slow(say=self.say):
+                self._schedule_hash = briefly.get(f"/v1/next-schedule?{query}", CurrentSchedule).hash
+        except NoAnswer:
+            self.leave()
+        except ClientError:  # an older node, or a failure that the next check will find
+            waiting.clock.sleep(at_most_s)
+
+
+def act(agent: Client, **action: Any) -> dict[str, Any]:
+    """Send an action to the scheduler. See `Connection.act`."""
+    return Connection(agent).act(**action)
+
+
+def _with_later_failure(unconfirmed: Refused, failure: str) -> Refused:
+    return Refused(f"{unconfirmed} (sent again: {failure})", unconfirmed.status, unconfirmed.document)

@@ -1,0 +1,124 @@
+"""The cluster at one moment, as a condition sees it.
+
+Each request is a round trip through SSH, so a part is fetched only when it is read, and only once. A part that the
+node cannot give raises ClientError, and is never empty instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cached_property
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+
+from manor.client.wait import Unknown, retry
+from manor.http.client import Client, Refused
+from manor.verwalter.majority import describe_lost_majority
+from manor.verwalter.models import InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Status
+from manor.verwalter.projects.services import ClusterServices
+
+
+class NoLeader(Unknown):
+    """The node that responds has no leader, so what it knows may be out of date."""
+
+
+def schedule_of(envelope: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the schedule in a response of `/v1/schedule`."""
+    return envelope.get("schedule") or envelope.get("data") or {}
+
+
+class ClusterView(ClusterServices):
+    """The cluster as a client reads it, from routes that older nodes have too."""
+
+    @classmethod
+    def fetch(cls, agent: Client) -> ClusterView:
+        schedule = schedule_of(retry(lambda: agent.get("/v1/schedule")))
+        return cls(schedule, retry(lambda: agent.get("/v1/nodes", dict[str, NodeInfo])))
+
+
+class Snapshot:
+    """`now` is the monotonic time, and `waited_s` the time since the wait began."""
+
+    def __init__(self, agent: Client, now: float = 0.0, waited_s: float = 0.0) -> None:
+        self.now = now
+        self.waited_s = waited_s
+        self._agent = agent
+        self._responses: dict[tuple[str, Any], Any] = {}
+        self._is_led = False  # as shown by a part that has been read
+
+    @classmethod
+    def of(cls, responses: Mapping[str, Any], now: float = 0.0, waited_s: float = 0.0) -> Snapshot:
+        """Return a snapshot with these responses, by path."""
+
+        def fetch(path: str, into: Any = Any) -> Any:
+            return msgspec.convert(msgspec.to_builtins(responses[path]), into)
+
+        return cls(cast(Client, SimpleNamespace(get=fetch)), now, waited_s)
+
+    def get(self, path: str, into: Any = Any) -> Any:
+        if (path, into) not in self._responses:
+            self._responses[path, into] = self._agent.get(path) if into is Any else self._agent.get(path, into)
+        return self._responses[path, into]
+
+    @cached_property
+    def view(self) -> ClusterView:
+        return ClusterView(self.schedule, self.nodes)
+
+    @property
+    def schedule(self) -> Mapping[str, Any]:
+        return schedule_of(self._get_scheduled("/v1/schedule"))
+
+    @cached_property
+    def roles(self) -> dict[str, RoleInfo]:
+        return msgspec.convert(self._get_scheduled("/v1/roles"), dict[str, RoleInfo])
+
+    @property
+    def nodes(self) -> dict[str, NodeInfo]:
+        return self._get_nodes("/v1/nodes")
+
+    @property
+    def brief_nodes(self) -> dict[str, NodeInfo]:
+        """The nodes, without the sandboxes, instances, roles and jobs of their reports."""
+        return self._get_nodes("/v1/nodes?brief=1")
+
+    @property
+    def instances(self) -> list[InstanceInfo]:
+        instances: list[InstanceInfo] = self.get("/v1/instances", list[InstanceInfo])
+        return instances
+
+    @cached_property
+    def problems(self) -> list[Problem]:
+        from manor.verwalter.health.client import fetch_problems
+
+        problems = fetch_problems(self._agent).problems
+        self._is_led |= not any(problem.kind == Kind.NO_LEADER or problem.subject == "leader" for problem in problems)
+        return problems
+
+    @property
+    def status(self) -> Status:
+        status: Status = self.get("/v1/status", Status)
+        return status
+
+    def require_leader(self) -> None:
+        """Raise NoLeader unless the node that responds has one. It sends no request if another part shows that."""
+        if self._is_led or self.status.leader is not None:
+            return
+        nodes = {} if self.status.partition.majority else self.brief_nodes
+        missing = [name for name, node in nodes.items() if node.state != "alive" and not node.is_self]
+        what = f"a leader, which needs {', '.join(sorted(missing))}" if missing else "a leader"
+        raise NoLeader(what, text=describe_lost_majority(missing))
+
+    def _get_nodes(self, path: str) -> dict[str, NodeInfo]:
+        nodes: dict[str, NodeInfo] = self.get(path, dict[str, NodeInfo])
+        self._is_led |= all(node.state == "alive" and node.report for node in nodes.values())  # only a leader has all
+        return nodes
+
+    def _get_scheduled(self, path: str) -> Any:
+        try:
+            return self.get(path)
+        except Refused as error:
+            if error.status == 404:  # a node that has just joined, or lost its data
+                raise Unknown("the first schedule", text=str(error)) from error
+            raise

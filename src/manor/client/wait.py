@@ -1,0 +1,207 @@
+"""The loop of every command that waits: check a condition, say what is awaited, and give up at a deadline.
+
+A check returns `Done`, `Waiting` or `Failed`. One that cannot observe anything raises, and its outcome is unknown:
+the loop goes on, with a shorter deadline. `Connection.wait` runs this loop over snapshots of the cluster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection, Hashable, Iterator
+from dataclasses import dataclass
+from typing import Final, Generic, TypeAlias, TypeVar
+
+from manor.config.errors import ManorError, visible
+from manor.delivery.retry import RESTART_WITHIN_S, _is_temporary
+from manor.http.client import ClientError, Refused
+
+EVERY_S: Final = 0.5
+QUIET_S: Final = 3.0  # a shorter wait is not worth a line
+_BLOCKED_S: Final = 6.0  # a check that takes this long is announced while it runs
+_NODES_NAMED: Final = 5
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+Say: TypeAlias = Callable[[str], None]
+
+
+@dataclass(frozen=True)
+class Done(Generic[T_co]):
+    value: T_co
+
+
+@dataclass(frozen=True)
+class Waiting:
+    """What is still missing. It is shown as "waiting for WHAT on NODES"."""
+
+    what: str
+    nodes: Collection[str] = ()
+    remedy: str = ""  # ends the error at the deadline
+    within_s: float | None = None  # replaces the deadline of the wait
+    progress: Hashable = None  # a value that has not occurred before restarts the deadline
+    is_shown: bool = False  # the caller displays it
+
+    def __str__(self) -> str:
+        names = sorted(set(self.nodes))
+        if len(names) > _NODES_NAMED + 1:
+            names[_NODES_NAMED:] = [f"and {len(names) - _NODES_NAMED} more"]
+        return visible(f"{self.what} on {', '.join(names)}" if names else self.what)
+
+
+@dataclass(frozen=True)
+class Failed:
+    why: str
+
+
+Outcome: TypeAlias = Done[T] | Waiting | Failed
+
+
+class WaitFailed(ManorError):
+    """What a command waits for will not happen."""
+
+
+class DeadlineExceeded(WaitFailed):
+    def __init__(self, text: str, waiting: Waiting) -> None:
+        super().__init__(text)
+        self.waiting = waiting
+
+
+class Unknown(ClientError):
+    """A check cannot tell. The message is the error if that lasts."""
+
+    def __init__(self, what: str, nodes: Collection[str] = (), *, text: str = "") -> None:
+        self.waiting = Waiting(what, nodes)
+        super().__init__(text or f"gave up waiting for {self.waiting}; see `manor status`")
+
+
+class Clock:
+    """The time of all waits, in monotonic seconds. Tests replace `clock`."""
+
+    def now(self) -> float:
+        return time.monotonic()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    @contextlib.contextmanager
+    def alarm(self, after_s: float, ring: Callable[[], None]) -> Iterator[None]:
+        """Call `ring`, in another thread, if the block takes this long."""
+        timer = threading.Timer(after_s, ring)
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+
+
+clock = Clock()
+_A_RESPONSE: Final = Waiting("the cluster to respond")
+
+
+def now() -> float:
+    return clock.now()
+
+
+def to_stderr(text: str) -> None:
+    print(f"{text}\n", end="", file=sys.stderr, flush=True)  # in one write: several threads print
+
+
+def is_unavailable(error: Exception) -> bool:
+    """Return whether a request has failed because a node is down or restarts, or the leader changes."""
+    return isinstance(error, ClientError) and _is_temporary(error)
+
+
+def poll(
+    check: Callable[[float], Outcome[T]],
+    *,
+    within_s: float,
+    say: Say = to_stderr,
+    every_s: float = EVERY_S,
+    quiet_s: float = QUIET_S,
+    unknown_within_s: float = RESTART_WITHIN_S,
+    is_unknown: Callable[[Exception], bool] = is_unavailable,
+    error: Callable[[str], Exception] | None = None,
+    pause: Callable[[float], None] | None = None,
+) -> T:
+    """Repeat a check, which gets the seconds waited so far, until it is done. Return its value.
+
+    Args:
+        unknown_within_s: how long the check may keep raising `Unknown`, or an error for which `is_unknown` holds.
+            The last one is then raised.
+        error: makes the exception from its text, instead of WaitFailed or DeadlineExceeded.
+        pause: runs between two checks, instead of a sleep.
+    """
+    began_at = progressed_at = now()
+    unknown_since = math.inf
+    stages: set[Hashable] = {None}
+    announcer = _Announcer(say)
+    while True:
+        try:
+            with clock.alarm(_BLOCKED_S, announcer.announce):
+                outcome = check(now() - began_at)
+        except Exception as failure:
+            unknown_since = min(unknown_since, now())
+            if not (isinstance(failure, Unknown) or is_unknown(failure)) or now() - unknown_since >= unknown_within_s:
+                raise
+            announcer.waiting = _waiting_after(failure)
+            if now() - began_at >= QUIET_S:
+                announcer.announce()
+            clock.sleep(max(every_s, EVERY_S))
+        else:
+            unknown_since = math.inf
+            if isinstance(outcome, Done):
+                return outcome.value
+            if isinstance(outcome, Failed):
+                raise (error or WaitFailed)(outcome.why)
+            if outcome.progress not in stages:
+                stages.add(outcome.progress)
+                progressed_at = now()
+            if now() - progressed_at >= (within_s if outcome.within_s is None else outcome.within_s):
+                text = f"gave up after {now() - began_at:.0f} s waiting for {outcome}"
+                text += f"; {outcome.remedy}" if outcome.remedy else ""
+                raise DeadlineExceeded(text, outcome) if error is None else error(text)
+            announcer.waiting = outcome
+            if now() - began_at >= quiet_s:
+                announcer.announce()
+            (pause or clock.sleep)(every_s)
+
+
+def retry(request: Callable[[], T], say: Say = to_stderr) -> T:
+    """Repeat an idempotent request while its node, or the leader, is unavailable. Raises the last ClientError."""
+    return poll(lambda _: Done(request()), within_s=0, say=say)
+
+
+@contextlib.contextmanager
+def announce_if_slow(waiting: Waiting = _A_RESPONSE, say: Say = to_stderr) -> Iterator[None]:
+    """Say what a blocking call waits for, if it takes long."""
+    with clock.alarm(_BLOCKED_S, _Announcer(say, waiting).announce):
+        yield
+
+
+def _waiting_after(failure: Exception) -> Waiting:
+    if isinstance(failure, Unknown):
+        return failure.waiting
+    if isinstance(failure, Refused) and failure.document.get("code") == "not-leader":
+        return Waiting("a leader")
+    return _A_RESPONSE
+
+
+@dataclass
+class _Announcer:
+    """Says what is awaited, whenever that has changed."""
+
+    say: Say
+    waiting: Waiting = _A_RESPONSE
+    _last_line: str = ""
+
+    def announce(self) -> None:
+        line = f"waiting for {self.waiting}"
+        if line != self._last_line and not self.waiting.is_shown:
+            self._last_line = line
+            self.say(line)
