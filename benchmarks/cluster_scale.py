@@ -33,9 +33,9 @@ from benchmarks.simulated_nodes import CLUSTER, LEADER, LEADER_ID, Fleet, Simula
 from manor.cli.remote import THIS_MACHINE
 from manor.http.client import Client, ClientError
 from manor.kernel import namespaces
+from manor.model.limits import NODES_MAX
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.trust.keys import ClusterKeys, generate_key
-from manor.verwalter.limits import NODES_MAX
 from manor.verwalter.render.node_report import REPORT_EVERY_S
 from manor.verwalter.settings import ElectionTimes
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from benchmarks.measure import Row, Size, in_turn
-from manor.verwalter.ingress.routes import parse_domain
+from manor.model.ingress.routes import parse_domain
 from manor.verwalter.ingress.runner import NGINX
 from tests.lithos.machine import wait_until
 from tests.verwalter.ingress.nginx import Ingress

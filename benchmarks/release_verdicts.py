@@ -12,7 +12,7 @@ from collections.abc import Iterable
 import numpy as np
 
 from benchmarks.measure import Row, Size
-from manor.verwalter.scheduler import verdict as rule
+from manor.model import verdict as rule
 
 WATCH_S = 300
 SAMPLE_S = 2

@@ -31,17 +31,16 @@ from manor.cantal.fanout import messages as fanout
 from manor.cantal.gossip import messages as gossip
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.promql.arrays import Vector
+from manor.model import reports, schedule
+from manor.model.limits import scaled_timeout
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
-from manor.verwalter import schedule
 from manor.verwalter.election import messages as election
 from manor.verwalter.election import replication
 from manor.verwalter.images import peer_client
 from manor.verwalter.images.service import MAINTAIN_EVERY_S
-from manor.verwalter.limits import scaled_timeout
 from manor.verwalter.render import node_report
-from manor.verwalter.scheduler import reports
 
 CLUSTER = "bench"
 LEADER = "127.0.0.1"

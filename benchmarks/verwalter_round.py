@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from benchmarks.measure import Row, Size, in_turn, seconds
-from manor.verwalter.schedule import parse_result
+from manor.model.schedule import parse_result
 from manor.verwalter.scheduler.engines import Sources, load
 
 

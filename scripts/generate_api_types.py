@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from manor.model.responses import Kind
 from manor.verwalter.api.openapi import build_schemas
-from manor.verwalter.models import Kind
 
 TARGET = Path(__file__).parents[1] / "web/src/api/types.ts"
 
@@ -43,7 +43,7 @@ def generate() -> str:
         "Kind": {"enum": list(Kind)},
         **dict(sorted(components.items())),
     }
-    header = "// Generated from src/manor/verwalter/models.py by scripts/generate_api_types.py. Do not edit.\n"
+    header = "// Generated from src/manor/model/responses.py by scripts/generate_api_types.py. Do not edit.\n"
     return header + "".join(f"\nexport type {name} = {typescript(schema)}\n" for name, schema in schemas.items())
 
 

@@ -32,7 +32,9 @@ def find_moved_module(name: str) -> ModuleSpec | None:
     if target is None:
         return None
     is_package = target.submodule_search_locations is not None
-    loader = _ForwardingLoader(target.name)  # not an importlib.abc.Loader, which is slow to import
+    has_moved_again = isinstance(target.loader, _ForwardingLoader)
+    # Not an importlib.abc.Loader, which is slow to import.
+    loader = target.loader if has_moved_again else _ForwardingLoader(target.name)
     return ModuleSpec(name, loader, origin=target.origin, is_package=is_package)  # type: ignore[arg-type]
 
 

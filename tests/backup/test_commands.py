@@ -11,8 +11,8 @@ from manor.cli import backup
 from manor.cli.backup_first import back_up_roles
 from manor.cli.doctor.backups import check_backups
 from manor.config.errors import ManorError
+from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.provision.remote import THIS_MACHINE, Remote
-from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volume_operations import backup_nodes
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes

@@ -17,7 +17,7 @@ from manor.backup.dump_coverage import has_more_than_a_database, require_covered
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request
 from manor.config.errors import ManorError
-from manor.verwalter.projects.volumes import VolumeInfo, users_of
+from manor.model.views.volumes import VolumeInfo, users_of
 from manor.volume_operations.usage import check_mounted
 from manor.volumes.disk.unopened import mark_opened
 from manor.volumes.disk.volume import Volume

@@ -10,7 +10,7 @@ import pytest
 from manor.backup import damage, data_checks, drill, restore, take
 from manor.backup.restic import RepositoryDamaged, classify
 from manor.config.errors import ManorError
-from manor.verwalter.backup_status import read_backup_status
+from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from tests.backup.test_dumps import MARIADB, MONGO, MYSQL, POSTGRES, PSQL, Database
 from tests.backup.test_loads import refusal

@@ -14,7 +14,7 @@ from manor.backup import databases, deferred, dumps, isolated, on_node, paused_c
 from manor.backup.inside import Ended
 from manor.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
 from manor.backup.protocol import Request
-from manor.verwalter.backup_status import read_backup_status
+from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.disk.volume import Volume
 from tests.backup.places import ROOT

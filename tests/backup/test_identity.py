@@ -12,8 +12,9 @@ from manor.backup import daemon, leader_contact, on_node, take
 from manor.backup import node as node_module
 from manor.backup.protocol import Request
 from manor.http.client import Client
+from manor.model.backup_status import LATE_AFTER_MS, report_backups
 from manor.provision.clusters import Cluster, Host
-from manor.verwalter.backup_status import LATE_AFTER_MS, read_backup_status, report_backups
+from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.presence import Label, OutdatedCopy, write_label
 from tests.backup.test_node import KEY, configure, make_node, node  # noqa: F401
 

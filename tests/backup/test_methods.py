@@ -15,7 +15,7 @@ import pytest
 
 from manor.backup import drill, restore, take
 from manor.backup.model import BackupFailed
-from manor.verwalter.backup_status import Drill, NodeBackups, VolumeBackupStatus
+from manor.model.backup_status import Drill, NodeBackups, VolumeBackupStatus
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.disk.volume import Volume
 from tests.backup.places import ROOT, node_at

@@ -3,7 +3,7 @@
 import pytest
 
 from manor.backup import methods, paused_copy
-from manor.verwalter.backup_status import NodeBackups, VolumeBackupStatus
+from manor.model.backup_status import NodeBackups, VolumeBackupStatus
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from tests.backup.test_node import KEY, make_node
 

@@ -21,8 +21,8 @@ from manor.cli.backup_list import backed_up_name, selected_name
 from manor.cli.backup_restore import parse_time
 from manor.cli.project import ProjectSelection
 from manor.config.errors import ManorError
+from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.verwalter.backup_files import expire_files, record_volume_id
-from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volumes.pin import RestorePoint, VolumePin
 from manor.volumes.space import Space, available_bytes, require_space
 from manor.volumes.transitions import Event, begin_generation

@@ -7,7 +7,7 @@ import socket
 from manor.demo.wait import wait_until
 from manor.kernel import namespaces
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.services import read_service_map
+from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.network.routing import virtual_ip
 
 LOCK = {"role": "_cluster", "volume": "counter/visits", "id": "chaos"}

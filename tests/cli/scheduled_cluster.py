@@ -8,7 +8,7 @@ from manor import cli
 from manor.cli.runner import Context
 from manor.deployment.services import ClusterView
 from manor.features import Feature
-from manor.verwalter.models import NodeInfo
+from manor.model.responses import NodeInfo
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, simulate
 
 

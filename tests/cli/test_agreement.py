@@ -9,7 +9,7 @@ from manor.cli import backup, exec, run, volumes
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Context
 from manor.deployment.services import ClusterView
-from manor.verwalter.projects.volumes import Inventory, VolumeInfo
+from manor.model.views.volumes import Inventory, VolumeInfo
 from tests.cli.test_commands import nodes, schedule
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from manor.verwalter.ingress.routes import scheduled_routes
-from manor.verwalter.scheduler.roles.state import Parent, merge_cluster
+from manor.model.ingress.routes import scheduled_routes
+from manor.model.role_state import Parent, merge_cluster
 from manor.verwalter.scheduler.services import service_map
 from tests.cli.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.simulated_cluster import site

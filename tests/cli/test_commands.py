@@ -22,12 +22,12 @@ from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import ClusterView
 from manor.deployment.updates import restart_service
 from manor.kernel.signal_numbers import LinuxSignal
+from manor.model.ingress.routes import declared_routes
+from manor.model.reports import CommandContainer
+from manor.model.responses import NodeInfo, RoleInfo
+from manor.model.role_state import Setup
+from manor.model.views.releases import ReleaseInfo
 from manor.provision.clusters import Cluster, ClusterFile
-from manor.verwalter.ingress.routes import declared_routes
-from manor.verwalter.models import NodeInfo, RoleInfo
-from manor.verwalter.projects.releases import ReleaseInfo
-from manor.verwalter.scheduler.reports import CommandContainer
-from manor.verwalter.scheduler.roles.state import Setup
 
 SETUPS = {"db": {"image": "db.1", "config": "/c", "volumes": ["data"]}, "web": {"image": "web.1", "config": "/c"}}
 

@@ -9,8 +9,8 @@ from manor.cli import node_removal
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
+from manor.model.views.volumes import Inventory
 from manor.provision.clusters import Cluster, ClusterFile, Host
-from manor.verwalter.projects.volumes import Inventory
 from manor.volume_operations import load, restore
 from manor.volume_operations.submission import Operations
 from manor.volumes.pin import VolumePin

@@ -23,9 +23,9 @@ from manor.deployment import build_images, follow, last_lines, release_diff, rol
 from manor.deployment.deprecated import start_rollbacks
 from manor.deployment.release import DeployFailed
 from manor.http.client import Client, NoConnection, Refused
+from manor.model.output_page import OutputPage
+from manor.model.responses import Problem, Problems
 from manor.provision import clusters
-from manor.verwalter.api.output_page import OutputPage
-from manor.verwalter.models import Problem, Problems
 
 
 @pytest.fixture(autouse=True)

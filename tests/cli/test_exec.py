@@ -12,7 +12,7 @@ from manor.cli import exec as manor_exec
 from manor.cli import kill, top
 from manor.cli.clusters import THIS_MACHINE, Cluster
 from manor.config.errors import ManorError
-from manor.verwalter.models import NodeInfo
+from manor.model.responses import NodeInfo
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
 from tests.lithos.machine import BIN, SLEEPER
 

@@ -10,10 +10,10 @@ from manor.cli import backup_restore, node_removal, volumes
 from manor.cli.fencing import confirm_and_fence
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
+from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.provision.forgetting import view_of
 from manor.provision.remote import Remote
-from manor.verwalter.projects.volumes import VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.load import LoadPlan
 from manor.volumes.fence import read_fences

@@ -7,9 +7,9 @@ from manor.deployment.change import apply_changes, deployment_of
 from manor.deployment.options import ChangeOptions
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import CallbackDisplay, Session
+from manor.model.views.guarantees import STOP_FIRST, Effect
+from manor.model.views.overview import describe_project
 from manor.provision.clusters import Cluster, ClusterFile
-from manor.verwalter.projects.guarantees import STOP_FIRST, Effect
-from manor.verwalter.projects.overview import describe_project
 from tests.cli.planned_cluster import PlannedCluster
 from tests.compose.unbuilt_release import unbuilt_release
 

@@ -11,7 +11,7 @@ from manor.deployment import dependencies, scaling
 from manor.deployment.dependencies import Dependency, plan_dependencies, start_dependencies
 from manor.deployment.exits import Exit, ExitWatch
 from manor.deployment.services import ClusterView, ServiceStatus
-from manor.verwalter.models import InstanceInfo, JobInfo, JobRun, NodeInfo
+from manor.model.responses import InstanceInfo, JobInfo, JobRun, NodeInfo
 from tests.cli.test_commands import nodes, schedule
 
 

@@ -13,9 +13,9 @@ from manor.cli import logs
 from manor.http.client import NoAnswer, Refused
 from manor.http.errors import HttpProblem
 from manor.lithos.formats.output import part, times_of
+from manor.model.output_page import LINES_MAX, OutputLine, OutputPage
 from manor.verwalter.api import log_search
 from manor.verwalter.api.logs import LogHandlers
-from manor.verwalter.api.output_page import LINES_MAX, OutputLine, OutputPage
 from manor.verwalter.ingress.access_log import AccessLog
 from manor.verwalter.settings import Ingress
 

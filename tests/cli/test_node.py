@@ -12,10 +12,10 @@ from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import Client, Refused
+from manor.model.responses import NodeInfo, NodeMode
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import forget_nodes, view_of
-from manor.verwalter.models import NodeInfo, NodeMode
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.submission import Operations
 from manor.volumes.operation import Operation, Step

@@ -10,10 +10,10 @@ from manor.cli import node_drain, node_reboot
 from manor.config.errors import ManorError
 from manor.deployment.drain import describe_residents
 from manor.kernel import pending_reboot
+from manor.model.views.listings import describe_nodes
 from manor.provision import joining
 from manor.provision.clusters import Host
 from manor.provision.remote import RemoteFailed
-from manor.verwalter.views import describe_nodes
 from manor.volumes.replication import PoolHealth
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input, running, settle, simulate
 

@@ -10,8 +10,8 @@ from manor.config.errors import ManorError
 from manor.deployment.shipped_notices import fetch_shipped_notices
 from manor.features import Feature
 from manor.http.client import Refused
+from manor.model.reports import NodeReport
 from manor.verwalter.images import routes
-from manor.verwalter.scheduler.reports import NodeReport
 from manor.volume_operations import access
 from manor.volume_operations.remove import VolumeRemoval
 

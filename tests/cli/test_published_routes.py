@@ -8,7 +8,7 @@ import pytest
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import check_routes, describe_ports, site_urls
 from manor.deployment.release import DeployFailed, Release
-from manor.verwalter.models import CertificateInfo
+from manor.model.responses import CertificateInfo
 
 
 def test_a_domain_that_gets_no_certificate_is_shown_with_http():

@@ -7,7 +7,7 @@ import pytest
 from manor.cli import storage
 from manor.config.errors import ManorError
 from manor.deployment import replicated_volumes
-from manor.verwalter.projects.storage import ReplicatedVolume
+from manor.model.views.storage import ReplicatedVolume
 from manor.volumes.replication import PoolHealth
 
 

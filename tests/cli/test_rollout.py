@@ -7,9 +7,9 @@ from manor.deployment.deprecated import describe_differences
 from manor.deployment.last_lines import process_log_lines, without_repeated_runs
 from manor.deployment.rollout import Observation, Rollout, Row, Trouble
 from manor.deployment.updates import unsettled_version
-from manor.verwalter.api.output_page import OutputLine, OutputPage
-from manor.verwalter.models import InstanceInfo, Problem, RoleInfo
-from manor.verwalter.scheduler.versions import read_versions
+from manor.model.output_page import OutputLine, OutputPage
+from manor.model.responses import InstanceInfo, Problem, RoleInfo
+from manor.model.versions import read_versions
 
 UPDATE = {"from": "v1", "to": "v2", "step": "share 100%"}
 

@@ -19,7 +19,7 @@ from manor.deployment.checkout import read_origin, without_credentials
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.safeguard import OnHazard, Safeguard, choose_reaction
-from manor.verwalter.models import Status
+from manor.model.responses import Status
 
 ACME = "https://ci:token@git.example.com/acme/shop.git"
 

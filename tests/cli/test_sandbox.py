@@ -11,9 +11,9 @@ from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError, ManorError
 from manor.config.loader import load
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT, SandboxConfig
+from manor.model.allowances import Allowances
 from manor.provision.revocation import Revocation, is_equivalent, narrow
 from manor.provision.sandboxes import widen
-from manor.verwalter.allowances import Allowances
 from manor.verwalter.default_sandbox import describe_default_sandbox
 from tests.compose.test_compiler import Compiled
 

@@ -12,9 +12,9 @@ from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.deployment.verifier import Goal, verify
-from manor.verwalter.allowances import Allowances
-from manor.verwalter.ingress.routes import declared_routes
-from manor.verwalter.ingress.status import certificates_digest, options_digest, routes_digest
+from manor.model.allowances import Allowances
+from manor.model.ingress.routes import declared_routes
+from manor.model.ingress.status import certificates_digest, options_digest, routes_digest
 
 ROUTES = declared_routes("shop/web", {"publish": ["8000:80"], "domains": ["shop.test:80"]})
 PORT, URL = "shop/web is published on port 8000", "https://shop.test"

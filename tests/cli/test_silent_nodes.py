@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from manor.cli import down
 from manor.deployment import change, silent_nodes, verifier
 from manor.deployment.services import ClusterView
-from manor.verwalter.models import NodeInfo
+from manor.model.responses import NodeInfo
 from tests.cli.test_plan import COMMANDS, kind, project  # noqa: F401
 
 WARNING = "shop: node1 has not confirmed the change, and may still run old instances"

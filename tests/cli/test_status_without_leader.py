@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 from manor.cli import status
 from manor.http.client import NoConnection
+from manor.model.responses import Problem, Problems, Status
 from manor.provision.clusters import Host
-from manor.verwalter.models import Problem, Problems, Status
 
 NODES = {
     "a": {"self": True},

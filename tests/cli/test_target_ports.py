@@ -11,9 +11,9 @@ from manor.deployment import served_routes, service_routing, target_ports
 from manor.deployment.deprecated import wait_until_ready
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.state import InstanceStatus
+from manor.model.ingress.routes import declared_routes
+from manor.model.ingress.status import routes_digest
 from manor.verwalter.api.listeners import _find_open_ports
-from manor.verwalter.ingress.routes import declared_routes
-from manor.verwalter.ingress.status import routes_digest
 
 
 def deploy(daemon, *polls, features=("listeners",), command=served_routes.describe_served):

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from manor.deployment.services import ClusterView
-from manor.verwalter.models import NodeInfo
+from manor.model.responses import NodeInfo
 from tests.verwalter.scheduler.simulated_cluster import answer_to, settle, simulate, site
 
 

@@ -7,7 +7,7 @@ import pytest
 from manor.deployment import verdicts
 from manor.deployment.release import DeployFailed
 from manor.http.client import NoConnection
-from manor.verwalter.models import Problems
+from manor.model.responses import Problems
 
 
 def role(outcome, **fields):

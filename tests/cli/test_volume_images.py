@@ -6,7 +6,7 @@ import pytest
 
 from manor.cli import volumes
 from manor.config.errors import ManorError
-from manor.verwalter.projects.storage import ReplicatedVolume
+from manor.model.views.storage import ReplicatedVolume
 from manor.volume_operations import remove
 from manor.volumes.replication import PoolHealth
 

@@ -12,8 +12,8 @@ import pytest
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.deployment import replicated_volumes
-from manor.verwalter.projects.storage import ReplicatedVolume
-from manor.verwalter.scheduler.reports import NodeReport
+from manor.model.reports import NodeReport
+from manor.model.views.storage import ReplicatedVolume
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import VolumePin
 from manor.volumes.replication import PoolHealth, Replication, Stage

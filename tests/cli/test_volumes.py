@@ -19,8 +19,8 @@ from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
+from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Host
-from manor.verwalter.projects.volumes import VolumeInfo
 from manor.volume_operations import legacy, move
 from manor.volume_operations.load import LoadPlan, LoadRequest, prepare_load, run_load
 from manor.volume_operations.save import _new_file

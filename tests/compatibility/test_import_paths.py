@@ -40,6 +40,11 @@ def test_an_old_path_warns_at_the_import_and_shares_state_with_the_new_one():
     assert "<string>:1: DeprecationWarning: manor.cluster.wait is deprecated; use manor.demo.wait" in result.stderr
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_module_that_moved_twice_is_found():
+    assert import_module("manor.verwalter.deciding.reports").NodeReport.__module__ == "manor.model.reports"
+
+
 def test_an_old_path_runs_as_a_program():
     assert python("-m", "manor.cluster.demo", "--help").stdout.startswith("usage: manor demo")
 

@@ -15,7 +15,7 @@ NEW_FIELDS = "pause pause_failed moved_ports expected_ports predecessors open_po
 OLD_NODE = """
 import json, pathlib, sys
 import msgspec
-from manor.lithos.formats.services import Service, read_service_map
+from manor.model.network.service_map import Service, read_service_map
 from manor.verwalter.scheduler import engines, reports, services
 
 assert "pause" not in Service.__struct_fields__

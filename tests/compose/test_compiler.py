@@ -21,9 +21,9 @@ from manor.config.errors import ConfigError
 from manor.config.loader import load
 from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig, is_process_name
 from manor.lithos.validation.resolve import resolve_instance
+from manor.model.declaration import Role
+from manor.model.ingress.routes import declared_routes, grant
 from manor.vagga.project.loader import Config
-from manor.verwalter.ingress.routes import declared_routes, grant
-from manor.verwalter.scheduler.roles.declaration import Role
 from tests.docs.test_build import ROOT
 
 

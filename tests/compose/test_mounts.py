@@ -12,9 +12,9 @@ from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Service, Target
 from manor.config.errors import ConfigError
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, RootDir, SecretFile
+from manor.model.allowances import Allowances
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.steps.files import Copy
-from manor.verwalter.allowances import Allowances
 from tests.compose.test_compiler import Compiled, directory  # noqa: F401 (a fixture)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from manor.config.errors import ConfigError
-from manor.verwalter.allowances import Allowances
+from manor.model.allowances import Allowances
 from tests.compose.test_compiler import Compiled, directory  # noqa: F401
 
 # ruff: noqa: F811

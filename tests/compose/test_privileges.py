@@ -5,7 +5,7 @@ import pytest
 from manor.config.errors import ConfigError
 from manor.container.plan import CAPABILITIES
 from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
-from manor.verwalter.allowances import Allowances
+from manor.model.allowances import Allowances
 from tests.compose.test_compiler import Compiled
 
 WORKING = ("DAC_READ_SEARCH", "SYS_PTRACE")  # tests/lithos/instance/test_set_id.py uses them

@@ -13,11 +13,11 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import Release
 from manor.deployment.start_times import extend_up_timeout, limit_patience
 from manor.lithos.process_config import ContainerConfig
+from manor.model.responses import InstanceInfo
 from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.steps.image_config import lithos_config
 from manor.vagga.steps.image_overrides import ImageConfig
-from manor.verwalter.models import InstanceInfo
 from tests.compose.test_compiler import Compiled, directory  # noqa: F401
 from tests.compose.test_local import manor, prepare  # noqa: F401
 from tests.vagga.conftest import own_network, project  # noqa: F401

@@ -10,7 +10,7 @@ from jsonschema import Draft7Validator
 
 from manor.cli import config
 from manor.compose.extension import compose_schema, keys_of
-from manor.verwalter.scheduler.roles.declaration import Backup
+from manor.model.declaration import Backup
 from tests.docs.pages import DOCS
 
 VALIDATOR = Draft7Validator(compose_schema())

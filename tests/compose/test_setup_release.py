@@ -5,8 +5,8 @@ import yaml
 from manor.compose.orphans import find_orphans
 from manor.deployment.dependencies import Dependency, needed_services
 from manor.deployment.setup_release import restrict_release
-from manor.verwalter.scheduler.roles.declaration import PerNode
-from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.model.declaration import PerNode
+from manor.model.rules.releases import declared_role
 from tests.compose.test_compiler import Compiled, directory  # noqa: F401
 
 # ruff: noqa: F811

@@ -4,7 +4,7 @@ from manor.compose.yaml_output import dump
 from manor.deployment.host_access import record_host_access
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import release_of
-from manor.verwalter.allowances import Allowances
+from manor.model.allowances import Allowances
 from tests.compose.test_compiler import Compiled
 
 

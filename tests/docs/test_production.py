@@ -10,9 +10,9 @@ from manor.cli import doctor
 from manor.cli.doctor import cluster as checks
 from manor.cli.doctor import problems, production
 from manor.config.errors import ManorError
+from manor.model.backup_status import Drill, NodeBackups, VolumeBackupStatus
+from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.provision.clusters import Cluster, ClusterFile, Host
-from manor.verwalter.backup_status import Drill, NodeBackups, VolumeBackupStatus
-from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from tests.docs.pages import DOCS, commands, is_shown

@@ -6,12 +6,12 @@ from collections import deque
 import msgspec
 from hypothesis import strategies as st
 
+from manor.model.schedule import Stamp
 from manor.trust.keys import ClusterKeys
 from manor.verwalter.election import messages as m
 from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import Errors
-from manor.verwalter.schedule import Stamp
 from manor.verwalter.settings import Identity, Settings
 from manor.verwalter.storage import ElectionState
 from tests.fuzz.mutations import EDITS, SPLICES, edit_cbor, splice

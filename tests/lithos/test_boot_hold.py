@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from manor.lithos.boot_hold import BootHold
-from manor.lithos.formats.applied_schedule import SCHEDULE_AWAITED_S
 from manor.lithos.formats.container import DataVolume, Persistent
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.state import InstanceStatus
+from manor.model.limits import SCHEDULE_AWAITED_S
 from tests.lithos.desired_state import container, entry, instance
 
 BOOTED_AT = 5000.0  # a container's clock does not begin at 0

@@ -9,9 +9,9 @@ import pytest
 from manor.lithos import events as e
 from manor.lithos.dependencies import AWAITED_S, STALE_MAP_AWAITED_S, unready_dependency
 from manor.lithos.formats.container import Hook, Probe
-from manor.lithos.formats.services import Backend, ClusterNode, Service, ServiceMap
 from manor.lithos.formats.state import Ending
 from manor.lithos.supervisor import HOLD_WITHIN_S, Supervisor
+from manor.model.network.service_map import Backend, ClusterNode, Service, ServiceMap
 from tests.lithos.desired_state import entry, errors, instance, settled, wanted
 from tests.lithos.test_supervisor import KILLED, World, counts, launches, running, signals
 

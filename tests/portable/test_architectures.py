@@ -10,7 +10,7 @@ from manor.delivery.build_protocol import VERSION, BuildHost
 from manor.deployment.architectures import choose_architecture, project_architecture, record_if_rebuilt
 from manor.deployment.node_build import NodeBuild, choose_node
 from manor.deployment.release import DeployFailed
-from manor.verwalter.models import NodeInfo, NodeReport
+from manor.model.responses import NodeInfo, NodeReport
 
 MIXED = {"a": "amd64", "b": "arm64", "c": "arm64"}
 ON_AMD64 = {"daemons": {"web": {"architecture": "amd64"}}}

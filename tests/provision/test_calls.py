@@ -10,10 +10,10 @@ import pytest
 
 from manor import shell
 from manor.features import OLDER_RELEASES, Feature, has_feature
+from manor.model.reports import NodeReport
 from manor.packaging.sources import SHARE
 from manor.provision.remote import THIS_MACHINE, NodeTooOld, Remote, RemoteFailed, RootRefused
 from manor.shell import shell_script
-from manor.verwalter.scheduler.reports import NodeReport
 from manor.volume_operations.access import VolumeAccess
 from tests.provision.installed_node import installed_node
 from tests.system.releases import FIRST, FOURTH, SECOND, THIRD, require

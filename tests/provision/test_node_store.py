@@ -10,6 +10,7 @@ from manor.cantal.alerting.config import Receiver, read_added_receivers
 from manor.delivery.build_protocol import ENABLED_FILE
 from manor.http.client import Client
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY, DEFAULT_SANDBOX_TEXT
+from manor.model.ingress.proxies import PROXIES_FILE, TrustedProxies, parse_proxies
 from manor.provision import credentials, local_copy, node_store, planning
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import TwoClusters
@@ -32,7 +33,6 @@ from manor.provision.sealed_record import open_record, public_node_key, seal_rec
 from manor.provision.sync import catch_up
 from manor.trust.keys import REMOVED_FILE, generate_key
 from manor.trust.tokens import Tokens, make_token
-from manor.verwalter.ingress.proxies import PROXIES_FILE, TrustedProxies, parse_proxies
 
 TOKEN, ENTRY = make_token("ci", "deployer", 3600, roles_allowed=("shop-*",), limit_reads=True)
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from manor.lithos.formats.services import ClusterNode, ServiceMap
 from manor.lithos.network.temporary_services import merge_maps
 from manor.lithos.self_test.protocol import View
+from manor.model.network.service_map import ClusterNode, ServiceMap
 from manor.provision.proof_plan import agreeing_nodes, plan_services, split_into_groups
 
 ADDRESSES = {"a": "192.0.2.1", "b": "192.0.2.2", "c": "192.0.2.3"}

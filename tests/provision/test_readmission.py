@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import msgspec
 
+from manor.model.responses import NodeInfo
 from manor.provision import joining, readmission
 from manor.provision.clusters import Host
-from manor.verwalter.models import NodeInfo
 from manor.verwalter.scheduler.input import nodes_document
 
 

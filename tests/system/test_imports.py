@@ -7,7 +7,7 @@ import pytest
 
 UNNEEDED = {
     "manor.cli.deploy": "asyncio manor.delivery.push manor.deployment.follow manor.vagga.image_store.store "
-    "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.verwalter.scheduler.roles.role",
+    "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.model.rules.role",
     "manor.lithos.network.name_server": "msgspec",
     "manor.verwalter.ingress.runner": "asyncio prometheus_client ssl yaml",
 }

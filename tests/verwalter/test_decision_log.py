@@ -1,8 +1,8 @@
 """Searching decisions: a node's own rounds, and its notes on those of other leaders."""
 
+from manor.model.schedule import Envelope
 from manor.verwalter import decision_log
 from manor.verwalter.decision_log import DecisionLog, Search
-from manor.verwalter.schedule import Envelope
 
 
 def schedule(at, *changes, **nodes):

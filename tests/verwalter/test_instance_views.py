@@ -4,11 +4,11 @@ import msgspec
 import pytest
 
 from manor.deployment.scaling import is_stuck
-from manor.verwalter.cutover import find_cutovers
-from manor.verwalter.health.instance_history import mark_crash_loops
-from manor.verwalter.models import Cutover, NodeInfo
-from manor.verwalter.projects.services import ClusterServices
-from manor.verwalter.scheduler.reports import Instance
+from manor.model.health.instance_history import mark_crash_loops
+from manor.model.reports import Instance
+from manor.model.responses import Cutover, NodeInfo
+from manor.model.views.cutover import find_cutovers
+from manor.model.views.services import ClusterServices
 
 READY = {"state": "ready", "since": 1}
 OLD = {"shop/web-a.0": READY}

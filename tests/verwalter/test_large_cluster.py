@@ -20,6 +20,8 @@ from manor.http.client import Client, ClientError
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request
+from manor.model.limits import NODES_MAX
+from manor.model.schedule import decode
 from manor.trust.keys import generate_key
 from manor.trust.requests import sign_as_this_machine
 from manor.verwalter.api.actions import ActionHandlers
@@ -28,9 +30,7 @@ from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.network import Network, open_port
 from manor.verwalter.event_loop import BATCH, new_event_loop
 from manor.verwalter.images.routes import DeliveryApi
-from manor.verwalter.limits import NODES_MAX
 from manor.verwalter.render.node_report import Reporter
-from manor.verwalter.schedule import decode
 from tests.verwalter.cluster import ALONE, running_cluster
 from tests.verwalter.scheduler.test_rounds import Scheduler, leader, rounds_of
 

@@ -2,10 +2,10 @@
 
 import msgspec
 
-from manor.verwalter.projects.changes import list_changes
-from manor.verwalter.projects.releases import list_releases
+from manor.model.views.changes import list_changes
+from manor.model.views.listings import describe_roles
+from manor.model.views.releases import list_releases
 from manor.verwalter.release_log import ReleaseLog
-from manor.verwalter.views import describe_roles
 
 STEP_MS = 86_400_000 // 20
 

@@ -15,10 +15,7 @@ from hypothesis import strategies as st
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request, Response
-from manor.verwalter.api.queries import DOWNLOADS_MAX, QueryHandlers
-from manor.verwalter.election.scenario import Scenario
-from manor.verwalter.election.simulation import World
-from manor.verwalter.schedule import (
+from manor.model.schedule import (
     ANCESTORS_MAX,
     KEPT,
     BadSchedule,
@@ -38,6 +35,9 @@ from manor.verwalter.schedule import (
     share_unchanged,
     true_parents,
 )
+from manor.verwalter.api.queries import DOWNLOADS_MAX, QueryHandlers
+from manor.verwalter.election.scenario import Scenario
+from manor.verwalter.election.simulation import World
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**53), 2**53) | st.floats(allow_nan=False, allow_infinity=False)

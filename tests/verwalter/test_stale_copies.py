@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.verwalter.projects import volumes
+from manor.model.views import volumes
 from manor.volumes.pin import VolumePin
 from manor.volumes.replication import Replication, Stage, StorageReport
 

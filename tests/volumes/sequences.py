@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from manor.backup import history, restore_plan
 from manor.backup.model import Snapshot
-from manor.verwalter.projects.volumes import Inventory, VolumeInfo
+from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.volumes.coordinator import Coordinator
 from manor.volumes.merge import merge_operations, merge_pins, record_epoch
 from manor.volumes.operation import Milestone, Operation, Phase, Progress, Step

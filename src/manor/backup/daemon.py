@@ -16,8 +16,9 @@ from manor.backup.restore import is_being_replaced
 from manor.backup.restore_points import publish_point
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
-from manor.verwalter.backup_status import LATE_AFTER_MS, BackupFailure, VolumeBackupStatus, read_backup_status
-from manor.verwalter.scheduler.roles.cron import last_due, next_due
+from manor.model.backup_status import LATE_AFTER_MS, BackupFailure, VolumeBackupStatus
+from manor.model.cron import last_due, next_due
+from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.pin import State, VolumePin, read_pins
 
 TICK_S: Final = 2.0

@@ -14,7 +14,7 @@ from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.model import BackupFailed
 from manor.backup.node import Node
 from manor.backup.restic import RepositoryDamaged
-from manor.verwalter.backup_status import RepositoryDamage
+from manor.model.backup_status import RepositoryDamage
 
 _SLOW_CHECK_S: Final = 10.0
 _SLOW_CHECK_EVERY_S: Final = 12 * 3600.0

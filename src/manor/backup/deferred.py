@@ -19,7 +19,7 @@ from manor.backup.node import Node, now_ms
 from manor.config.errors import ManorError
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import remove_tree
-from manor.verwalter.backup_status import LoadFailure
+from manor.model.backup_status import LoadFailure
 from manor.volumes.disk.volume import Volume
 
 RETRY_AFTER_MS: Final = 600_000

@@ -20,8 +20,8 @@ from manor.backup.restore import fetch
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.lithos.formats.state import Record
-from manor.verwalter.backup_status import Drill, VolumeBackupStatus
-from manor.verwalter.scheduler.roles.cron import last_due
+from manor.model.backup_status import Drill, VolumeBackupStatus
+from manor.model.cron import last_due
 from manor.volumes.disk.volume import Volume
 
 FIRST_AFTER_MS: Final = 3_600_000  # since the node first saw the volume, so that a first deployment is left alone

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from manor.http.client import Client, ClientError
+from manor.model.schedule import found_at
 from manor.trust.requests import sign_as_this_machine
-from manor.verwalter.schedule import found_at
 
 
 def is_cut_off() -> bool:

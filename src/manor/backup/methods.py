@@ -13,7 +13,7 @@ from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, Target, excluded_volumes
 from manor.backup.paused_copy import CannotCopy, copy_server, copy_sqlite, copy_volume
 from manor.backup.split_databases import outside_parts, without_fragments
-from manor.verwalter.backup_status import UNSAFE
+from manor.model.backup_status import UNSAFE
 
 
 def is_excluded(target: Target) -> bool:

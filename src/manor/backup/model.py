@@ -12,9 +12,9 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.delivery.project_section import MountRecord
-from manor.verwalter.backup_status import BackupFailure, FailureCause
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.state import Setup
+from manor.model.backup_status import BackupFailure, FailureCause
+from manor.model.role_state import Setup
+from manor.model.schedule import found_at
 from manor.volumes.pin import RestorePoint
 from manor.volumes.pin import excluded_volumes as excluded_volumes
 

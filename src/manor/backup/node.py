@@ -19,14 +19,9 @@ from manor.backup.restic import Restic
 from manor.config.errors import ManorError
 from manor.kernel.files import locked_directory, write_whole
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, is_plain_name
+from manor.model.backup_status import NodeBackups, RepositoryInUse, VolumeBackupStatus
 from manor.trust.node_name import node_name
-from manor.verwalter.backup_status import (
-    STATUS_FILE,
-    NodeBackups,
-    RepositoryInUse,
-    VolumeBackupStatus,
-    read_backup_status,
-)
+from manor.verwalter.backup_files import STATUS_FILE, read_backup_status
 from manor.verwalter.volume_files import find_current_local_volume, find_volume
 from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes

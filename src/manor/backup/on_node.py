@@ -14,7 +14,8 @@ from manor.backup.protocol import Request, Response
 from manor.backup.restic import Restic
 from manor.backup.restore_points import list_points
 from manor.config.errors import ManorError
-from manor.verwalter.backup_status import UNSAFE, read_backup_status
+from manor.model.backup_status import UNSAFE
+from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.attached import NotAttached
 from manor.volumes.presence import OutdatedCopy
 

@@ -24,7 +24,7 @@ from manor.kernel import cgroups
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.kernel.watchdog import undoing
-from manor.verwalter.backup_status import FailureCause
+from manor.model.backup_status import FailureCause
 
 PAUSE_MAX_S: Final = 10.0
 EXPECTED_PAUSE_MAX_S: Final = 3.0

@@ -8,7 +8,7 @@ import msgspec
 
 from manor.backup.config import Repository
 from manor.backup.model import PublishedPoint, Snapshot
-from manor.verwalter.backup_status import BackupFailure, NodeBackups
+from manor.model.backup_status import BackupFailure, NodeBackups
 from manor.volumes.space import Space
 
 

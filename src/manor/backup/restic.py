@@ -26,7 +26,7 @@ from manor.backup.config import S3_KEYS, TRANSFER_WITHIN_S, Repository, sftp_des
 from manor.backup.model import BackupFailed, Snapshot
 from manor.delivery.project_section import MountRecord
 from manor.kernel.process import set_parent_death_signal
-from manor.verwalter.backup_status import FailureCause
+from manor.model.backup_status import FailureCause
 from manor.volumes.pin import VolumePin
 
 QUERY_WITHIN_S: Final = 120.0

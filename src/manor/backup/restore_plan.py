@@ -12,8 +12,8 @@ from manor.backup.model import STORED, PublishedPoint, Snapshot
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
 from manor.config.errors import ManorError
 from manor.delivery.project_section import MountRecord
+from manor.model.views.volumes import Inventory
 from manor.verwalter.ctl.tables import span_ms
-from manor.verwalter.projects.volumes import Inventory
 from manor.volumes.pin import RestorePoint, State, VolumePin
 from manor.volumes.space import Space, format_size
 

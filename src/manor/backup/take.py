@@ -23,7 +23,7 @@ from manor.backup.volume_mount import mount_privately
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.verwalter.projects.migrations import release_of_data
+from manor.model.views.migrations import release_of_data
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import read_pins
 from manor.volumes.presence import require_current

@@ -18,13 +18,13 @@ from manor.backup.protocol import Request
 from manor.cli.runner import Context, Parser
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
+from manor.model.cron import schedule_problem
 from manor.provision.credentials import require_current_release
 from manor.provision.joining import in_parallel
 from manor.provision.packages import install_restic
 from manor.provision.remote import Remote
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import Survey, publish, survey_cluster
-from manor.verwalter.scheduler.roles.cron import schedule_problem
 from manor.volume_operations.backup_nodes import call
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from manor.backup.protocol import Request
 from manor.config.errors import ManorError
-from manor.verwalter.schedule import found_at
+from manor.model.schedule import found_at
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.pin import excluded_volumes

@@ -17,7 +17,7 @@ from manor.backup.restore_plan import is_selected
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Context
 from manor.config.errors import ManorError
-from manor.verwalter.backup_status import VolumeBackupStatus
+from manor.model.backup_status import VolumeBackupStatus
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.pin import VolumePin
 from manor.volumes.space import format_size

@@ -31,7 +31,7 @@ def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
     from manor.compose import ports
     from manor.compose.service import Service, Target
     from manor.compose.traefik.translation import translate_traefik
-    from manor.verwalter.ingress.routes import long_route, parse_domain
+    from manor.model.ingress.routes import long_route, parse_domain
 
     project = translate_traefik(project, Target(), diagnostics)
     lines = []

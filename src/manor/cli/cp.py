@@ -20,7 +20,7 @@ from manor.config.errors import ManorError
 from manor.config.programs import require_programs
 from manor.deployment.one_off import deployed_setup, plan_one_off
 from manor.deployment.services import ClusterView
-from manor.verwalter.scheduler.roles.state import Setup
+from manor.model.role_state import Setup
 
 Inside = Callable[[Sequence[str]], list[str]]  # a command in the container -> the local command that runs it
 

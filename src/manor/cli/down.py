@@ -21,8 +21,8 @@ from manor.deployment.services import ClusterView
 from manor.deployment.silent_nodes import ReportWait, warn_of_silent_nodes
 from manor.deployment.updates import send_action
 from manor.http.client import Client
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.schedule import found_at
+from manor.model.responses import NodeInfo
+from manor.model.schedule import found_at
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volume_operations.remove import RemovalPlan, RemoveRequest, check_removal, plan_removal, run_removal

@@ -19,8 +19,8 @@ from manor.cli.containers import (
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.services import schedule_of
+from manor.model.schedule import count_of, entries, found_at
 from manor.shell import shell_script
-from manor.verwalter.schedule import count_of, entries, found_at
 
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
 

@@ -15,7 +15,7 @@ from manor.deployment.options import DeployOptions
 from manor.deployment.release import Release
 from manor.deployment.services import ClusterView, manual_counts
 from manor.deployment.setup_release import restrict_release, started_services, wait_for_jobs
-from manor.verwalter.schedule import found_at
+from manor.model.schedule import found_at
 
 
 class _DeployedMeanwhile(Exception):

@@ -15,8 +15,8 @@ from manor.deployment.plan import Wanted
 from manor.deployment.project_state import read_state
 from manor.deployment.services import ClusterView, long_running
 from manor.kernel.signal_numbers import LinuxSignal
+from manor.model.views.runs import RunInfo
 from manor.shell import shell_script
-from manor.verwalter.projects.runs import RunInfo
 
 
 def _parse_signal(text: str) -> LinuxSignal:

@@ -30,16 +30,8 @@ from manor.deployment.last_lines import NODES_AT_ONCE, read_output
 from manor.deployment.services import schedule_of
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
-from manor.verwalter.api.output_page import (
-    CONTEXT_MAX,
-    LINES_MAX,
-    LineFilter,
-    OutputLine,
-    OutputPage,
-    OutputQuery,
-    printable,
-)
-from manor.verwalter.schedule import entries
+from manor.model.output_page import CONTEXT_MAX, LINES_MAX, LineFilter, OutputLine, OutputPage, OutputQuery, printable
+from manor.model.schedule import entries
 
 POLL_INTERVAL_S: Final = 0.5
 DEFAULT_LINES: Final = 100

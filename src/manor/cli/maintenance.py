@@ -12,7 +12,7 @@ from manor.deployment.node_features import require_feature
 from manor.deployment.services import ClusterView, long_running
 from manor.deployment.updates import send_action
 from manor.features import Feature
-from manor.verwalter.ingress.maintenance import PAGE_BYTES_MAX
+from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 
 DEFAULT_PAGE: Final = Path("maintenance.html")
 

@@ -19,9 +19,9 @@ from manor.config.errors import ManorError
 from manor.deployment.drain import Tie, describe_residents, host_writers, runs_on
 from manor.deployment.services import ClusterView
 from manor.deployment.silent_nodes import describe_silence
+from manor.model.responses import Status
 from manor.provision.forgetting import read_view
 from manor.provision.members import refresh_members
-from manor.verwalter.models import Status
 
 
 class NodeRow(Struct, frozen=True, kw_only=True):

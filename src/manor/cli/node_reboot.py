@@ -22,6 +22,8 @@ from manor.deployment import reboot_plan
 from manor.deployment.drain import describe_residents, residents
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
+from manor.model.responses import Status
+from manor.model.views.storage import describe_storage
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import POLL_S, wait_for
@@ -29,8 +31,6 @@ from manor.provision.proof import prove_nodes
 from manor.provision.remote import THIS_MACHINE, RemoteFailed
 from manor.provision.storage_nodes import observe_pool, stores_copy
 from manor.shell import shell_script
-from manor.verwalter.models import Status
-from manor.verwalter.projects.storage import describe_storage
 from manor.volumes.replication import PoolHealth
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")

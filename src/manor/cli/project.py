@@ -18,7 +18,7 @@ from manor.config.errors import ConfigError, ManorError
 from manor.config.loader import load
 from manor.deployment.manifest import FILE as FILE
 from manor.deployment.manifest import ProjectRole as ProjectRole
-from manor.verwalter.schedule import entries
+from manor.model.schedule import entries
 
 if TYPE_CHECKING:
     from manor.compose.local.background import BackgroundRun

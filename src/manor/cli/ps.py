@@ -9,11 +9,11 @@ from manor.cli.local import add_local_option, local_run, local_services, print_s
 from manor.cli.runner import Command, Context, Parser
 from manor.deployment.services import ClusterView, ServiceStatus, pick_services
 from manor.http.client import ClientError
+from manor.model.cron import next_due
+from manor.model.responses import InstanceInfo, JobInfo, Kind, Problems
+from manor.model.views.runs import RunInfo
+from manor.model.views.services import ServiceState
 from manor.verwalter.ctl.tables import ago, span_ms
-from manor.verwalter.models import InstanceInfo, JobInfo, Kind, Problems
-from manor.verwalter.projects.runs import RunInfo
-from manor.verwalter.projects.services import ServiceState
-from manor.verwalter.scheduler.roles.cron import next_due
 
 _DOCKER_STATES: Final = {"exited": ["stopped", "completed"], "restarting": ["failing"]}
 

@@ -11,8 +11,8 @@ from manor.config.errors import ManorError, shortened, visible
 from manor.deployment.safeguard import fetch_origins
 from manor.deployment.services import ClusterView, role_state
 from manor.deployment.verdicts import fetch_releases
-from manor.verwalter.projects.releases import ReleaseInfo, list_releases
-from manor.verwalter.scheduler.verdict import Verdict
+from manor.model.verdict import Verdict
+from manor.model.views.releases import ReleaseInfo, list_releases
 
 SUBJECT_MAX: Final = 40
 _CHANGES_MAX: Final = 3

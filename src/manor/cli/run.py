@@ -27,10 +27,10 @@ from manor.deployment.one_off import deployed_setup, per_node_volumes, plan_one_
 from manor.deployment.options import DeployOptions
 from manor.deployment.services import ClusterView
 from manor.deployment.setup_release import wait_for_pins
+from manor.model.role_state import Setup
+from manor.model.schedule import found_at
+from manor.model.views.runs import run_name
 from manor.shell import shell_script
-from manor.verwalter.projects.runs import run_name
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.state import Setup
 
 
 def _arguments(parser: Parser) -> None:

@@ -15,8 +15,8 @@ from manor.deployment.one_off import per_node_volumes
 from manor.deployment.scaling import POLL_S
 from manor.deployment.services import ClusterView, role_state
 from manor.kernel.signal_numbers import LinuxSignal
-from manor.verwalter.projects.runs import RunInfo
-from manor.verwalter.scheduler.roles.state import Setup
+from manor.model.role_state import Setup
+from manor.model.views.runs import RunInfo
 
 _LITHOS_CMD: Final = 'exec lithos_cmd "$@"'
 _INTERRUPTIONS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

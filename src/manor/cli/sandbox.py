@@ -22,14 +22,14 @@ from manor.deployment.updates import send_action
 from manor.features import Feature
 from manor.http.client import ClientError, Refused
 from manor.lithos.process_config import is_plain_name
+from manor.model.allowances import Allowances
+from manor.model.allowed_domains import ALLOW_DOMAIN, is_exact_domain, read_allowed_domains
+from manor.model.responses import NodeInfo
 from manor.provision.joining import wait_for
 from manor.provision.members import refresh_members
 from manor.provision.revocation import Revocation
 from manor.provision.sandboxes import allow, revoke
 from manor.trust.tokens import CLUSTER
-from manor.verwalter.allowances import Allowances
-from manor.verwalter.allowed_domains import ALLOW_DOMAIN, is_exact_domain, read_allowed_domains
-from manor.verwalter.models import NodeInfo
 
 # The container formats that came with these sandbox options.
 _HOST_NETWORK_FORMAT: Final = 3

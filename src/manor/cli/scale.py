@@ -16,8 +16,8 @@ from manor.deployment.project_state import read_state
 from manor.deployment.scaling import send_counts
 from manor.deployment.services import ClusterView, long_running, role_state
 from manor.features import Feature
-from manor.verwalter.schedule import COUNT_MAX
-from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.model.rules.releases import declared_role
+from manor.model.schedule import COUNT_MAX
 
 _INTERRUPTED = "the counts that were set stay; see `manor ps`"
 

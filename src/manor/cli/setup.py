@@ -8,12 +8,12 @@ from pathlib import Path
 
 from manor.cli.membership import remove_node
 from manor.cli.runner import Command, Context, Parser
+from manor.model.ingress.proxies import TrustedProxies, parse_proxies
 from manor.provision import wireguard
 from manor.provision.clusters import DEFAULT, Cluster
 from manor.provision.members import refresh_members
 from manor.provision.planning import SetupOptions
 from manor.provision.setup import setup as setup
-from manor.verwalter.ingress.proxies import TrustedProxies, parse_proxies
 
 
 def _proxies(text: str) -> TrustedProxies:

@@ -16,13 +16,13 @@ from manor.cli.clusters import Cluster
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import visible
 from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.model.health import usage
+from manor.model.health.problems import find_problems
+from manor.model.health.snapshot import Snapshot
+from manor.model.responses import Kind, NodeInfo, Problem, RoleInfo, Status
 from manor.provision.clusters import QUICK_S, Host
 from manor.verwalter.ctl.tables import plain
-from manor.verwalter.health import usage
 from manor.verwalter.health.client import fetch_problems, fetch_usage, format_remedy
-from manor.verwalter.health.problems import find_problems
-from manor.verwalter.health.snapshot import Snapshot
-from manor.verwalter.models import Kind, NodeInfo, Problem, RoleInfo, Status
 
 REFRESH_S: Final = 2.0
 QUERIES: Final = {"load": "node_load1", "memory": usage.QUERIES["memory"]}

@@ -14,11 +14,11 @@ from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.replicated_volumes import fetch_storage, wait_for_attachment_error, wait_until_unlisted
 from manor.http.client import Client
+from manor.model.responses import Status
+from manor.model.views.storage import ReplicatedVolume, StorageOverview
 from manor.provision.storage_nodes import open_storage_nodes
 from manor.provision.storage_plan import current_config, obsolete_nodes, without_obsolete
 from manor.verwalter.ctl.session import print_json
-from manor.verwalter.models import Status
-from manor.verwalter.projects.storage import ReplicatedVolume, StorageOverview
 from manor.volume_operations.access import VolumeAccess
 from manor.volumes.replication import PoolHealth, format_capacity
 

@@ -18,10 +18,10 @@ from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.kernel.threads import preload_msgspec_types
+from manor.model.views.migrations import migration_warnings
+from manor.model.views.volumes import Inventory
+from manor.model.views.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.ctl.tables import ago
-from manor.verwalter.projects.migrations import migration_warnings
-from manor.verwalter.projects.volumes import Inventory
-from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.load import LoadRequest, prepare_load, run_load
 from manor.volume_operations.lookup import fetch_inventory, find_volume, last_operations, live_node, measure_volumes

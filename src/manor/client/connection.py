@@ -14,7 +14,7 @@ from manor.client.snapshot import ClusterView, Snapshot
 from manor.client.wait import EVERY_S, QUIET_S, Outcome, Say, Unknown, now, poll, retry, to_stderr
 from manor.delivery.retry import RESTART_WITHIN_S, is_unconfirmed
 from manor.http.client import Client, ClientError, NoAnswer, NoConnection, Refused
-from manor.verwalter.models import CurrentSchedule
+from manor.model.responses import CurrentSchedule
 
 MAX_AGE_S: Final = 2.0  # of a response that is used again: someone else may deploy during a build
 QUICK_S: Final = 5.0  # timeout of a request that only shows whether a node responds

@@ -15,9 +15,9 @@ import msgspec
 
 from manor.client.wait import Unknown, retry
 from manor.http.client import Client, Refused
-from manor.verwalter.majority import describe_lost_majority
-from manor.verwalter.models import InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Status
-from manor.verwalter.projects.services import ClusterServices
+from manor.model.responses import InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Status
+from manor.model.rules.majority import describe_lost_majority
+from manor.model.views.services import ClusterServices
 
 
 class NoLeader(Unknown):

@@ -26,7 +26,7 @@ from manor.compose.service import Target
 from manor.compose.source_trees import image_has_files
 from manor.compose.spec import Mount
 from manor.delivery.project_section import DATA, FILES, MountRecord
-from manor.verwalter.allowances import Allowances
+from manor.model.allowances import Allowances
 from manor.volumes.engines import RABBITMQ, servers_in
 from manor.volumes.path_volumes import volume_for as volume_for
 from manor.volumes.path_volumes import volume_names

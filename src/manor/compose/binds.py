@@ -22,7 +22,7 @@ from manor.compose.yaml_output import Tagged, given
 from manor.delivery.project_section import DATA, FILES
 from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY as CONTENT_DIRECTORY
 from manor.lithos.formats.tracked_files import TRACKED_SUFFIX, format_tracked
-from manor.verwalter.allowances import Allowances
+from manor.model.allowances import Allowances
 
 EMPTY_DIRECTORY: Final = "/.manor/empty"
 TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")

@@ -33,7 +33,7 @@ from manor.config.loader import load
 from manor.lithos.formats.container import SUPPLEMENTARY_GROUPS_MAX
 from manor.lithos.process_config import ContainerConfig
 from manor.lithos.validation.results import AnonymousVolume, Finding
-from manor.verwalter.scheduler.roles.declaration import Role
+from manor.model.declaration import Role
 
 RELEASE_FILE: Final = "release.yaml"
 EMPTY_MOUNTS_KEY: Final = "empty_mounts"  # of a daemon in a release: the mount points whose source was missing

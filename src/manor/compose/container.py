@@ -21,7 +21,7 @@ from manor.compose.privileges import privilege_options
 from manor.compose.process import process_options, start_rules
 from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged, given
-from manor.verwalter.allowances import Allowances
+from manor.model.allowances import Allowances
 
 NO_HEALTH_CHECK: Final = {"test": ["NONE"]}
 _USUAL_HARD_LIMITS: Final = {"memlock": 8 * 2**20, "msgqueue": 819_200, "nice": 0, "rtprio": 0}  # of a systemd service

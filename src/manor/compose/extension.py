@@ -8,9 +8,9 @@ import msgspec
 
 from manor.config.json_schema import schema_of
 from manor.config.units import Duration
-from manor.verwalter.ingress.route_options import DeclaredRoute
-from manor.verwalter.scheduler.roles.declaration import Autoscale, Hold
-from manor.verwalter.scheduler.versions import WatchAction
+from manor.model.declaration import Autoscale, Hold
+from manor.model.ingress.route_options import DeclaredRoute
+from manor.model.versions import WatchAction
 
 _Command = str | list[str]
 

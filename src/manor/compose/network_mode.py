@@ -10,7 +10,7 @@ from manor.compose.parser.model import Data
 from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged
 from manor.kernel.sysctls import is_network_sysctl
-from manor.verwalter.allowances import Allowances
+from manor.model.allowances import Allowances
 
 OWN_NETWORK: Final = (None, "", "bridge", "default", "none")
 ANCHOR_PATH: Final = "/.manor-network"

@@ -10,7 +10,7 @@ from manor.compose.service import Service
 from manor.compose.spec import NetworkSpec
 from manor.lithos.formats.field_types import HOST_GATEWAY, contains
 from manor.lithos.formats.master_config import MasterConfig
-from manor.verwalter.allowances import Allowances
+from manor.model.allowances import Allowances
 
 
 def _attached(service: Service) -> dict[str, NetworkSpec]:

@@ -13,16 +13,9 @@ from manor.compose.networks import is_internal
 from manor.compose.parser.short_syntax import parse_port_range
 from manor.compose.routes import long_routes
 from manor.compose.service import KeyPath, Service, Target
-from manor.verwalter.allowances import Allowances
-from manor.verwalter.ingress.route_options import DeclaredRoute
-from manor.verwalter.ingress.routes import (
-    ROUTES_PER_DAEMON_MAX,
-    Route,
-    grant,
-    long_route,
-    parse_domain,
-    parse_published,
-)
+from manor.model.allowances import Allowances
+from manor.model.ingress.route_options import DeclaredRoute
+from manor.model.ingress.routes import ROUTES_PER_DAEMON_MAX, Route, grant, long_route, parse_domain, parse_published
 
 DATABASE_PORTS: Final = (1433, 3306, 5432, 5672, 6379, 9200, 11211, 27017)
 HTTP_PORTS: Final = (80, 3000, 5000, 8000, 8080)

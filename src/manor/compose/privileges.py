@@ -9,7 +9,7 @@ from manor.compose.parser.model import Data
 from manor.compose.service import Service
 from manor.lithos.validation.capabilities import INEFFECTIVE, USEFUL_EXTRAS, explain_no_effect
 from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
-from manor.verwalter.allowances import Allowances
+from manor.model.allowances import Allowances
 
 NO_NEW_PRIVILEGES: Final = re.compile("no-new-privileges(?:[:=](.*))?")
 _FALSE: Final = ("0", "f", "false")  # as Docker reads a boolean

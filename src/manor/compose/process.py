@@ -11,8 +11,8 @@ from manor.compose.parser.model import Data
 from manor.compose.service import Service
 from manor.compose.yaml_output import given
 from manor.kernel.sysctls import sysctl_problem
-from manor.lithos.formats.services import HOST_NAME
 from manor.lithos.process_config import OWN_IDS_COUNT
+from manor.model.network.service_map import HOST_NAME
 from manor.vagga.steps.image_config import ALL_STOP_SIGNALS, find_signal
 from manor.vagga.steps.image_probes import OTHER_PORTS_MAX
 

@@ -15,7 +15,7 @@ from manor.compose.yaml_output import dump
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError
 from manor.config.loader import load
-from manor.verwalter.ingress.route_options import DeclaredRoute
+from manor.model.ingress.route_options import DeclaredRoute
 
 PASSWORD_BYTES_MAX: Final = 256
 _LOOKS_HASHED: Final = re.compile(r"\$(apr1|1|2[aby]|5|6)\$.+\$|\{SHA\}")

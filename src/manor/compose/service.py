@@ -11,8 +11,8 @@ from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.resolve import lookup
 from manor.compose.spec import Condition, ServiceSpec
 from manor.delivery.project_section import MountRecord
-from manor.verwalter.allowances import Allowances
-from manor.verwalter.ingress.routes import Route
+from manor.model.allowances import Allowances
+from manor.model.ingress.routes import Route
 
 NOT_ENCRYPTED_YET: Final = "(encrypted by manor deploy)"
 

@@ -17,9 +17,9 @@ from manor.demo.example_site import DATABASE_NODE, GuestBook, NotYet, StepFailed
 from manor.demo.playground import Playground
 from manor.demo.wait import wait_until
 from manor.deployment.services import role_state, schedule_of
+from manor.model.responses import Kind
 from manor.provision.packages import find_packages
 from manor.verwalter.health.client import fetch_problems
-from manor.verwalter.models import Kind
 
 LOAD_RATE = 20.0  # requests a second, all balancers together
 LOAD_SECONDS_MAX = 600.0

@@ -11,9 +11,9 @@ from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.scheduling import declare_placement
 from manor.compose.service import Service
 from manor.deployment.release import DeployFailed
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.scheduler.roles.declaration import holds
-from manor.verwalter.scheduler.roles.nodes import ARCHITECTURE_FACT, machine_labels
+from manor.model.declaration import holds
+from manor.model.responses import NodeInfo
+from manor.model.rules.nodes import ARCHITECTURE_FACT, machine_labels
 
 
 class _Pin(NamedTuple):

@@ -39,8 +39,8 @@ from manor.deployment.silent_nodes import warn_of_silent_nodes
 from manor.deployment.updates import begin, destination, restart_service, unsettled_version, update_target
 from manor.deployment.verifier import Goal, report_unverified, verify
 from manor.http.client import Client, ClientError
-from manor.verwalter.models import RoleInfo
-from manor.verwalter.projects.migrations import pending_jobs
+from manor.model.responses import RoleInfo
+from manor.model.views.migrations import pending_jobs
 
 
 @dataclass(frozen=True)

@@ -56,10 +56,10 @@ from manor.deployment.volume_notices import preview_volumes, review_volumes
 from manor.features import Feature
 from manor.http.client import Client
 from manor.kernel.files import write_whole
-from manor.verwalter.allowances import Allowances
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.projects.compose import ProjectRelease, ServiceRecord
-from manor.verwalter.scheduler.reports import CONTAINER_FORMAT
+from manor.model.allowances import Allowances
+from manor.model.reports import CONTAINER_FORMAT
+from manor.model.responses import NodeInfo
+from manor.model.views.compose import ProjectRelease, ServiceRecord
 
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 

@@ -50,7 +50,7 @@ def review_databases(project: Project, release: Release) -> Iterator[str]:
             continue
         at = project.at("services", name)
         if has_replicas:
-            from manor.verwalter.scheduler.roles.one_writer import scaling_refusal
+            from manor.model.rules.one_writer import scaling_refusal
 
             raise DeployFailed(f"{at}: {scaling_refusal(name, volume)}")
         del declared["update-order"]

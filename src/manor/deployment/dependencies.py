@@ -12,8 +12,8 @@ from manor.deployment.scaling import POLL_S, is_stuck
 from manor.deployment.services import ClusterView, ServiceStatus, role_state
 from manor.deployment.updates import send_action
 from manor.http.client import Client
-from manor.verwalter.scheduler.roles.releases import declared_role
-from manor.verwalter.scheduler.roles.starts import STARTED_AFTER_MS
+from manor.model.rules.releases import declared_role
+from manor.model.rules.starts import STARTED_AFTER_MS
 
 
 @dataclass(frozen=True)

@@ -25,8 +25,8 @@ from manor.deployment.verifier import Goal, settled_services, verify, verify_ser
 from manor.deployment.volume_notices import built_daemons
 from manor.http.client import Client
 from manor.lithos.formats.container import DataVolume
+from manor.model.versions import Version
 from manor.provision.clusters import Cluster
-from manor.verwalter.scheduler.versions import Version
 from manor.volumes.mounts import name_volumes
 
 

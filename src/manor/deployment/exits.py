@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from manor.deployment.services import ServiceStatus
-from manor.verwalter.models import InstanceInfo, JobInfo, NodeInfo
+from manor.model.responses import InstanceInfo, JobInfo, NodeInfo
 
 
 @dataclass(frozen=True)

@@ -25,9 +25,9 @@ from manor.deployment.rollout import (
 )
 from manor.deployment.updates import POLL_S, ScheduleWatch
 from manor.http.client import Client, NoConnection, Refused
+from manor.model.responses import InstanceInfo, Problem, RoleInfo
 from manor.provision.clusters import Cluster
 from manor.verwalter.health.client import fetch_problems
-from manor.verwalter.models import InstanceInfo, Problem, RoleInfo
 
 STARTED_WITHIN_S: Final = 5.0  # before it is followed, a rollout may have run its first processes
 _PAUSE_MAX_S: Final = 3.0

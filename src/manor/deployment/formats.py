@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from manor.deployment.release import DeployFailed
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.scheduler.reports import CONTAINER_FORMAT
+from manor.model.reports import CONTAINER_FORMAT
+from manor.model.responses import NodeInfo
 
 FORMAT_KEY: Final = "container_format"  # in a release; absent in format 1
 NAMES_MAX: Final = 5

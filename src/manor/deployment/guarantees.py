@@ -10,8 +10,8 @@ import msgspec
 
 from manor.delivery.origin import ORIGIN, origin_of
 from manor.deployment.project_state import ProjectState
-from manor.verwalter.models import FailedVersion
-from manor.verwalter.projects.guarantees import (
+from manor.model.responses import FailedVersion
+from manor.model.views.guarantees import (
     NODES_TO_FAIL_OVER,
     STOP_FIRST,
     ClusterFacts,

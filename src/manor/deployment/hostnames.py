@@ -16,8 +16,8 @@ from manor.compose.spec import ProjectSpec
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.stored_release import fetch_release
 from manor.http.client import Client
-from manor.verwalter.models import InstanceInfo
-from manor.verwalter.projects.compose import HostnameRecord, ProjectRelease, ServiceRecord
+from manor.model.responses import InstanceInfo
+from manor.model.views.compose import HostnameRecord, ProjectRelease, ServiceRecord
 
 HOSTNAME_KEY: Final = "hostname"  # of a daemon in a release
 

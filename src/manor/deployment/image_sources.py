@@ -10,7 +10,7 @@ import msgspec
 
 from manor.compose.image_choice import KnownImages
 from manor.compose.parser.model import Project
-from manor.verwalter.projects.compose import SOURCE_KEY, ImageSource, ProjectRelease
+from manor.model.views.compose import SOURCE_KEY, ImageSource, ProjectRelease
 
 
 def image_source(project: Project, process: str) -> ImageSource | None:

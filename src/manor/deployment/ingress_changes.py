@@ -11,11 +11,11 @@ from manor.deployment.release import DeployFailed
 from manor.deployment.services import schedule_of
 from manor.http.client import Client, ClientError
 from manor.lithos.process_config import SandboxConfig
-from manor.verwalter.health.snapshot import name_nodes
-from manor.verwalter.ingress.routes import Route, sandbox_problem, scheduled_routes
-from manor.verwalter.ingress.status import certificates_digest, has_applied
-from manor.verwalter.models import CertificateInfo, NodeInfo
-from manor.verwalter.scheduler.reports import NodeReport
+from manor.model.health.snapshot import name_nodes
+from manor.model.ingress.routes import Route, sandbox_problem, scheduled_routes
+from manor.model.ingress.status import certificates_digest, has_applied
+from manor.model.reports import NodeReport
+from manor.model.responses import CertificateInfo, NodeInfo
 
 CONFIRMED_WITHIN_S: Final = 40.0  # a node reports an ingress that does not start after 30 s
 POLL_S: Final = 0.1

@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode
 
 from manor.http.client import Client, ClientError
 from manor.kernel.threads import preload_msgspec_types
-from manor.verwalter.api.output_page import OutputLine, OutputPage
+from manor.model.output_page import OutputLine, OutputPage
 
 NODES_AT_ONCE: Final = 16
 LAST_LINES: Final = 10

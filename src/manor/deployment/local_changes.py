@@ -13,7 +13,7 @@ from manor.compose.parser.model import Project
 from manor.compose.spec import ServiceSpec
 from manor.deployment.release import fetch_default_sandbox
 from manor.http.client import Client, ClientError
-from manor.verwalter.projects.compose import ProjectRelease, ServiceRecord
+from manor.model.views.compose import ProjectRelease, ServiceRecord
 
 
 def undeployed_settings(agent: Client, project: str, version: str | None, service: str, spec: ServiceSpec) -> list[str]:

@@ -14,8 +14,8 @@ from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView, role_state
 from manor.deployment.session import Session
 from manor.deployment.updates import SEEN_WITHIN_S, UPDATE_POLL_S, UPDATE_WITHIN_S, restart_service, send_action
-from manor.verwalter.models import RoleInfo
-from manor.verwalter.projects.migrations import pending_jobs
+from manor.model.responses import RoleInfo
+from manor.model.views.migrations import pending_jobs
 
 _POLL_S: Final = 0.5
 _CLOCK_SKEW_MS: Final = 5_000

@@ -6,7 +6,7 @@ from manor.config.errors import ManorError
 from manor.deployment.cached_reads import CachedReads
 from manor.features import Feature, has_feature
 from manor.http.client import Client
-from manor.verwalter.models import NodeInfo
+from manor.model.responses import NodeInfo
 
 
 def nodes_without(agent: Client | CachedReads, feature: Feature) -> list[str]:

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView, role_state
-from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, holds
-from manor.verwalter.scheduler.roles.nodes import machine_labels
-from manor.verwalter.scheduler.roles.releases import declared_role
-from manor.verwalter.scheduler.roles.state import Setup
+from manor.model.declaration import Daemon, PerNode, holds
+from manor.model.role_state import Setup
+from manor.model.rules.nodes import machine_labels
+from manor.model.rules.releases import declared_role
 from manor.volumes.mounts import unpinned_volumes
 from manor.volumes.pin import State
 

@@ -41,7 +41,7 @@ def stop_first_without_room(reads: CachedReads, release: Release, role: Mapping[
 def _overlapping_services(reads: CachedReads, release: Release, role: Mapping[str, Any]) -> set[str]:
     from manor.deployment.guarantees import facts_of
     from manor.deployment.project_state import fetch_state
-    from manor.verwalter.projects.guarantees import Effect, find_guarantees
+    from manor.model.views.guarantees import Effect, find_guarantees
 
     facts = facts_of(fetch_state(reads, release.name, role, release.metadata))
     guarantees = find_guarantees(release.metadata, facts)

@@ -6,9 +6,9 @@ import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from manor.verwalter.models import NodeOffer
-from manor.verwalter.scheduler.roles.declaration import Daemon, holds
-from manor.verwalter.scheduler.roles.nodes import amounts
+from manor.model.declaration import Daemon, holds
+from manor.model.responses import NodeOffer
+from manor.model.rules.nodes import amounts
 
 
 class Obstacle(NamedTuple):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 if TYPE_CHECKING:
-    from manor.verwalter.projects.guarantees import Guarantee
+    from manor.model.views.guarantees import Guarantee
 
 
 class Wanted(Struct, frozen=True, kw_only=True):

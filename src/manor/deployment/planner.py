@@ -29,16 +29,16 @@ from manor.deployment.plan import (
 )
 from manor.deployment.project_state import ProjectState
 from manor.deployment.release import DeployFailed
+from manor.model.declaration import PerNode, Role
+from manor.model.role_state import RoleState, Setup, Slot
+from manor.model.rules.forecast import role_without_nodes
+from manor.model.rules.one_writer import scaling_refusal
+from manor.model.rules.pacing import stops_first
+from manor.model.rules.releases import declared_role
+from manor.model.rules.role import daemon_setup
+from manor.model.versions import Process, Version, read_versions, version_key
+from manor.model.views.guarantees import find_guarantees
 from manor.vagga.steps.image_config import is_image_volume
-from manor.verwalter.projects.guarantees import find_guarantees
-from manor.verwalter.scheduler.roles.declaration import PerNode, Role
-from manor.verwalter.scheduler.roles.forecast import role_without_nodes
-from manor.verwalter.scheduler.roles.one_writer import scaling_refusal
-from manor.verwalter.scheduler.roles.pacing import stops_first
-from manor.verwalter.scheduler.roles.releases import declared_role
-from manor.verwalter.scheduler.roles.role import daemon_setup
-from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot
-from manor.verwalter.scheduler.versions import Process, Version, read_versions, version_key
 from manor.volumes.hazards import find_hazards, find_idle_volume_hazards
 from manor.volumes.mounts import read_mounts
 

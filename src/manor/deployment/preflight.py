@@ -33,10 +33,10 @@ from manor.deployment.safeguard import require_known_options
 from manor.deployment.services import manual_counts, schedule_of
 from manor.http.client import Refused
 from manor.lithos.validation.resolve import sandbox_findings
-from manor.verwalter.majority import describe_lost_majority
-from manor.verwalter.models import NodeInfo, NodeOffer, Status
-from manor.verwalter.scheduler.roles.declaration import Daemon, Scaled
-from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.model.declaration import Daemon, Scaled
+from manor.model.responses import NodeInfo, NodeOffer, Status
+from manor.model.rules.majority import describe_lost_majority
+from manor.model.rules.releases import declared_role
 
 _PEERS_FOUND_WITHIN_S: Final = 15.0  # a verwalter that has just started has heard from nobody
 _COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("deploy", "resources", "reservations")}

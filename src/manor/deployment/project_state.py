@@ -13,8 +13,8 @@ from manor.deployment.services import ClusterView, role_state, schedule_of
 from manor.deployment.stored_release import fetch_release_file
 from manor.deployment.updates import destination
 from manor.http.client import NotAuthorised, Refused
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.scheduler.roles.state import Slot
+from manor.model.responses import NodeInfo
+from manor.model.role_state import Slot
 from manor.volumes.mounts import read_mounts
 from manor.volumes.pin import VolumePin, read_pins
 

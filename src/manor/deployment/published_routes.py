@@ -12,12 +12,12 @@ from manor.deployment.cached_reads import CachedReads
 from manor.deployment.release import DeployFailed, Release, fetch_default_sandbox
 from manor.deployment.services import schedule_of
 from manor.http.client import Client, ClientError, Refused
-from manor.lithos.formats.services import NODE_PORTS
-from manor.verwalter.allowed_domains import read_allowed_domains
-from manor.verwalter.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
-from manor.verwalter.models import CertificateInfo, NodeInfo
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.model.allowed_domains import read_allowed_domains
+from manor.model.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
+from manor.model.network.service_map import NODE_PORTS
+from manor.model.responses import CertificateInfo, NodeInfo
+from manor.model.rules.releases import declared_role
+from manor.model.schedule import found_at
 from manor.verwalter.scheduler.services import PORTS_PER_ROLE_MAX
 
 LONG_ROUTES_FORMAT: Final = 2

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from manor.config.errors import ManorError
 from manor.deployment.drain import Resident, host_writers, residents, runs_on
 from manor.deployment.services import ClusterView
-from manor.verwalter.ingress.routes import scheduled_routes
-from manor.verwalter.ingress.status import routes_digest
-from manor.verwalter.models import NodeMode
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.reports import NodeReport
+from manor.model.ingress.routes import scheduled_routes
+from manor.model.ingress.status import routes_digest
+from manor.model.reports import NodeReport
+from manor.model.responses import NodeMode
+from manor.model.schedule import found_at
 from manor.volumes.operation import read_operations
 
 

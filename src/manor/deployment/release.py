@@ -28,13 +28,13 @@ from manor.lithos.formats.container import DataVolume, ImagePath, SecretFile, Se
 from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig, read_container
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import Finding, SourceFile
+from manor.model.declaration import Role
+from manor.model.rules.releases import declaration_problems, declared_role
+from manor.model.versions import Version, read_versions
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
 from manor.verwalter.default_sandbox import DefaultSandbox
 from manor.verwalter.render.protocol import resolve_text
-from manor.verwalter.scheduler.roles.declaration import Role
 from manor.verwalter.scheduler.roles.query_check import promql_problems
-from manor.verwalter.scheduler.roles.releases import declaration_problems, declared_role
-from manor.verwalter.scheduler.versions import Version, read_versions
 from manor.volumes.mounts import VolumeMount
 
 ENABLE: Final = "manor setup --default-sandbox"

@@ -14,10 +14,10 @@ from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView, schedule_of
 from manor.features import Feature
 from manor.http.client import Client, Refused
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.projects.storage import ReplicatedVolume, StorageOverview, describe_storage
-from manor.verwalter.scheduler.roles.releases import declared_role
-from manor.verwalter.views import ScheduleData
+from manor.model.responses import NodeInfo
+from manor.model.rules.releases import declared_role
+from manor.model.views.listings import ScheduleData
+from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
 from manor.volumes.pin import read_pins
 from manor.volumes.replication import SIZE_DEFAULT, describe_earlier_image, format_capacity, volume_of
 

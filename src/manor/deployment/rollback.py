@@ -18,8 +18,8 @@ from manor.deployment.shipped_notices import fetch_shipped_notices
 from manor.deployment.updates import previous_version, roll_back, send_action, send_checked_action, update_target
 from manor.features import Feature
 from manor.http.client import Client, ClientError
-from manor.verwalter.models import Kind, NodeInfo
-from manor.verwalter.scheduler.roles.state import Slot
+from manor.model.responses import Kind, NodeInfo
+from manor.model.role_state import Slot
 
 
 def is_current(role: Mapping[str, Any], version: str) -> bool:

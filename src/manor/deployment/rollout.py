@@ -9,8 +9,8 @@ from typing import Final
 from msgspec import UNSET
 
 from manor.deployment.settling import Attempts, CutoverWait
-from manor.verwalter.health.snapshot import name_nodes
-from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo
+from manor.model.health.snapshot import name_nodes
+from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
 
 FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress, unless `up-timeout` is longer
 _LONG_PAUSE_S: Final = 30.0  # the default `max-wait`

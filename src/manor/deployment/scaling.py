@@ -9,8 +9,8 @@ from typing import Any, Final
 from manor.deployment.services import ClusterView, ServiceStatus, manual_counts, role_state
 from manor.deployment.updates import send_action
 from manor.http.client import Client
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.reports import NodeReport
+from manor.model.reports import NodeReport
+from manor.model.schedule import found_at
 
 POLL_S: Final = 0.5
 SETTLES_WITHIN_S: Final = 300.0

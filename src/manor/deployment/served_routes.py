@@ -17,12 +17,12 @@ from manor.deployment.services import schedule_of
 from manor.deployment.target_ports import wait_for_targets
 from manor.features import Feature, has_feature
 from manor.http.client import Client, ClientError
-from manor.verwalter.health.snapshot import name_nodes
-from manor.verwalter.ingress.route_options import RouteOptions
-from manor.verwalter.ingress.routes import Route, scheduled_routes
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.reports import NodeReport
+from manor.model.health.snapshot import name_nodes
+from manor.model.ingress.route_options import RouteOptions
+from manor.model.ingress.routes import Route, scheduled_routes
+from manor.model.reports import NodeReport
+from manor.model.responses import NodeInfo
+from manor.model.schedule import found_at
 
 SCHEDULED_WITHIN_S: Final = 3.0  # the queried node's schedule may be behind the leader's
 

@@ -11,8 +11,8 @@ from typing import Final
 
 from manor.deployment.services import schedule_of
 from manor.http.client import Client
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.schedule import found_at
+from manor.model.responses import NodeInfo
+from manor.model.schedule import found_at
 
 _LISTED_WITHIN_S: Final = 3.0  # a service that is unhealthy or complete is never listed as ready
 _APPLIED_WITHIN_S: Final = 20.0

@@ -1,4 +1,4 @@
-"""Fetch the services of deployed projects. `verwalter/projects/services.py` derives their states."""
+"""Fetch the services of deployed projects. `model/views/services.py` derives their states."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.http.client import Client
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.projects.services import ClusterServices
-from manor.verwalter.projects.services import NotDeployed as NotDeployed
-from manor.verwalter.projects.services import ServiceStatus as ServiceStatus
-from manor.verwalter.projects.services import manual_counts as manual_counts
-from manor.verwalter.projects.services import role_state as role_state
+from manor.model.responses import NodeInfo
+from manor.model.views.services import ClusterServices
+from manor.model.views.services import NotDeployed as NotDeployed
+from manor.model.views.services import ServiceStatus as ServiceStatus
+from manor.model.views.services import manual_counts as manual_counts
+from manor.model.views.services import role_state as role_state
 
 
 def schedule_of(envelope: Mapping[str, Any]) -> Mapping[str, Any]:

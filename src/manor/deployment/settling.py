@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from manor.verwalter.health.instance_history import STABLE_AFTER_MS
-from manor.verwalter.models import Cutover, Kind, Problem, RoleInfo
+from manor.model.health.instance_history import STABLE_AFTER_MS
+from manor.model.responses import Cutover, Kind, Problem, RoleInfo
 
 _LINGERS_S: Final = 3.0  # `keepalive_time` plus `keepalive_timeout` of the ingress
 _APPLIED_WITHIN_S: Final = 60.0  # a node that is off counts as dead much sooner

@@ -13,8 +13,8 @@ from typing import Final
 from manor.delivery.retry import retrying
 from manor.deployment.services import ClusterView, role_state
 from manor.http.client import Client
-from manor.verwalter.health.snapshot import name_nodes
-from manor.verwalter.models import NodeInfo
+from manor.model.health.snapshot import name_nodes
+from manor.model.responses import NodeInfo
 
 REPORTED_WITHIN_S: Final = 45.0  # enough for an election, and for the new leader to declare a node dead
 

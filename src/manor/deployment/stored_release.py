@@ -6,7 +6,7 @@ from typing import Any
 
 from manor.deployment.cached_reads import CachedReads
 from manor.http.client import Client, Refused
-from manor.verwalter.projects.compose import ProjectRelease
+from manor.model.views.compose import ProjectRelease
 
 
 def fetch_release(agent: Client | CachedReads, project: str, version: str | None) -> ProjectRelease:

@@ -19,9 +19,9 @@ from urllib.parse import quote
 
 from manor.deployment.services import schedule_of
 from manor.http.client import Client
-from manor.verwalter.ingress.routes import Route
-from manor.verwalter.models import OpenPorts
-from manor.verwalter.views import list_instances
+from manor.model.ingress.routes import Route
+from manor.model.responses import OpenPorts
+from manor.model.views.listings import list_instances
 
 _ESSENTIAL_WITHIN_S: Final = 60.0  # since the instance became ready; a health check may pass before the port opens
 _OPTIONAL_WITHIN_S: Final = 3.0

@@ -16,8 +16,8 @@ from manor.deployment.updates import destination
 from manor.deployment.upload import deliver
 from manor.http.client import Client
 from manor.lithos.process_config import read_container
+from manor.model.role_state import Setup
 from manor.provision.clusters import Cluster
-from manor.verwalter.scheduler.roles.state import Setup
 
 CONFIG = "/config/service.yaml"
 

@@ -13,12 +13,12 @@ from manor.delivery.progress import Display
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.rollout import LEADER_WITHIN_S, ROLLED_BACK_WITHIN_S, is_rolling_back, leader_problem
 from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.model.responses import Kind, RoleInfo
+from manor.model.verdict import Verdict
+from manor.model.versions import UpdateWatch
+from manor.model.views.releases import ReleaseInfo
 from manor.provision.clusters import Cluster
 from manor.verwalter.health.client import fetch_problems
-from manor.verwalter.models import Kind, RoleInfo
-from manor.verwalter.projects.releases import ReleaseInfo
-from manor.verwalter.scheduler.verdict import Verdict
-from manor.verwalter.scheduler.versions import UpdateWatch
 
 _POLL_S: Final = 1.0
 

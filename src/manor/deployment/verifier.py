@@ -24,7 +24,7 @@ from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.shipped_notices import fetch_shipped_notices
 from manor.deployment.silent_nodes import ReportWait
 from manor.http.client import Client
-from manor.verwalter.ingress.routes import Route
+from manor.model.ingress.routes import Route
 
 SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
 _DATA_IN_PLACE: Final = "the data is in place"
@@ -140,7 +140,7 @@ def _check_replication(session: Session, projects: Collection[str]) -> None:
     if not keys:
         return
     from manor.deployment.replicated_volumes import describe_replication, wait_for_volumes
-    from manor.verwalter.projects.volumes import users_of
+    from manor.model.views.volumes import users_of
 
     volumes = wait_for_volumes(agent, keys, session.note)
     view = ClusterView.fetch(agent)

@@ -19,18 +19,14 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.kernel.files import write_whole
-from manor.lithos.formats.applied_schedule import (
-    APPLIED_SCHEDULE_FILE,
-    SCHEDULE_AWAITED_S,
-    AppliedSchedule,
-    read_applied_schedule,
-)
+from manor.lithos.formats.applied_schedule import APPLIED_SCHEDULE_FILE, AppliedSchedule, read_applied_schedule
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.state import InstanceStatus
 from manor.lithos.log import log
 from manor.lithos.process_config import ConfigError, read_processes, sandbox_names
 from manor.lithos.validation.results import Instance
+from manor.model.limits import SCHEDULE_AWAITED_S
 
 FAILOVER_NODES_MIN: Final = 3  # fewer cannot elect a leader without this one
 _READ_EVERY_S: Final = 0.1

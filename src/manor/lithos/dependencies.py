@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from manor.lithos.formats.services import Service, ServiceMap
 from manor.lithos.validation.results import Instance
+from manor.model.network.service_map import Service, ServiceMap
 
 AWAITED_S: Final = 300.0  # then it starts anyway: a service without its database is better than none
 STALE_MAP_AWAITED_S: Final = 60.0  # for news of other nodes, which needs a leader

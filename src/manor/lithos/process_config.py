@@ -27,15 +27,10 @@ from manor.config.dialect import LITHOS
 from manor.config.errors import Position
 from manor.config.loader import ConfigError, Document, Parsed, Problem, load, load_file, parse, read_bounded
 from manor.kernel.rooted_paths import read_inside
-from manor.lithos.formats.applied_schedule import (
-    APPLIED_SCHEDULE_FILE,
-    SCHEDULE_AWAITED_S,
-    AppliedSchedule,
-    read_applied_schedule,
-)
+from manor.lithos.formats.applied_schedule import APPLIED_SCHEDULE_FILE, AppliedSchedule, read_applied_schedule
 from manor.lithos.formats.bound_secrets import bind_secret, encrypt_secret
 from manor.lithos.formats.container import ContainerConfig, SecretEnviron
-from manor.lithos.formats.field_types import InstanceName, is_plain_name, is_process_name
+from manor.lithos.formats.field_types import InstanceName, is_process_name
 from manor.lithos.formats.ingress_ports import INGRESS_PORTS_FILE, IngressPort
 from manor.lithos.formats.job_results import read_job_result
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
@@ -52,7 +47,12 @@ from manor.lithos.formats.sandbox import (
     SandboxConfig,
     default_sandbox_problems,
 )
-from manor.lithos.formats.services import (
+from manor.lithos.formats.service_map_file import standby_path
+from manor.lithos.formats.shipped_updates import ShippedUpdate, read_shipped_updates
+from manor.lithos.formats.state import InstanceStatus, MasterStatus, read_status
+from manor.model.limits import SCHEDULE_AWAITED_S
+from manor.model.names import is_plain_name
+from manor.model.network.service_map import (
     HOST_NAME,
     MAX_WAIT_S_MAX,
     NODE_PORTS,
@@ -66,10 +66,7 @@ from manor.lithos.formats.services import (
     Service,
     ServiceMap,
     parse_service_port,
-    standby_path,
 )
-from manor.lithos.formats.shipped_updates import ShippedUpdate, read_shipped_updates
-from manor.lithos.formats.state import InstanceStatus, MasterStatus, read_status
 
 __all__ = [
     "APPLIED_SCHEDULE_FILE",

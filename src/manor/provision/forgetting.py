@@ -10,11 +10,11 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.model.responses import NodeInfo, Status
 from manor.provision.clusters import CANTAL_PORT, Cluster
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import wait_for
 from manor.provision.removal_plan import ClusterView
-from manor.verwalter.models import NodeInfo, Status
 from manor.volumes.pin import read_pins
 
 FORGOTTEN_WITHIN_S: Final = 120.0

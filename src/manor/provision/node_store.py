@@ -28,6 +28,7 @@ from manor.delivery.build_protocol import ENABLED_FILE
 from manor.http.client import Client, ClientError
 from manor.kernel.files import write_whole
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY
+from manor.model.ingress.proxies import PROXIES_FILE
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.provision.errors import SetupFailed, TwoClusters
 from manor.provision.key_files import identities_file, public_key_of, sandbox_key_paths
@@ -47,7 +48,6 @@ from manor.provision.sealed_record import RemovalNotice, public_node_key, seal_r
 from manor.trust.keys import RECEIVERS_FILE, REMOVED_FILE, SEALED_RECORD_FILE, ClusterKeys
 from manor.trust.node_name import node_name
 from manor.trust.requests import MACHINE_ID_FILE, sign
-from manor.verwalter.ingress.proxies import PROXIES_FILE
 
 NODE_KEY: Final = "/etc/manor/node.key"
 SEALED: Final = str(SEALED_RECORD_FILE)

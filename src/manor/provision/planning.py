@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from manor.model.ingress.proxies import TrustedProxies
 from manor.provision.clusters import ClusterFile, Host
 from manor.provision.default_sandbox import SANDBOX, reset_sandbox
 from manor.provision.errors import SetupFailed
@@ -17,7 +18,6 @@ from manor.provision.keyring import fingerprint, with_file
 from manor.provision.record import Member, Record, Settings, with_member
 from manor.provision.survey import Survey
 from manor.provision.wireguard import DEFAULT_NETWORK
-from manor.verwalter.ingress.proxies import TrustedProxies
 
 EtcFiles = dict[str, tuple[bytes, bool]]  # by path below /etc: content, and whether it is executable
 

@@ -6,7 +6,8 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from manor.lithos.formats.services import (
+from manor.lithos.self_test.protocol import DECLARED_PORT, ENTRY, NETWORKS, SANDBOX, View
+from manor.model.network.service_map import (
     NODE_PORTS,
     SERVICE_NUMBERS,
     SUBNET_NUMBERS,
@@ -15,7 +16,6 @@ from manor.lithos.formats.services import (
     Service,
     ServiceMap,
 )
-from manor.lithos.self_test.protocol import DECLARED_PORT, ENTRY, NETWORKS, SANDBOX, View
 from manor.verwalter.scheduler.services import TUNNEL, allocate
 
 GROUP_MAX: Final = 5

@@ -7,9 +7,9 @@ from typing import Final
 
 from manor.delivery.progress import Display
 from manor.http.client import Client
+from manor.model.responses import NodeInfo, Status
 from manor.provision.clusters import Cluster, Host, act
 from manor.provision.joining import has_leader, in_parallel, wait_for
-from manor.verwalter.models import NodeInfo, Status
 
 ADMITTED_WITHIN_S: Final = 180.0
 

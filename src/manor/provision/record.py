@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from manor.backup.config import BackupSettings
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load
+from manor.model.ingress.proxies import TrustedProxies
 from manor.provision.keyring import Keyring, live_keys, merge_keyrings
 from manor.trust.tokens import TokenEntry
-from manor.verwalter.ingress.proxies import TrustedProxies
 
 T = TypeVar("T")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from manor.model.responses import NodeInfo
 from manor.provision.errors import SetupFailed
-from manor.verwalter.models import NodeInfo
 from manor.volumes.pin import VolumePin
 
 

@@ -10,8 +10,8 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.lithos.process_config import SandboxConfig
+from manor.model.allowances import Allowances, format_memory, format_ports, subtract_ports
 from manor.provision.sandbox_text import parse_sandbox, with_options
-from manor.verwalter.allowances import Allowances, format_memory, format_ports, subtract_ports
 
 
 class Revocation(msgspec.Struct, frozen=True, kw_only=True):

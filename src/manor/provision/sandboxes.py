@@ -8,13 +8,13 @@ from typing import Any, Final
 
 from manor.lithos.process_config import SandboxConfig
 from manor.lithos.validation.capabilities import explain_no_effect
+from manor.model.allowances import Allowances, format_memory, format_ports
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import in_parallel
 from manor.provision.revocation import Revocation, is_equivalent, narrow
 from manor.provision.sandbox_text import parse_sandbox, with_options
 from manor.shell import shell_script
-from manor.verwalter.allowances import Allowances, format_memory, format_ports
 
 _DEFAULT: Final = "/etc/lithos/default-sandbox.yaml"
 

@@ -17,6 +17,7 @@ import msgspec
 
 from manor.delivery.progress import Display
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
+from manor.model.limits import NODES_MAX
 from manor.packaging.targets import MACHINES, Target
 from manor.provision import addresses, local_copy, node_config, planning, ufw, wireguard
 from manor.provision.clusters import DEFAULT, Cluster, Host
@@ -55,7 +56,6 @@ from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import survey_after_failures
 from manor.trust.keys import generate_key
 from manor.trust.tokens import Tokens
-from manor.verwalter.limits import NODES_MAX
 
 
 def setup(cluster: Cluster, options: SetupOptions, display: Display) -> int:

@@ -1,4 +1,4 @@
-"""The files of `backup_store.py`: which volume each is of, and which ones retention deletes.
+"""A node's files about backups: the status of off-site ones, and the volume and retention of stored ones.
 
 The volume id of `SANDBOX/VOLUME/FILE` is in `SANDBOX/.ids/VOLUME/FILE`, unless the volume has none.
 """
@@ -6,8 +6,14 @@ The volume id of `SANDBOX/VOLUME/FILE` is in `SANDBOX/.ids/VOLUME/FILE`, unless 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
+
+import msgspec
 
 from manor.kernel.files import write_whole
+from manor.model.backup_status import NodeBackups
+
+STATUS_FILE: Final = Path("/var/lib/manor/backup-status.json")
 
 
 def _id_file(backup: Path) -> Path:
@@ -37,3 +43,11 @@ def expire_files(newest: Path, keep: int) -> None:
             backup.unlink()
             _id_file(backup).unlink(missing_ok=True)
         covered.add(volume_id)
+
+
+def read_backup_status(path: Path = STATUS_FILE) -> NodeBackups:
+    """Read the status file. A missing or corrupt one counts as empty: the repository has all that a restore needs."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=NodeBackups)
+    except (FileNotFoundError, msgspec.MsgspecError):
+        return NodeBackups()

@@ -21,11 +21,11 @@ from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.kernel.files import sync_directory
 from manor.lithos.process_config import is_plain_name
+from manor.model.schedule import BackupJob
 from manor.trust.keys import PurposeKeys
 from manor.verwalter.backup_files import expire_files, record_volume_id
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
-from manor.verwalter.schedule import BackupJob
 from manor.volumes.dump_check import DumpCheck
 
 CHUNK_BYTES: Final = 2 << 20

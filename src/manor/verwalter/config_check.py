@@ -11,11 +11,11 @@ from typing import Final
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ManorError
 from manor.config.loader import ConfigError, load_file
+from manor.model.declaration import Declaration
 from manor.verwalter.metadata import read_tree
 from manor.verwalter.render.limits import read_limits
 from manor.verwalter.render.pipeline import template_problems
 from manor.verwalter.scheduler.engines import SchedulerLoadFailed, engine_of, read_sources
-from manor.verwalter.scheduler.roles.declaration import Declaration
 from manor.verwalter.scheduler.roles.query_check import promql_problems
 from manor.verwalter.scheduler.runner import Runner
 from manor.verwalter.settings import Settings, read_settings

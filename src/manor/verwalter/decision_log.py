@@ -18,8 +18,8 @@ from typing import Final
 import msgspec
 
 from manor.kernel.files import write_whole
-from manor.verwalter.models import Decision
-from manor.verwalter.schedule import Envelope
+from manor.model.responses import Decision
+from manor.model.schedule import Envelope
 from manor.verwalter.scheduler.history import INDEX
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ import msgspec
 from manor.config.dialect import LITHOS
 from manor.config.loader import load
 from manor.lithos import process_config as lithos
-from manor.verwalter.allowances import Allowances
+from manor.model.allowances import Allowances
 
 if TYPE_CHECKING:
     from manor.verwalter.settings import Settings

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
+from manor.model.reports import Reports
+from manor.model.schedule import Envelope
 from manor.verwalter.election.leader_election import needed_votes
 from manor.verwalter.election.node import Node
-from manor.verwalter.schedule import Envelope
-from manor.verwalter.scheduler.reports import Reports
 from manor.verwalter.storage import Storage
 
 RETRY_S: Final = 1.0

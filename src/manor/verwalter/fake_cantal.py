@@ -21,8 +21,8 @@ from manor.http.api_style import FORGIVING
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.http.service import Running, Service, start
+from manor.model.health.usage import QUERIES as HEALTH_QUERIES
 from manor.ports import CANTAL_PORT
-from manor.verwalter.health.usage import QUERIES as HEALTH_QUERIES
 
 PORT: Final = CANTAL_PORT
 ID_PREFIX: Final = "77985419c732412ea38b94db"

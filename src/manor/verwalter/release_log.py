@@ -20,10 +20,10 @@ import aiohttp
 import msgspec
 
 from manor.kernel.files import write_whole
+from manor.model.role_state import RoleState
+from manor.model.views.events import ReleaseEvent, events_in
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
-from manor.verwalter.projects.events import ReleaseEvent, events_in
-from manor.verwalter.scheduler.roles.state import RoleState
 
 log = logging.getLogger(__name__)
 

@@ -26,6 +26,9 @@ from manor.http.static_files import APPLICATION, single_page_application
 from manor.kernel import heap
 from manor.kernel.files import DISK_FAILURES
 from manor.kernel.sd_notify import notify
+from manor.model.ingress.routes import served_domains
+from manor.model.limits import INCOMING_CONNECTIONS_MAX, OPEN_FILES
+from manor.model.schedule import Envelope
 from manor.trust.keys import REMOVED_FILE
 from manor.trust.requests import RequestVerifier
 from manor.verwalter import service_manager
@@ -49,8 +52,6 @@ from manor.verwalter.health.backup_errors import watch_backups
 from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.images.service import ImageService
 from manor.verwalter.ingress.publisher import IngressPublisher
-from manor.verwalter.ingress.routes import served_domains
-from manor.verwalter.limits import INCOMING_CONNECTIONS_MAX, OPEN_FILES
 from manor.verwalter.metadata import read_tree, watch
 from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.render.applied_schedule import AppliedScheduleWriter
@@ -60,7 +61,6 @@ from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.render.own_volumes import OwnVolumesWriter, agent_address
 from manor.verwalter.render.service_map import ServiceMapWriter
 from manor.verwalter.render.standby import standby_schedule
-from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.indirect_reports import IndirectReports
 from manor.verwalter.scheduler.metrics import Metrics

@@ -18,7 +18,7 @@ import zstandard
 
 from manor.config.errors import ManorError
 from manor.kernel.files import UNFINISHED, write_whole
-from manor.verwalter.schedule import BadSchedule, Envelope, decode, encode
+from manor.model.schedule import BadSchedule, Envelope, decode, encode
 
 STATE_BYTES_MAX: Final = 16 * 1024 * 1024  # election.json of 10,000 members has 1 MiB, deployed.json less
 SCHEDULES_KEPT: Final = 100

@@ -16,7 +16,7 @@ import msgspec
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.verwalter.schedule import Envelope
+from manor.model.schedule import Envelope
 from manor.volumes.operation import WORKERS_DIRECTORY, OperationId, Progress, read_operations, view_operation
 from manor.volumes.pin import read_pins
 

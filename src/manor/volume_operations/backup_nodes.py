@@ -17,11 +17,11 @@ from manor.backup.protocol import Request, Response
 from manor.backup.restore_plan import is_selected as is_selected
 from manor.config.errors import ManorError
 from manor.features import Feature
+from manor.model.responses import NodeInfo
+from manor.model.views.volumes import Inventory, take_inventory
 from manor.provision.calls import Call
 from manor.provision.remote import Remote, RemoteFailed
 from manor.shell import shell_script
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.projects.volumes import Inventory, take_inventory
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.node_streams import run_on
 from manor.volumes.space import Space

@@ -8,9 +8,9 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.features import Feature
+from manor.model.views.volumes import Inventory
 from manor.provision.calls import Call
 from manor.provision.remote import RemoteFailed, RootRefused
-from manor.verwalter.projects.volumes import Inventory
 from manor.volume_operations.access import VolumeAccess
 from manor.volumes.fence import FenceRequest
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from manor.config.errors import ManorError
+from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.transfer.order import Content
-from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node

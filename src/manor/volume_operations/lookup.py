@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.projects.volumes import Inventory, VolumeInfo, take_inventory
+from manor.model.responses import NodeInfo
+from manor.model.views.volumes import Inventory, VolumeInfo, take_inventory
 from manor.volume_operations.access import VolumeAccess
 from manor.volumes.operation import Operation
 

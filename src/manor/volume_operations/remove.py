@@ -17,9 +17,9 @@ from manor.deployment.node_features import require_feature
 from manor.deployment.replicated_volumes import fetch_storage, wait_until_unlisted
 from manor.features import Feature, has_feature
 from manor.http.client import NotAuthorised, Refused
+from manor.model.responses import Caller, NodeInfo
+from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.trust.tokens import CLUSTER, Identity
-from manor.verwalter.models import Caller, NodeInfo
-from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import POLL_S, VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
 from manor.volume_operations.node_streams import run_on

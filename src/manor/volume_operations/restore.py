@@ -25,10 +25,10 @@ from manor.backup.restore_plan import (
     restored_releases,
 )
 from manor.config.errors import ManorError
+from manor.model.responses import NodeInfo
+from manor.model.views.migrations import migration_warnings
+from manor.model.views.volumes import take_inventory
 from manor.transfer.order import Content
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.projects.migrations import migration_warnings
-from manor.verwalter.projects.volumes import take_inventory
 from manor.volume_operations import legacy
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.verify import verify_operation

@@ -18,7 +18,7 @@ from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
-from manor.verwalter.projects.volumes import Inventory, VolumeInfo
+from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
 from manor.volume_operations.node_streams import Watch, write_locally

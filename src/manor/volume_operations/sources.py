@@ -12,8 +12,8 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.config.program_errors import first_errors
+from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.shell import shell_script
-from manor.verwalter.projects.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.archives import check_archive
 from manor.volume_operations.node_streams import run_on

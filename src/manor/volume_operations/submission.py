@@ -15,12 +15,12 @@ from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.features import Feature
 from manor.http.client import Client, ClientError
+from manor.model.responses import NodeInfo
 from manor.provision.calls import Call
 from manor.provision.clusters import act
 from manor.provision.remote import Remote
 from manor.transfer.order import Content, Order, Peer
 from manor.trust.keys import KEY_BYTES
-from manor.verwalter.models import NodeInfo
 from manor.volume_operations.runs import await_runs
 from manor.volumes.operation import Operation, Phase, Step, read_operations, running_on
 from manor.volumes.pin import read_pins

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request
 from manor.config.errors import ManorError
+from manor.model.views.listings import ScheduleData
+from manor.model.views.volumes import VolumeInfo, users_of
 from manor.provision.remote import NodeTooOld
-from manor.verwalter.projects.volumes import VolumeInfo, users_of
-from manor.verwalter.views import ScheduleData
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.lookup import fetch_inventory

@@ -8,8 +8,8 @@ from typing import Final
 from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView
 from manor.deployment.verifier import verify_services
-from manor.verwalter.projects.migrations import describe_pending
-from manor.verwalter.projects.volumes import VolumeInfo
+from manor.model.views.migrations import describe_pending
+from manor.model.views.volumes import VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume
 from manor.volume_operations.usage import require_used

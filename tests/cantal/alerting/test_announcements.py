@@ -9,9 +9,9 @@ from manor.cantal.alerting import announcements
 from manor.cantal.alerting.failover import Replica, Snapshot
 from manor.cantal.alerting.outbox import Policy
 from manor.cantal.alerting.receivers import Notification
-from manor.verwalter.projects.announcements import list_announcements
-from manor.verwalter.projects.events import ReleaseEvent
-from manor.verwalter.scheduler.roles.state import RoleState
+from manor.model.role_state import RoleState
+from manor.model.views.announcements import list_announcements
+from manor.model.views.events import ReleaseEvent
 from tests.cantal.agent_runner import Agent, running
 from tests.cantal.integrations.test_integrations import target  # noqa: F401
 from tests.verwalter.cluster import ALONE, running_cluster, until

@@ -14,7 +14,7 @@ from manor.cantal.alerting.templates import Template
 from manor.cantal.promql.engine import Evaluation, Steps
 from manor.cantal.promql.syntax import parse
 from manor.cantal.store.series import labels_of
-from manor.verwalter.health.usage import QUERIES
+from manor.model.health.usage import QUERIES
 from tests.cantal.fanout.cluster_of_stores import filled
 from tests.cantal.sources.test_containers import put
 

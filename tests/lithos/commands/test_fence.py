@@ -16,8 +16,8 @@ from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.state import RecordStore
 from manor.lithos.master.stale_watcher import check_stale_copies
 from manor.lithos.process_config import read_master
+from manor.model.reports import Sandbox
 from manor.verwalter.render.node_report import _with_stale_copies
-from manor.verwalter.scheduler.reports import Sandbox
 from manor.verwalter.volume_files import respond
 from manor.volumes.fence import FenceRequest
 from manor.volumes.request import VolumeRequest

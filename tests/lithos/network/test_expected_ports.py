@@ -3,11 +3,11 @@
 import os
 import socket
 
-from manor.lithos.formats.expected_ports import ExpectedPorts
-from manor.lithos.formats.services import SERVICE_NUMBERS, Service, ServiceMap
 from manor.lithos.formats.state import Record
 from manor.lithos.network.listeners import LISTEN_WITHIN_S, find_listeners
 from manor.lithos.network.port_tracker import PortTracker
+from manor.model.network.expected_ports import ExpectedPorts
+from manor.model.network.service_map import SERVICE_NUMBERS, Service, ServiceMap
 
 
 def test_no_time_makes_up_for_a_closed_port():

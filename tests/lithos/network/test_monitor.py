@@ -6,10 +6,11 @@ import json
 import pytest
 
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.services import ClusterNode, ServiceMap, read_service_map
+from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.network.closed_ports import find_closed_ports
 from manor.lithos.network.monitor import NetworkMonitor
 from manor.lithos.network.peer_checks import plan_probes
+from manor.model.network.service_map import ClusterNode, ServiceMap
 from tests.lithos.machine import wait_until
 from tests.lithos.network.lan import Lan
 

@@ -4,12 +4,12 @@ import random
 import struct
 
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.services import Service, ServiceMap
 from manor.lithos.network import dns
 from manor.lithos.network.host_firewall import wanted_rules
 from manor.lithos.network.links import overlay_candidates
 from manor.lithos.network.name_service import split_resolv_conf
 from manor.lithos.network.routing import visible_names
+from manor.model.network.service_map import Service, ServiceMap
 
 
 def query(name, record_type=1):

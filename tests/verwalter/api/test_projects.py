@@ -9,11 +9,11 @@ import pytest
 from manor import cli
 from manor.deployment.image_sources import record_image_sources
 from manor.http.client import Client
+from manor.model.responses import CertificateInfo
+from manor.model.views.compose import ImageSource, image_sources, is_compose_project
+from manor.model.views.overview import Project, list_projects
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.verwalter.health.client import fetch_problems
-from manor.verwalter.models import CertificateInfo
-from manor.verwalter.projects.compose import ImageSource, image_sources, is_compose_project
-from manor.verwalter.projects.overview import Project, list_projects
 from tests.compose.test_compiler import Compiled
 from tests.verwalter.cluster import ALONE, SITE, running_cluster, until
 

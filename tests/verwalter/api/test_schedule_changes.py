@@ -8,8 +8,8 @@ import pytest
 from manor.delivery.progress import JsonDisplay
 from manor.deployment import follow, updates
 from manor.http.client import Client, NoAnswer, Refused
+from manor.model.responses import Problems
 from manor.verwalter.api.schedule_changes import ScheduleChanges
-from manor.verwalter.models import Problems
 from tests.verwalter.cluster import ALONE, running_cluster, until
 
 

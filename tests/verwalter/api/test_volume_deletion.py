@@ -7,10 +7,10 @@ import pytest
 
 from manor.http.errors import HttpProblem
 from manor.kernel.files import write_whole
+from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 from manor.trust.keys import generate_key
 from manor.trust.tokens import DELETE_VOLUMES, Identity, make_token
 from manor.verwalter.api.volume_deletion import VolumeDeletion
-from manor.verwalter.ingress.maintenance import PAGE_BYTES_MAX
 from tests.verwalter.cluster import Cluster, until, with_sandbox
 
 TOKENS = {

@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 
 from manor.config.errors import ConfigError
+from manor.model.limits import NODES_MAX
+from manor.model.schedule import Envelope, ancestors_of, hash_of, true_parents
 from manor.simulation.network import LinkConditions
 from manor.trust.keys import ClusterKeys
 from manor.verwalter.election.leader_election import (
@@ -46,8 +48,6 @@ from manor.verwalter.election.messages import (
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.scenario import Event, Scenario, read_scenario, storm
 from manor.verwalter.election.simulation import Machine, Outcome, World, node_id, run
-from manor.verwalter.limits import NODES_MAX
-from manor.verwalter.schedule import Envelope, ancestors_of, hash_of, true_parents
 from manor.verwalter.settings import ElectionTimes
 from manor.verwalter.storage import ElectionState, StorageError
 from tests.simulation_size import chunks, seeds, size

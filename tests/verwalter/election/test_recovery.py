@@ -5,10 +5,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from manor.model.schedule import Envelope, ancestors_of, hash_of
 from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import Errors
-from manor.verwalter.schedule import Envelope, ancestors_of, hash_of
 from manor.verwalter.settings import Identity, Settings
 from manor.verwalter.storage import Storage
 

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
+from manor.model.schedule import Envelope, ancestors_of, hash_of
 from manor.verwalter.election.replication import Adopt, Replicator
-from manor.verwalter.schedule import Envelope, ancestors_of, hash_of
 
 
 def schedule(number, *parents):

@@ -8,14 +8,14 @@ import msgspec
 import pytest
 
 from manor.cantal import command as cantal
+from manor.model.health.instance_history import observe
+from manor.model.health.problems import find_problems
+from manor.model.health.snapshot import Snapshot
+from manor.model.health.usage import Usage
+from manor.model.health.volume_checks import find_written_copies
+from manor.model.responses import CertificateInfo, Kind, Status
+from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.ctl import command as ctl
-from manor.verwalter.health.instance_history import observe
-from manor.verwalter.health.problems import find_problems
-from manor.verwalter.health.snapshot import Snapshot
-from manor.verwalter.health.usage import Usage
-from manor.verwalter.health.volume_checks import find_written_copies
-from manor.verwalter.models import CertificateInfo, Kind, Status
-from manor.verwalter.views import describe_nodes, describe_roles, list_instances
 
 NOW, MINUTE = 1_800_000_000_000, 60_000
 OLD = NOW - 1500 * MINUTE

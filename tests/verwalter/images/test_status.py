@@ -2,8 +2,8 @@
 
 import asyncio
 
+from manor.model.reports import NodeReport, Reports, Sandbox
 from manor.verwalter.images.routes import wait_for_image
-from manor.verwalter.scheduler.reports import NodeReport, Reports, Sandbox
 
 
 def test_each_waiter_is_woken_by_the_report_that_it_lacks():

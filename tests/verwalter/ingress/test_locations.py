@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from manor.compose.passwords import hash_password
-from manor.verwalter.ingress.maintenance import Maintenance
+from manor.model.ingress.maintenance import Maintenance
+from manor.model.ingress.routes import declared_routes, grant, hide_from_old_leaders
 from manor.verwalter.ingress.plan import IngressPlan
-from manor.verwalter.ingress.routes import declared_routes, grant, hide_from_old_leaders
 from manor.verwalter.ingress.runner import Nginx
 from manor.verwalter.ingress.stored_plan import decode_plan, encode_plan
 from manor.verwalter.scheduler.services import service_map

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from manor.verwalter.ingress.outcomes import OutcomeCounter
+from manor.model.ingress.outcomes import OutcomeCounter
 
 
 def count(counter, requests, version="v1", now=0.0):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.verwalter.ingress.routes import parse_domain, parse_published, scheduled_routes
+from manor.model.ingress.routes import parse_domain, parse_published, scheduled_routes
 from manor.verwalter.scheduler.services import service_map
 
 

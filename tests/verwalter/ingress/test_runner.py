@@ -15,10 +15,10 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.multiprocess import MultiProcessCollector
 
 from manor.lithos.formats.ingress_ports import read_ingress_ports
+from manor.model.ingress.routes import declared_routes
+from manor.model.ingress.status import options_digest, routes_digest
 from manor.verwalter.ingress import nginx
-from manor.verwalter.ingress.routes import declared_routes
 from manor.verwalter.ingress.runner import Nginx
-from manor.verwalter.ingress.status import options_digest, routes_digest
 from tests.lithos.machine import PATIENCE_S, wait_until
 from tests.verwalter.ingress.nginx import Ingress
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from manor.lithos.process_config import OutputReader
-from manor.verwalter.ingress.proxies import parse_proxies
-from manor.verwalter.ingress.routes import declared_routes
+from manor.model.ingress.proxies import parse_proxies
+from manor.model.ingress.routes import declared_routes
 from manor.verwalter.ingress.runner import NGINX
 from tests.lithos.machine import PATIENCE_S, wait_until
 from tests.verwalter.certificates.pebble import Pebble

@@ -7,12 +7,12 @@ import pytest
 from manor.kernel.process import boot_id
 from manor.lithos.formats import applied_schedule as applied_format
 from manor.lithos.process_config import AppliedSchedule, read_applied_schedule
+from manor.model.schedule import Envelope
 from manor.verwalter.errors import Errors
 from manor.verwalter.render import applied_schedule
 from manor.verwalter.render.applied_schedule import AppliedScheduleWriter
 from manor.verwalter.render.deployer import Deployer, Renderer
 from manor.verwalter.render.protocol import RenderResult
-from manor.verwalter.schedule import Envelope
 from manor.verwalter.settings import Identity, Options, Settings
 from manor.verwalter.storage import Deployed, Storage
 from tests.lithos.machine import wait_until

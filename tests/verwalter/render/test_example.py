@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from manor.lithos.process_config import parse_processes
+from manor.model.schedule import parse_result
 from manor.verwalter.render.deployer import variables_of_node
 from manor.verwalter.render.protocol import BUILT_IN, locate_template
 from manor.verwalter.render.renderer import main
-from manor.verwalter.schedule import parse_result
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import load, read_sources
 

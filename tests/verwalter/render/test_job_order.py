@@ -2,8 +2,8 @@
 
 import asyncio
 
+from manor.model.schedule import Envelope
 from manor.verwalter.render.protocol import RenderResult
-from manor.verwalter.schedule import Envelope
 from tests.verwalter.render.test_manual_runs import new_deployer
 
 

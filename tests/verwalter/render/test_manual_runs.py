@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from manor.lithos.formats.job_results import write_job_result
+from manor.model.schedule import Envelope
 from manor.verwalter.errors import Errors
 from manor.verwalter.render import manual_runs
 from manor.verwalter.render.deployer import Deployer
-from manor.verwalter.schedule import Envelope
 from manor.verwalter.settings import Identity, Options, Settings
 from manor.verwalter.storage import Storage
 

@@ -2,9 +2,9 @@
 
 import asyncio
 
+from manor.model.schedule import Envelope
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.deployer import Deployer
-from manor.verwalter.schedule import Envelope
 from manor.verwalter.settings import Identity, Options, Settings
 from manor.verwalter.storage import Deployed, Storage
 

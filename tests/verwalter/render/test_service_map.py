@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 from manor.lithos.formats.master_config import MasterConfig, Places
-from manor.lithos.formats.services import read_service_map
+from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.network.router import Router
 from manor.lithos.network.routing import plan_routes
 from manor.verwalter.errors import Errors

@@ -13,10 +13,10 @@ import random
 import sys
 from collections import Counter
 
+from manor.model.views.listings import describe_nodes
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import view_of
 from manor.verwalter.scheduler.simulation import DEAD_MS
-from manor.verwalter.views import describe_nodes
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, simulate
 
 HOSTS = ("n1", "n2", "n3", "n4")

@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from manor.verwalter.scheduler.roles.cron import last_due, next_due, schedule_problem
+from manor.model.cron import last_due, next_due, schedule_problem
 from tests.verwalter.scheduler.simulated_cluster import after, simulate, site
 
 ZONES = [

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from manor.verwalter.schedule import hash_of, parse_result
+from manor.model.schedule import hash_of, parse_result
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed, Sources, read_sources
 from manor.verwalter.scheduler.runner import Runner, RunPreempted

@@ -8,9 +8,9 @@ import pytest
 import yaml
 
 from manor.deployment.guarantees import describe_guarantees
-from manor.verwalter.models import NodeInfo
-from manor.verwalter.projects.guarantees import ClusterFacts, Effect, Topic, find_guarantees
-from manor.verwalter.schedule import found_at
+from manor.model.responses import NodeInfo
+from manor.model.schedule import found_at
+from manor.model.views.guarantees import ClusterFacts, Effect, Topic, find_guarantees
 from manor.volumes.pin import VolumePin
 from tests.compose.unbuilt_release import unbuilt_release
 from tests.docs.pages import DOCS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.verwalter.projects.migrations import describe_pending, migration_warnings, release_of_data
+from manor.model.views.migrations import describe_pending, migration_warnings, release_of_data
 from manor.volumes.operation import Milestone, read_operations
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle
 from tests.verwalter.scheduler.test_releases import DECLARATION, deploy, disks, migrations, pin, play, volume_action

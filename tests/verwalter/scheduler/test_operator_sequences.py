@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from manor.model.role_state import ClusterState
+from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles import completion
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import ClusterState
 from manor.volumes.policy import copies, placement
 from tests.verwalter.scheduler.operator_sequences import (
     LOST_WRITE,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.verwalter.projects.compose import is_compose_project
+from manor.model.views.compose import is_compose_project
 from manor.verwalter.scheduler.simulation import NewVersion
 from manor.volumes.operation import Phase, read_operations
 from tests.verwalter.scheduler.simulated_cluster import (

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from manor.config.errors import ManorError
-from manor.verwalter.schedule import hash_of
+from manor.model.declaration import Autoscale, parse_speed, read_declaration
+from manor.model.role_state import Parent, Scaling, merge_cluster, merge_role
+from manor.model.schedule import hash_of
+from manor.model.versions import read_versions
 from manor.verwalter.scheduler.engines import SchedulerLoadFailed
 from manor.verwalter.scheduler.roles.autoscaling import scale
-from manor.verwalter.scheduler.roles.declaration import Autoscale, parse_speed, read_declaration
-from manor.verwalter.scheduler.roles.state import Parent, Scaling, merge_cluster, merge_role
 from manor.verwalter.scheduler.simulation import SimulatedRound
-from manor.verwalter.scheduler.versions import read_versions
 from tests.verwalter.scheduler.simulated_cluster import (
     CLUSTER,
     after,

@@ -10,10 +10,10 @@ from typing import Any
 
 import msgspec
 
+from manor.model.schedule import Envelope
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.scenario import Event, Scenario
 from manor.verwalter.election.simulation import Machine, World
-from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.engines import Result, Sources
 from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.metrics import Metrics

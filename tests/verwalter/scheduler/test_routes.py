@@ -2,8 +2,8 @@
 
 import pytest
 
-from manor.verwalter.ingress.routes import scheduled_routes
-from manor.verwalter.ingress.status import routes_digest
+from manor.model.ingress.routes import scheduled_routes
+from manor.model.ingress.status import routes_digest
 from manor.verwalter.scheduler.services import service_map
 from manor.verwalter.scheduler.simulation import NewVersion
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, release, role, running, settle, simulate, site

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from manor.lithos import process_config as lithos
-from manor.verwalter.ingress.routes import scheduled_routes
+from manor.model.ingress.routes import scheduled_routes
 from manor.verwalter.scheduler.services import DRAINING_MS, MOVED_PORT_MS, service_map
 
 DB = {"shop": {"services": {"db": {"listen": [5432, "5432/tcp", "53/udp"]}}}}

@@ -4,10 +4,10 @@ import msgspec
 import pytest
 
 from manor.deployment.services import ClusterView
-from manor.lithos.formats.expected_ports import ExpectedPorts, ListeningPorts
-from manor.verwalter.ingress.routes import scheduled_routes
+from manor.model.ingress.routes import scheduled_routes
+from manor.model.network.expected_ports import ExpectedPorts, ListeningPorts
+from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.scheduler.simulation import NewVersion
-from manor.verwalter.views import describe_nodes, describe_roles, list_instances
 from tests.verwalter.scheduler.simulated_cluster import (
     after,
     answer_to,

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from manor.verwalter.scheduler.versions import version_key
+from manor.model.versions import version_key
 
 
 @pytest.mark.parametrize(

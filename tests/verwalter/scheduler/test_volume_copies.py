@@ -3,7 +3,7 @@
 import pytest
 
 from manor.backup.model import excluded_volumes
-from manor.verwalter.scheduler.roles.state import Parent, merge_cluster
+from manor.model.role_state import Parent, merge_cluster
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle, simulate
 from tests.verwalter.scheduler.test_releases import DECLARATION, database, deploy, disks, pin, play, volume_action
 

@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.verwalter.health.role_checks import check_roles
-from manor.verwalter.health.snapshot import Snapshot
-from manor.verwalter.health.traffic_checks import check_traffic
+from manor.model.health.role_checks import check_roles
+from manor.model.health.snapshot import Snapshot
+from manor.model.health.traffic_checks import check_traffic
+from manor.model.responses import Status
+from manor.model.verdict import Counts, Evidence, has_more_repeats, judge_crashes, judge_errors
+from manor.model.views.listings import describe_roles
 from manor.verwalter.ingress.publisher import version_label
-from manor.verwalter.models import Status
-from manor.verwalter.scheduler.verdict import Counts, Evidence, has_more_repeats, judge_crashes, judge_errors
-from manor.verwalter.views import describe_roles
 from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
 
 HALF = {"web.v2": 0.5}

@@ -11,8 +11,8 @@ from manor.cantal.promql.engine import Evaluation, Steps
 from manor.cantal.promql.syntax import parse
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import Store
-from manor.verwalter.ingress.outcomes import METRIC
-from manor.verwalter.scheduler.roles.state import RoleState
+from manor.model.ingress.outcomes import METRIC
+from manor.model.role_state import RoleState
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input, simulate
 
 SAMPLE_MS = 2_000

@@ -1,4 +1,4 @@
-// Generated from src/manor/verwalter/models.py by scripts/generate_api_types.py. Do not edit.
+// Generated from src/manor/model/responses.py by scripts/generate_api_types.py. Do not edit.
 
 export type Responses = {
   "/v1/health": Ok

@@ -17,7 +17,7 @@ from typing import Final
 
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.lithos import process_config as lithos
-from manor.lithos.formats.services import read_service_map
+from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.network.links import is_forwarding
 from manor.lithos.network.peer_checks import NODE_PORTS_NEEDED, find_peer_faults
 from manor.lithos.network.ruleset import LINK_PREFIX, TABLE

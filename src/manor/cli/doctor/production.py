@@ -13,9 +13,9 @@ from manor.cli.alerts import NO_RECEIVERS
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.config.errors import ManorError
+from manor.model.views.volumes import VolumeInfo
 from manor.ports import CANTAL_PORT
 from manor.provision.receivers import list_receivers
-from manor.verwalter.projects.volumes import VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 

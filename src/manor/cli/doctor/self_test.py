@@ -14,7 +14,7 @@ from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.config.errors import visible
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
-from manor.lithos.formats.services import read_service_map
+from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.process_config import ConfigError, read_master
 from manor.lithos.self_test import protocol
 from manor.provision.proof import run_group, run_self_test

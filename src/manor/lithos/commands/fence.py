@@ -12,10 +12,10 @@ from typing import Final
 
 from manor.kernel import cgroups, process
 from manor.lithos.errors import Fatal
-from manor.lithos.formats.field_types import is_plain_name
 from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, read_master, sandbox_of
+from manor.model.names import is_plain_name
 from manor.volumes.disk.volume import Volume
 from manor.volumes.fence import FenceRequest, write_fence
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes

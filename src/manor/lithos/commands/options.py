@@ -12,9 +12,9 @@ from pathlib import Path
 from manor import VERSION
 from manor.config.errors import ManorError
 from manor.lithos.errors import Fatal
-from manor.lithos.formats.field_types import is_plain_name
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
 from manor.lithos.log import level_number
+from manor.model.names import is_plain_name
 
 
 def parser(program: str, description: str) -> argparse.ArgumentParser:

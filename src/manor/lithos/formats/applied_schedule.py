@@ -8,10 +8,9 @@ from typing import Final
 
 import msgspec
 
-from manor.lithos.formats.services import standby_path
+from manor.lithos.formats.service_map_file import standby_path
 
 APPLIED_SCHEDULE_FILE: Final = "applied.json"
-SCHEDULE_AWAITED_S: Final = 90.0  # then a booting node starts what needs no leader's consent
 
 
 class AppliedSchedule(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,7 +14,6 @@ from manor.container.plan import CAPABILITIES
 from manor.kernel.sysctls import sysctl_problem
 from manor.lithos.formats.field_types import (
     NO_LIMIT,
-    PLAIN_NAME,
     HostAddress,
     Id,
     IpAddress,
@@ -26,6 +25,7 @@ from manor.lithos.formats.field_types import (
     span_up_to,
 )
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
+from manor.model.names import PLAIN_NAME
 
 
 def _nul_problem(text: str) -> str | None:

@@ -12,17 +12,13 @@ import msgspec
 
 from manor.config.units import Check, Duration, Parse, Pattern, Range
 from manor.kernel.id_map import IdRange
+from manor.model.names import is_plain_name
 
 OptionPath = tuple[str | int, ...]
 
 # --- names ------------------------------------------------------------------------------------------------------------
 
-PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 COMMAND_PREFIX: Final = "cmd."
-
-
-def is_plain_name(name: str) -> bool:
-    return PLAIN_NAME.fullmatch(name) is not None
 
 
 def is_process_name(name: str) -> bool:

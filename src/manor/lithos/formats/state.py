@@ -16,10 +16,10 @@ import msgspec
 from manor.kernel.files import write_whole
 from manor.lithos.errors import RecordError
 from manor.lithos.formats.container import ContainerConfig, Hook
-from manor.lithos.formats.expected_ports import ListeningPorts
 from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.network_status import NetworkStatus
 from manor.lithos.formats.processes import entry_of_instance
+from manor.model.network.expected_ports import ListeningPorts
+from manor.model.network.status import NetworkStatus
 
 # --- records ----------------------------------------------------------------------------------------------------------
 

@@ -12,11 +12,11 @@ from typing import Any, Final
 import msgspec
 
 from manor.kernel.files import append_whole, write_whole
-from manor.lithos.formats.network_status import NetworkStatus
 from manor.lithos.formats.processes import ProcessEntry, config_log_document
 from manor.lithos.formats.state import InstanceStatus, MasterStatus
 from manor.lithos.log import log
 from manor.lithos.master.bootstrap import MULTIPROC_DIR
+from manor.model.network.status import NetworkStatus
 
 # --- status.json ------------------------------------------------------------------------------------------------------
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from manor.lithos.formats.services import ServiceMap, read_service_map, standby_path
+from manor.lithos.formats.service_map_file import read_service_map, standby_path
+from manor.model.network.service_map import ServiceMap
 
 
 class CachedServiceMap:

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.services import Backend, ServiceMap
 from manor.lithos.formats.state import Record
 from manor.lithos.network.dns import Zone
 from manor.lithos.network.routing import virtual_ip
+from manor.model.network.service_map import Backend, ServiceMap
 
 
 class Access(NamedTuple):

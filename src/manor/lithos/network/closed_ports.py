@@ -12,9 +12,9 @@ from fnmatch import fnmatch
 from typing import Final, NamedTuple
 
 from manor.kernel import netlink
-from manor.lithos.formats.network_status import ClosedPort
 from manor.lithos.network import host_firewall, nftables
 from manor.lithos.network.ruleset import LINK_PREFIX
+from manor.model.network.status import ClosedPort
 
 _REFUSALS: Final = ("DROP", "REJECT")
 _PORT_OPTIONS: Final = ("--dport", "--dports")

@@ -17,10 +17,10 @@ from typing import Final
 from manor.kernel import cgroups, namespaces
 from manor.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel, reset_if_unchanged
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.services import ServiceMap
 from manor.lithos.formats.state import Record
 from manor.lithos.log import log
 from manor.lithos.network.routing import node_subnet
+from manor.model.network.service_map import ServiceMap
 
 SILENT_S: Final = 2.0  # a connection with a later packet works, whatever the map says
 

@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 from manor.kernel.tcp_sockets import listening_sockets
 from manor.kernel.tcp_sockets import tcp_tables as tcp_tables
-from manor.lithos.formats.expected_ports import ExpectedPorts, ListeningPorts
 from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.services import Backend, MovedPort, ServiceMap
 from manor.lithos.formats.state import Record
+from manor.model.network.expected_ports import ExpectedPorts, ListeningPorts
+from manor.model.network.service_map import Backend, MovedPort, ServiceMap
 
 LISTEN_WITHIN_S: Final = 60.0  # the new version may have become a worker
 _DNS_PORT: Final = 53  # lithos listens on it in each container

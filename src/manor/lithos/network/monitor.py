@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import Final
 
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.network_status import ClosedPort, NetworkStatus, PeerFault
-from manor.lithos.formats.services import ServiceMap
 from manor.lithos.network import links
 from manor.lithos.network.closed_ports import find_closed_ports
 from manor.lithos.network.peer_checks import PeerProbe, find_peer_faults
 from manor.lithos.network.routing import Routes
+from manor.model.network.service_map import ServiceMap
+from manor.model.network.status import ClosedPort, NetworkStatus, PeerFault
 
 TICK_S: Final = 5.0
 TICKS_PER_CHECK: Final = 6  # while a peer fails, every tick checks

@@ -14,9 +14,9 @@ import msgspec
 
 from manor.kernel import netlink, vxlan
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.services import ServiceMap
 from manor.lithos.network.routing import gateway_address, node_subnet
 from manor.lithos.network.ruleset import LINK_PREFIX, TUNNEL_LINK
+from manor.model.network.service_map import ServiceMap
 
 VNI: Final = 0x4D4E52
 MTU: Final = 1330  # at most: fits into WireGuard's 1380 bytes; the forward chain clamps TCP segments to it

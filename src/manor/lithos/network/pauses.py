@@ -12,9 +12,9 @@ import msgspec
 
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.services import Backend, Pause, Service, ServiceMap
 from manor.lithos.formats.state import Record
 from manor.lithos.network.routing import Routes, virtual_ip
+from manor.model.network.service_map import Backend, Pause, Service, ServiceMap
 
 STOP_WITHIN_S: Final = 60.0  # for the old instances. No single connection waits longer because of it.
 

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.network_status import PeerFault
-from manor.lithos.formats.services import NODE_PORTS, ServiceMap
 from manor.lithos.network.routing import node_subnet
+from manor.model.network.service_map import NODE_PORTS, ServiceMap
+from manor.model.network.status import PeerFault
 from manor.ports import VERWALTER_PORT
 
 PEERS_MAX: Final = 3

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from manor.lithos.formats.expected_ports import ListeningPorts
 from manor.lithos.formats.state import Record
 from manor.lithos.network.listeners import read_ports
+from manor.model.network.expected_ports import ListeningPorts
 
 _STARTING_INTERVAL_MAX_S: Final = 2.0
 _READY_INTERVAL_MIN_S: Final = 1.0

@@ -12,8 +12,8 @@ from manor.lithos.formats.field_types import contains
 from manor.lithos.formats.ingress_ports import IngressPort
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.formats.services import ServiceMap
 from manor.lithos.network.routing import Endpoint, Frontend, Routes, virtual_ip
+from manor.model.network.service_map import ServiceMap
 
 
 def plan_published_ports(

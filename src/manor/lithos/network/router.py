@@ -31,7 +31,7 @@ from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.ingress_ports import read_ingress_ports
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.formats.services import ServiceMap, read_service_map, standby_path
+from manor.lithos.formats.service_map_file import read_service_map, standby_path
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.log import log
 from manor.lithos.network import dead_peers, host_firewall, links, nftables
@@ -54,6 +54,7 @@ from manor.lithos.network.routing import Routes, gateway_address, plan_routes, v
 from manor.lithos.network.ruleset import DIGEST_SET, TABLE, Ruleset, build_ruleset, update_commands
 from manor.lithos.network.shared_namespace import MemberIsStarting, open_shared_namespace
 from manor.lithos.network.temporary_services import TemporaryServices, merge_maps, read_temporary
+from manor.model.network.service_map import ServiceMap
 
 FIRST_LINK_GROUP: Final = 0x4C00_0000  # far from the small numbers that administrators use
 JOIN_WITHIN_S: Final = 30.0  # for the start of the container that creates a shared namespace

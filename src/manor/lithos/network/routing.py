@@ -16,11 +16,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from manor.kernel.conntrack import Flow
-from manor.lithos.formats.expected_ports import ExpectedPorts
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.services import SUBNET_PREFIX, Backend, ClusterNode, Service, ServiceMap, parse_service_port
 from manor.lithos.formats.state import Record
+from manor.model.network.expected_ports import ExpectedPorts
+from manor.model.network.service_map import SUBNET_PREFIX, Backend, ClusterNode, Service, ServiceMap, parse_service_port
 
 Endpoint = tuple[str, int]
 

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from manor.lithos.formats.ingress_ports import IngressPort
-from manor.lithos.formats.services import ServiceMap
+from manor.model.network.service_map import ServiceMap
 
 LIFETIME_S: Final = 600
 

@@ -15,8 +15,7 @@ from manor.kernel import inotify, process
 from manor.lithos.events import Closed
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig, Places
-from manor.lithos.formats.network_status import NetworkStatus
-from manor.lithos.formats.services import Service, parse_service_port, standby_path
+from manor.lithos.formats.service_map_file import standby_path
 from manor.lithos.formats.state import Drain, InstanceStatus, Record
 from manor.lithos.log import log
 from manor.lithos.network import nftables
@@ -28,6 +27,8 @@ from manor.lithos.network.pauses import has_draining_client
 from manor.lithos.network.port_tracker import PortTracker
 from manor.lithos.network.router import Router
 from manor.lithos.network.routing import Routes
+from manor.model.network.service_map import Service, parse_service_port
+from manor.model.network.status import NetworkStatus
 
 POLL_INTERVAL_S: Final = 0.5  # after a failure, or without inotify
 INGRESS_POLL_S: Final = 2.0  # its directory comes and goes with it, so it cannot be watched

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from manor.kernel import namespaces, netlink
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.services import Service, ServiceMap
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.network import dns
 from manor.lithos.network.peer_checks import NODE_PORTS_NEEDED
@@ -20,6 +19,7 @@ from manor.lithos.network.routing import virtual_ip
 from manor.lithos.self_test import guest
 from manor.lithos.self_test.container import BuiltInContainer
 from manor.lithos.self_test.protocol import DECLARED_PORT, UNDECLARED_PORT, Check, Finding, Outcome
+from manor.model.network.service_map import Service, ServiceMap
 
 OUTSIDE_NAME: Final = "example.com"
 NAME_SERVER_PATIENCE_S: Final = 2.0

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from manor.lithos.formats.field_types import COMMAND_PREFIX
-from manor.lithos.formats.services import ClusterNode, ServiceMap
+from manor.model.network.service_map import ClusterNode, ServiceMap
 
 SANDBOX: Final = "_self-test"
 ENTRY: Final = f"{COMMAND_PREFIX}probe"

@@ -22,7 +22,6 @@ from manor.kernel.files import locked_transient_directory, remove_tree
 from manor.kernel.watchdog import undoing
 from manor.lithos.errors import Fatal, StartRefused
 from manor.lithos.formats.ingress_ports import IngressPort
-from manor.lithos.formats.services import NODE_PORTS, ServiceMap
 from manor.lithos.formats.state import RecordStore, read_status
 from manor.lithos.instance.host import Host
 from manor.lithos.network import links
@@ -44,6 +43,7 @@ from manor.lithos.self_test.protocol import (
     Start,
     View,
 )
+from manor.model.network.service_map import NODE_PORTS, ServiceMap
 
 PATIENCE_S: Final = 2.0  # on an idle machine
 PATIENCE_MAX_S: Final = 30.0

@@ -12,19 +12,19 @@ from manor.http.errors import HttpProblem
 from manor.http.limits import BODY_BYTES_MAX
 from manor.http.message import Request, Response
 from manor.http.service import Service
+from manor.model.allowed_domains import ALLOW_DOMAIN
+from manor.model.ingress.maintenance import PAGE_BYTES_MAX
+from manor.model.limits import NODES_MAX, TOO_MANY_NODES
+from manor.model.reports import BadReport
+from manor.model.responses import ActionQueued, Caller, Ok, Restored
+from manor.model.schedule import found_at
 from manor.trust.tokens import CLUSTER, PERMISSIONS, Identity
-from manor.verwalter.allowed_domains import ALLOW_DOMAIN
 from manor.verwalter.api.forwarding import not_leader
 from manor.verwalter.durability import wait_for_majority
 from manor.verwalter.election.node import Node
-from manor.verwalter.ingress.maintenance import PAGE_BYTES_MAX
-from manor.verwalter.limits import NODES_MAX, TOO_MANY_NODES
-from manor.verwalter.models import ActionQueued, Caller, Ok, Restored
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.logs import DeploymentLogs
-from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.actions import Answer, Ending, TooManyActions
-from manor.verwalter.scheduler.reports import BadReport
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.storage import Storage
 

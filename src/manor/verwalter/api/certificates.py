@@ -12,6 +12,7 @@ import msgspec
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
+from manor.model.responses import CertificateInfo
 from manor.trust.errors import BadSeal
 from manor.trust.keys import PurposeKeys
 from manor.verwalter.api.forwarding import Forwarding
@@ -21,7 +22,6 @@ from manor.verwalter.certificates.state import Certificate, Step, encode
 from manor.verwalter.certificates.worker import run_in_worker
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
-from manor.verwalter.models import CertificateInfo
 
 SYNC_PATH: Final = "/v1/certificates/sync"
 SYNC_TIMEOUT_S: Final = 5.0

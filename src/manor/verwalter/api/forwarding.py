@@ -20,10 +20,10 @@ from manor.http.formats import Format
 from manor.http.message import Request, Response
 from manor.http.read_limits import with_read_limits
 from manor.http.routes import Handler
+from manor.model.responses import NodeInfo
+from manor.model.rules.majority import describe_lost_majority
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
-from manor.verwalter.majority import describe_lost_majority
-from manor.verwalter.models import NodeInfo
 
 T = TypeVar("T")
 

@@ -12,10 +12,10 @@ from typing import Any, Final
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.http.routes import Handler
+from manor.model.responses import Decision, Decisions
 from manor.verwalter.api.forwarding import Forwarding, call, was_forwarded
 from manor.verwalter.decision_log import DecisionLog, Search, merge
 from manor.verwalter.election.node import Node
-from manor.verwalter.models import Decision, Decisions
 
 COUNT_MAX: Final = 5_000
 PEER_TIMEOUT_S: Final = 4.0

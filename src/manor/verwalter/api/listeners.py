@@ -9,9 +9,9 @@ from pathlib import Path
 from manor.http.message import Request
 from manor.kernel.tcp_sockets import listening_sockets
 from manor.lithos import process_config as lithos
-from manor.verwalter.models import OpenPorts
-from manor.verwalter.schedule import found_at
-from manor.verwalter.views import ScheduleData
+from manor.model.responses import OpenPorts
+from manor.model.schedule import found_at
+from manor.model.views.listings import ScheduleData
 
 
 class ListenerHandlers:

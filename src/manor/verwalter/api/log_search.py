@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.lithos import process_config as lithos
-from manor.verwalter.api.output_page import LINES_MAX, LineFilter, OutputLine, OutputPage, OutputQuery
+from manor.model.output_page import LINES_MAX, LineFilter, OutputLine, OutputPage, OutputQuery
 
 PAGE_CHARACTERS_MAX: Final = 4 * 2**20
 PAGE_WITHIN_S: Final = 3.0

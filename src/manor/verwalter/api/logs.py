@@ -18,13 +18,13 @@ import msgspec
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.lithos import process_config as lithos
+from manor.model.output_page import CONTEXT_MAX, LINES_MAX, OutputPage, OutputQuery
+from manor.model.schedule import found_at
 from manor.verwalter.api.log_access import may_read
 from manor.verwalter.api.log_search import LogSearch
-from manor.verwalter.api.output_page import CONTEXT_MAX, LINES_MAX, OutputPage, OutputQuery
 from manor.verwalter.election.node import Node
 from manor.verwalter.ingress.access_log import ROTATIONS_KEPT
 from manor.verwalter.render.logs import DeploymentLogs
-from manor.verwalter.schedule import found_at
 
 LINES: Final = 200
 FOLLOWERS_MAX: Final = 200  # searches kept for clients that continue with a cursor

@@ -12,13 +12,13 @@ from manor import VERSION
 from manor.delivery.origin import Origin
 from manor.http.routes import Route
 from manor.lithos.process_config import ShippedUpdate
-from manor.verwalter import models
-from manor.verwalter.api.output_page import OutputPage
+from manor.model import responses as models
+from manor.model.output_page import OutputPage
+from manor.model.schedule import Envelope
+from manor.model.views.announcements import Announcement
+from manor.model.views.overview import Project, ProjectSummary
+from manor.model.views.releases import ReleaseInfo
 from manor.verwalter.default_sandbox import DefaultSandbox
-from manor.verwalter.projects.announcements import Announcement
-from manor.verwalter.projects.overview import Project, ProjectSummary
-from manor.verwalter.projects.releases import ReleaseInfo
-from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.history import Round
 
 

@@ -13,15 +13,15 @@ from manor.config.errors import ManorError
 from manor.delivery.releases import Releases
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
+from manor.model.responses import CertificateInfo, NodeInfo
+from manor.model.views.announcements import Announcement, list_announcements
+from manor.model.views.events import ReleaseEvent
+from manor.model.views.listings import ScheduleData, describe_roles
+from manor.model.views.overview import Project, ProjectSummary, describe_project, list_projects, project_names
+from manor.model.views.releases import ReleaseInfo, list_releases
+from manor.model.views.services import ClusterServices, role_state
 from manor.verwalter.api.forwarding import Forwarding, call
-from manor.verwalter.models import CertificateInfo, NodeInfo
-from manor.verwalter.projects.announcements import Announcement, list_announcements
-from manor.verwalter.projects.events import ReleaseEvent
-from manor.verwalter.projects.overview import Project, ProjectSummary, describe_project, list_projects, project_names
-from manor.verwalter.projects.releases import ReleaseInfo, list_releases
-from manor.verwalter.projects.services import ClusterServices, role_state
 from manor.verwalter.release_log import Entry, ReleaseLog
-from manor.verwalter.views import ScheduleData, describe_roles
 
 _ANNOUNCED_FOR_MS: Final = 86_400_000
 

@@ -14,21 +14,21 @@ from manor.config.errors import ConfigError
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request, Response
-from manor.verwalter import models
+from manor.model import responses
+from manor.model.schedule import Envelope, as_patch, encode, texts
+from manor.model.views.listings import ScheduleData, describe_nodes, describe_roles, list_instances
 from manor.verwalter.api.history import parse_count
 from manor.verwalter.api.response_cache import CompressedResponses
 from manor.verwalter.default_sandbox import DefaultSandbox, describe_default_sandbox
 from manor.verwalter.election.leader_election import Electing
 from manor.verwalter.election.node import Node
 from manor.verwalter.render.deployer import Deployer
-from manor.verwalter.schedule import Envelope, as_patch, encode, texts
 from manor.verwalter.scheduler import explain
 from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed
 from manor.verwalter.scheduler.history import Round
 from manor.verwalter.scheduler.input import nodes_document, partition
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.storage import Storage
-from manor.verwalter.views import ScheduleData, describe_nodes, describe_roles, list_instances
 
 DOWNLOADS_MAX: Final = 16  # concurrent schedule downloads that are not served from the cache
 HOLDERS_NAMED: Final = 8
@@ -40,10 +40,10 @@ class QueryHandlers:
         self._downloads = 0
         self._responses = CompressedResponses()
 
-    def status(self, _request: Request | None = None) -> models.Status:
+    def status(self, _request: Request | None = None) -> responses.Status:
         node, deployer, transport = self._node, self._deployer, self._node.transport
         identity = node.identity
-        return models.Status(
+        return responses.Status(
             version=VERSION,
             id=identity.id,
             name=identity.name,
@@ -52,7 +52,7 @@ class QueryHandlers:
             leader=self._leader(),
             state=type(node.election.state).__name__,
             epoch=node.election.epoch,
-            partition=msgspec.convert(partition(node), models.Partition),
+            partition=msgspec.convert(partition(node), responses.Partition),
             schedule_id=None if transport.stable is None else transport.stable.hash,
             schedule_status=transport.schedule_status,
             roles=deployer.number_of_roles,
@@ -72,17 +72,17 @@ class QueryHandlers:
         known = self._node.identity if id == self._node.identity.id else self._node.membership.members.get(id)
         return (id, id) if known is None else (known.name, known.hostname)
 
-    def _leader(self) -> models.Leader | None:
+    def _leader(self) -> responses.Leader | None:
         id = self._node.election.leader
         if id is None:
             return None
         name, hostname = self._names(id)
-        return models.Leader(id=id, name=name, hostname=hostname, address=self._node.api_address(id))
+        return responses.Leader(id=id, name=name, hostname=hostname, address=self._node.api_address(id))
 
-    def _scheduler(self) -> models.SchedulerStatus:
+    def _scheduler(self) -> responses.SchedulerStatus:
         rounds, runner = self._rounds, self._rounds.runner
         loaded = runner.loaded if runner is not None else None
-        return models.SchedulerStatus(
+        return responses.SchedulerStatus(
             engine=None if loaded is None else loaded.engine,
             directory=None if runner is None else runner.sources.directory,
             hash=None if runner is None else runner.hash,
@@ -91,15 +91,15 @@ class QueryHandlers:
             failures_in_row=0 if rounds.leadership is None else rounds.leadership.times.failures_in_row,
             warnings=[] if loaded is None else list(loaded.warnings),
             shadows={
-                name: models.ShadowStatus(ok=shadow.error is None, error=shadow.error, last_ms=shadow.last_ms)
+                name: responses.ShadowStatus(ok=shadow.error is None, error=shadow.error, last_ms=shadow.last_ms)
                 for name, shadow in sorted(rounds.shadows.items())
             },
         )
 
-    def election(self, _request: Request) -> models.Election:
+    def election(self, _request: Request) -> responses.Election:
         machine, view, now = self._node.election, self._node.view(), time.monotonic()
         state = machine.state
-        return models.Election(
+        return responses.Election(
             state=type(state).__name__,
             epoch=machine.epoch,
             leader=machine.leader,
@@ -111,7 +111,7 @@ class QueryHandlers:
             counts=dict(sorted(machine.counts.items())),
             packets_dropped=dict(self._node.bad_packets),
             events=[
-                models.ElectionEvent(
+                responses.ElectionEvent(
                     at=int(time.time() * 1000 + 1000 * (change.at - now)),
                     from_=change.before,
                     to=change.after,
@@ -122,17 +122,17 @@ class QueryHandlers:
             ],
         )
 
-    def nodes(self, _request: Request | None = None) -> dict[str, models.NodeInfo]:
+    def nodes(self, _request: Request | None = None) -> dict[str, responses.NodeInfo]:
         if _request is None or _request.query.get("brief") != "1":
             return self._nodes()
         return self._nodes(without=("sandboxes", "instances", "roles", "jobs"))
 
-    def _nodes(self, without: Collection[str] = ()) -> dict[str, models.NodeInfo]:
+    def _nodes(self, without: Collection[str] = ()) -> dict[str, responses.NodeInfo]:
         return describe_nodes(nodes_document(self._node, self._rounds.reports), self.schedule_or_empty(), without)
 
-    def placement(self, _request: Request) -> dict[str, models.NodeOffer]:
-        from manor.verwalter.scheduler.roles.declaration import read_declaration
-        from manor.verwalter.scheduler.roles.nodes import read_nodes
+    def placement(self, _request: Request) -> dict[str, responses.NodeOffer]:
+        from manor.model.declaration import read_declaration
+        from manor.model.rules.nodes import read_nodes
 
         runner = self._rounds.runner
         if runner is None or "roles.yaml" not in runner.sources.files:
@@ -143,15 +143,15 @@ class QueryHandlers:
             raise HttpProblem(404, "the active scheduler has a roles.yaml of its own format") from error
         nodes = read_nodes(declaration, nodes_document(self._node, self._rounds.reports), {}, 0)
         return {
-            host: models.NodeOffer(reported=node.reported, labels=node.labels, capacity=dict(node.capacity))
+            host: responses.NodeOffer(reported=node.reported, labels=node.labels, capacity=dict(node.capacity))
             for host, node in nodes.items()
         }
 
-    def roles(self, _request: Request) -> dict[str, models.RoleInfo]:
+    def roles(self, _request: Request) -> dict[str, responses.RoleInfo]:
         schedule, nodes = self._known_schedule().data, self._nodes(without=["sandboxes"])
         return describe_roles(schedule, nodes, list_instances(schedule, nodes), self._deployer.orphaned)
 
-    async def instances(self, leader_nodes: Mapping[str, models.NodeInfo] | None) -> list[models.InstanceInfo]:
+    async def instances(self, leader_nodes: Mapping[str, responses.NodeInfo] | None) -> list[responses.InstanceInfo]:
         return list_instances(self.schedule_or_empty(), leader_nodes or self._nodes(without=["sandboxes"]))
 
     def schedule_or_empty(self) -> ScheduleData:
@@ -212,12 +212,12 @@ class QueryHandlers:
             return Response(data=as_patch(envelope, base), headers=headers)
         return Response(body=encode(envelope), content_type="application/json", headers=headers)
 
-    def schedules(self, _request: Request) -> list[models.StoredSchedule]:
-        return [models.StoredSchedule(hash=hash, timestamp=timestamp) for hash, timestamp in self._storage.kept()]
+    def schedules(self, _request: Request) -> list[responses.StoredSchedule]:
+        return [responses.StoredSchedule(hash=hash, timestamp=timestamp) for hash, timestamp in self._storage.kept()]
 
-    def diff(self, request: Request) -> models.Diff:
+    def diff(self, request: Request) -> responses.Diff:
         old, new = (self._find(request.query.get(key, default)) for key, default in (("from", "prev"), ("to", "now")))
-        return msgspec.convert(explain.difference(old, new), models.Diff)
+        return msgspec.convert(explain.difference(old, new), responses.Diff)
 
     def _find(self, name: str) -> dict[str, Any]:
         """Look up `now`, `prev`, `shadow:NAME` or a hash prefix."""
@@ -244,10 +244,10 @@ class QueryHandlers:
 
     # Decisions.
 
-    def history(self, request: Request) -> list[models.RoundSummary]:
+    def history(self, request: Request) -> list[responses.RoundSummary]:
         summaries = self._rounds.history.summaries(parse_count(request.query))
         return [
-            msgspec.convert({**summary, "changes": texts(summary["changes"])}, models.RoundSummary)
+            msgspec.convert({**summary, "changes": texts(summary["changes"])}, responses.RoundSummary)
             for summary in summaries
         ]
 
@@ -257,16 +257,16 @@ class QueryHandlers:
             raise HttpProblem(404, "this round is not stored, or no longer")
         return found
 
-    async def replay(self, request: Request) -> models.Replay:
+    async def replay(self, request: Request) -> responses.Replay:
         """Run a stored input through the current scheduler."""
         found, runner = self._rounds.history.read(request.parameters["id"]), self._rounds.runner
         if found is None or runner is None:
             raise HttpProblem(
                 404, "this round is not stored, or no longer" if found is None else "no scheduler is loaded here"
             )
-        return msgspec.convert(await explain.replay(found, runner.run_later), models.Replay)
+        return msgspec.convert(await explain.replay(found, runner.run_later), responses.Replay)
 
-    async def plan(self, _request: Request) -> models.Diff:
+    async def plan(self, _request: Request) -> responses.Diff:
         """Return what the next round would change."""
         last, runner = self._rounds.history.last, self._rounds.runner
         if last is None or runner is None:
@@ -275,9 +275,9 @@ class QueryHandlers:
             result = await runner.run_later(last.input)
         except (SchedulerFailed, SchedulerLoadFailed) as error:
             raise HttpProblem(500, str(error), code="scheduler") from error
-        return msgspec.convert(explain.planned(last, result, self._known_schedule().data), models.Diff)
+        return msgspec.convert(explain.planned(last, result, self._known_schedule().data), responses.Diff)
 
-    async def explain(self, request: Request) -> models.Explanation:
+    async def explain(self, request: Request) -> responses.Explanation:
         last, runner, role = self._rounds.history.last, self._rounds.runner, request.parameters["role"]
         if last is None or runner is None:
             raise HttpProblem(404, "no round has run yet")
@@ -289,13 +289,13 @@ class QueryHandlers:
         except (SchedulerFailed, SchedulerLoadFailed) as error:
             raise HttpProblem(500, str(error), code="scheduler") from error
         nodes = nodes_document(self._node, self._rounds.reports)
-        return msgspec.convert(explain.explanation(role, data, nodes, result), models.Explanation)
+        return msgspec.convert(explain.explanation(role, data, nodes, result), responses.Explanation)
 
-    def shadow(self, request: Request) -> models.ShadowResult:
+    def shadow(self, request: Request) -> responses.ShadowResult:
         shadow = self._rounds.shadows.get(request.parameters["name"])
         if shadow is None:
             raise HttpProblem(404, f"no such shadow; there are {', '.join(self._rounds.shadows) or 'none'}")
         found = {"schedule": shadow.schedule, "error": shadow.error, "last_ms": shadow.last_ms}
         if shadow.schedule is not None:
             found["difference"] = explain.difference(self._known_schedule().data, shadow.schedule)
-        return msgspec.convert(found, models.ShadowResult)
+        return msgspec.convert(found, responses.ShadowResult)

@@ -8,8 +8,8 @@ import msgspec
 
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
+from manor.model.responses import Ok
 from manor.verwalter.election.node import Node
-from manor.verwalter.models import Ok
 
 log = logging.getLogger(__name__)
 

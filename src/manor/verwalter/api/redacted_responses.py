@@ -15,10 +15,10 @@ import msgspec
 from manor.http.formats import Format, encode
 from manor.http.message import Request, Response
 from manor.http.routes import Handler
+from manor.model.views.listings import ScheduleData
 from manor.trust.requests import SCHEME
 from manor.verwalter.api.forwarding import call
 from manor.verwalter.redaction import Redaction, sees_everything
-from manor.verwalter.views import ScheduleData
 
 
 def redacting(schedule: Callable[[], ScheduleData], handler: Handler, key: str = "") -> Handler:

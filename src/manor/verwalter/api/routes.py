@@ -17,6 +17,8 @@ from manor.delivery.releases import Releases
 from manor.http.message import Request
 from manor.http.routes import Route
 from manor.http.service import Service
+from manor.model.reports import REPORT_BYTES_MAX
+from manor.model.responses import Ok
 from manor.verwalter.api.actions import ACTION_BYTES_MAX, ActionHandlers, SessionHandlers
 from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.forwarding import CantalProxy, Forwarding, blocking
@@ -37,11 +39,9 @@ from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 from manor.verwalter.health.monitor import HealthMonitor
-from manor.verwalter.models import Ok
 from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.scheduler.indirect_reports import own_report
-from manor.verwalter.scheduler.reports import REPORT_BYTES_MAX
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.storage import Storage
 

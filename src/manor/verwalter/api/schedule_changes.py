@@ -9,7 +9,7 @@ from typing import Final
 
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
-from manor.verwalter.models import CurrentSchedule
+from manor.model.responses import CurrentSchedule
 
 TIMEOUT_MS_MAX: Final = 10_000
 

@@ -11,13 +11,13 @@ from manor.http.access import check_permission, check_scope
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.lithos.process_config import is_plain_name
+from manor.model.responses import Ok
+from manor.model.schedule import found_at
+from manor.model.views.listings import ScheduleData
+from manor.model.views.volumes import users_of
 from manor.trust.tokens import CLUSTER
 from manor.verwalter.api.scopes import role_in_body
 from manor.verwalter.election.node import Node
-from manor.verwalter.models import Ok
-from manor.verwalter.projects.volumes import users_of
-from manor.verwalter.schedule import found_at
-from manor.verwalter.views import ScheduleData
 from manor.volumes.operation import read_operations
 from manor.volumes.pin import read_pins
 

@@ -14,8 +14,8 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.http.message import Request
-from manor.verwalter.schedule import found_at
-from manor.verwalter.views import ScheduleData
+from manor.model.schedule import found_at
+from manor.model.views.listings import ScheduleData
 
 log = logging.getLogger(__name__)
 

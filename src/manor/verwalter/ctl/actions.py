@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from manor.config.errors import ManorError, visible
 from manor.config.prompt import is_attended, is_confirmed
+from manor.model.responses import NodeInfo, RoleInfo
 from manor.verwalter.ctl.session import BadUsage, Session, print_json
-from manor.verwalter.models import NodeInfo, RoleInfo
 
 Options = argparse.Namespace
 UPDATES: Final = {"start": "start_update", "force": "force_version", "pause": "pause", "resume": "resume",

@@ -32,7 +32,7 @@ def validate(session: Session, options: Options) -> None:
 
 def run_scheduler(session: Session, options: Options) -> None:
     """Run a scheduler in a resource-limited process, as the daemon does. `--input` may be a whole round."""
-    from manor.verwalter.schedule import hash_of, parse_result
+    from manor.model.schedule import hash_of, parse_result
     from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed, read_sources
     from manor.verwalter.scheduler.runner import Runner
     from manor.verwalter.settings import Settings

@@ -14,11 +14,11 @@ from typing import Any, Final
 import msgspec
 
 from manor.http.client import Refused
-from manor.verwalter import models
+from manor.model import responses
+from manor.model.schedule import Difference
 from manor.verwalter.ctl.session import BadUsage, ProblemsFound, Session, print_json
 from manor.verwalter.ctl.tables import ago, joined, print_pairs, print_table, short
 from manor.verwalter.health.client import fetch_problems
-from manor.verwalter.schedule import Difference
 
 FOLLOW_EVERY_S: Final = 1.0
 Options = argparse.Namespace
@@ -27,7 +27,7 @@ Options = argparse.Namespace
 def status(session: Session, _options: Options) -> None:
     if session.json:
         return print_json(session.get("status"))
-    found = session.fetch("status", models.Status)
+    found = session.fetch("status", responses.Status)
     leader, scheduler, partition = found.leader, found.scheduler, found.partition
     engine = f"{scheduler.engine}, {scheduler.last_ms:.0f} ms a round" if scheduler.engine else "none loaded"
     return print_pairs(
@@ -49,7 +49,7 @@ def nodes(session: Session, _options: Options) -> None:
     if session.json:
         return print_json(session.get("nodes"))
     rows = []
-    for host, node in session.fetch("nodes", dict[str, models.NodeInfo]).items():
+    for host, node in session.fetch("nodes", dict[str, responses.NodeInfo]).items():
         ready = reported = "-"
         if node.report is not None:
             instances = (node.report.instances or {}).values()
@@ -65,7 +65,7 @@ def roles(session: Session, _options: Options) -> None:
     if session.json:
         return print_json(session.get("roles"))
     rows, problems = [], fetch_problems(session.client).problems
-    for name, role in session.fetch("roles", dict[str, models.RoleInfo]).items():
+    for name, role in session.fetch("roles", dict[str, responses.RoleInfo]).items():
         update = f"{role.update.from_} to {role.update.to}, {role.update.step}" if role.update else "-"
         hosts = joined([*role.nodes, *(f"orphaned on {host}" for host in role.orphaned)])
         messages = "; ".join(problem.message.removeprefix(f"{name}: ") for problem in problems if problem.role == name)
@@ -76,7 +76,7 @@ def roles(session: Session, _options: Options) -> None:
 def election(session: Session, _options: Options) -> None:
     if session.json:
         return print_json(session.get("election"))
-    found = session.fetch("election", models.Election)
+    found = session.fetch("election", responses.Election)
     print_pairs(
         [
             ("state", f"{found.state}, epoch {found.epoch}"),
@@ -102,7 +102,7 @@ def failed(session: Session, _options: Options) -> None:
 
 
 def explain(session: Session, options: Options) -> None:
-    explanation = session.fetch(f"explain/{options.role}", models.Explanation)
+    explanation = session.fetch(f"explain/{options.role}", responses.Explanation)
     if options.node is not None:
         explanation.instances = [instance for instance in explanation.instances if instance.node == options.node]
     if session.json:
@@ -154,7 +154,7 @@ def schedule(session: Session, options: Options) -> None:
                 }
             print_json(found if data is found["data"] else data)
         case "list":
-            kept = session.fetch("schedules", list[models.StoredSchedule])
+            kept = session.fetch("schedules", list[responses.StoredSchedule])
             if session.json:
                 return print_json(kept)
             print_table(("HASH", "AGO"), [(short(stored.hash), ago(stored.timestamp)) for stored in kept])
@@ -174,7 +174,7 @@ def schedule(session: Session, options: Options) -> None:
 def show_difference(session: Session, found: Mapping[str, Any]) -> None:
     if session.json:
         return print_json(found)
-    diff = msgspec.convert(found, models.Diff)
+    diff = msgspec.convert(found, responses.Diff)
     if diff.summary:
         print(*diff.summary, "", sep="\n")
     for change in diff.changes:
@@ -219,13 +219,13 @@ def _list_history(session: Session, options: Options) -> None:
     filters = {"role": given.get("role"), "host": given.get("node")}
     filters |= {key: int(1000 * (time.time() - given[key])) for key in ("since", "until") if given.get(key)}
     try:
-        found = session.fetch("decisions", models.Decisions, idle=1, **filters)
+        found = session.fetch("decisions", responses.Decisions, idle=1, **filters)
     except Refused as error:
         if error.status != 404:
             raise
         if any(filters.values()):
             raise BadUsage("this node is too old to search its history; upgrade it, or leave out the filters") from None
-        found = models.Decisions(decisions=session.fetch("history", list[models.Decision]))
+        found = responses.Decisions(decisions=session.fetch("history", list[responses.Decision]))
     if found.unreachable:
         print(f"verwalter-ctl: could not search the history on {joined(found.unreachable)}", file=sys.stderr)
     if found.truncated:
@@ -264,9 +264,9 @@ async def _run_here(directory: Path, input: Any) -> Any:
 
 def shadow(session: Session, options: Options) -> None:
     if options.what == "list":
-        leader = session.fetch("status", models.Status).leader  # shadows run only there
+        leader = session.fetch("status", responses.Status).leader  # shadows run only there
         node = None if leader is None else leader.hostname
-        shadows = session.fetch("status", models.Status, node=node).scheduler.shadows
+        shadows = session.fetch("status", responses.Status, node=node).scheduler.shadows
         if session.json:
             return print_json(shadows)
         rows = [(name, status.error or "ok", f"{status.last_ms:.0f} ms") for name, status in shadows.items()]
@@ -283,7 +283,7 @@ def deployments(session: Session, options: Options) -> None:
     """List renderings; for a role, also print the output of the newest one."""
     seen: set[str] = set()
     while True:
-        found = session.fetch("logs/deployments", list[models.Deployment], role=options.role, node=options.node)[
+        found = session.fetch("logs/deployments", list[responses.Deployment], role=options.role, node=options.node)[
             -options.n :
         ]
         new = [entry for entry in found if entry.id not in seen]

@@ -17,12 +17,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from manor.model.schedule import Envelope
 from manor.simulation.network import Clock, Network
 from manor.verwalter.election.leader_election import Follower, Leader, needed_votes
 from manor.verwalter.election.messages import NodeId, Vote, decode
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.scenario import Event, Scenario
-from manor.verwalter.schedule import Envelope
 from manor.verwalter.storage import ElectionState
 
 TRANSCRIPT_LINES: Final = 2_000  # only the tail is needed to explain a failure

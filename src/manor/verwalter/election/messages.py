@@ -18,11 +18,11 @@ import cbor2
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.model.schedule import Stamp
 from manor.trust.errors import BadSeal
 from manor.trust.keys import PurposeKeys
 from manor.trust.plain_cbor import decode_plain
 from manor.trust.replay import SequenceWindow
-from manor.verwalter.schedule import Stamp
 
 NodeId = str  # a machine id in lower-case hexadecimal
 

@@ -17,14 +17,14 @@ from yarl import URL
 
 from manor.cantal.query_client import CantalError, Client
 from manor.config.errors import ManorError
+from manor.model.limits import NODES_MAX, scaled_timeout
+from manor.model.schedule import BadSchedule, Envelope, decode
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
 from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.messages import PACKET_BYTES_MAX
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.replication import Fetch
-from manor.verwalter.limits import NODES_MAX, scaled_timeout
-from manor.verwalter.schedule import BadSchedule, Envelope, decode
 from manor.verwalter.settings import Identity
 
 log = logging.getLogger(__name__)

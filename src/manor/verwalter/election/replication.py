@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from manor.model.schedule import KEPT, Envelope, ScheduleCache, Stamp, in_order, is_leftover, true_parents
 from manor.verwalter.election.messages import NodeId
-from manor.verwalter.schedule import KEPT, Envelope, ScheduleCache, Stamp, in_order, is_leftover, true_parents
 
 ANSWERS_WITHIN_S: Final = 1.6  # three pings; slower peers are not awaited
 PARENTS_WITHIN_S: Final = 10.0  # a schedule fetched later may still become a late parent

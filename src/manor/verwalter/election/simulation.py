@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.model.schedule import Envelope, ancestors_of, hash_of, in_order
 from manor.ports import VERWALTER_PORT
 from manor.simulation.network import Clock, LinkConditions, Network
 from manor.verwalter.election.invariants import InvariantChecker, Problem
@@ -24,7 +25,6 @@ from manor.verwalter.election.node import Node
 from manor.verwalter.election.replication import Fetch
 from manor.verwalter.election.scenario import ONE_WAY, Event, Scenario
 from manor.verwalter.errors import Errors
-from manor.verwalter.schedule import Envelope, ancestors_of, hash_of, in_order
 from manor.verwalter.settings import Identity, Settings
 from manor.verwalter.storage import ElectionState, StorageError
 

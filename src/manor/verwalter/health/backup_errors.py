@@ -10,8 +10,9 @@ import contextlib
 import time
 from typing import Final
 
-from manor.verwalter.backup_status import LATE_AFTER_MS as LATE_AFTER_MS
-from manor.verwalter.backup_status import UNSAFE, FailureCause, NodeBackups, read_backup_status
+from manor.model.backup_status import LATE_AFTER_MS as LATE_AFTER_MS
+from manor.model.backup_status import UNSAFE, FailureCause, NodeBackups
+from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.errors import Errors
 
 READ_EVERY_S: Final = 5.0

@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from urllib.parse import urlencode
 
 from manor.http.client import Client, ClientError, Refused
-from manor.verwalter.health.instance_history import observe
-from manor.verwalter.health.problems import find_problems
-from manor.verwalter.health.snapshot import Snapshot
-from manor.verwalter.health.usage import QUERIES, Usage
-from manor.verwalter.models import NodeInfo, Problem, Problems, Status
-from manor.verwalter.schedule import Envelope
-from manor.verwalter.views import describe_roles, list_instances
+from manor.model.health.instance_history import observe
+from manor.model.health.problems import find_problems
+from manor.model.health.snapshot import Snapshot
+from manor.model.health.usage import QUERIES, Usage
+from manor.model.responses import NodeInfo, Problem, Problems, Status
+from manor.model.schedule import Envelope
+from manor.model.views.listings import describe_roles, list_instances
 
 
 def fetch_problems(agent: Client) -> Problems:

@@ -11,16 +11,16 @@ from typing import Final
 from prometheus_client import Gauge
 
 from manor.cantal.query_client import CantalError, Client
+from manor.model.health.instance_history import History, observe
+from manor.model.health.problems import find_problems
+from manor.model.health.snapshot import Snapshot
+from manor.model.health.usage import QUERIES, Usage
+from manor.model.health.volume_checks import find_written_copies
+from manor.model.reports import Reports
+from manor.model.responses import CertificateInfo, NodeInfo, Problem, Problems, Status
+from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.election.node import Node
-from manor.verwalter.health.instance_history import History, observe
-from manor.verwalter.health.problems import find_problems
-from manor.verwalter.health.snapshot import Snapshot
-from manor.verwalter.health.usage import QUERIES, Usage
-from manor.verwalter.health.volume_checks import find_written_copies
-from manor.verwalter.models import CertificateInfo, NodeInfo, Problem, Problems, Status
 from manor.verwalter.scheduler.input import nodes_document
-from manor.verwalter.scheduler.reports import Reports
-from manor.verwalter.views import describe_nodes, describe_roles, list_instances
 
 log = logging.getLogger(__name__)
 

@@ -14,12 +14,12 @@ from collections.abc import Mapping
 from manor.config.errors import ConfigError
 from manor.delivery.errors import BadUsage, DeliveryError
 from manor.delivery.releases import check_metadata
+from manor.model.reports import Reports
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.fetch import Fetcher
 from manor.verwalter.images.peer_client import PeerClient
 from manor.verwalter.images.routes import image_status
 from manor.verwalter.images.store import ImageStore
-from manor.verwalter.scheduler.reports import Reports
 
 
 class CatchUp:

@@ -29,6 +29,7 @@ from manor.delivery.releases import METADATA_BYTES_MAX, check_metadata
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
+from manor.model.reports import Reports
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.scopes import is_limited, role_in_path
 from manor.verwalter.election.leader_election import needed_votes
@@ -39,7 +40,6 @@ from manor.verwalter.images.fetch import Fetcher
 from manor.verwalter.images.peer_client import PATH, PeerClient
 from manor.verwalter.images.store import ImageStore, in_delivery_thread
 from manor.verwalter.scheduler.input import nodes_document
-from manor.verwalter.scheduler.reports import Reports
 
 RELEASE: Final = f"{PATH}/runtime/{{role}}/{{version}}"
 UPLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{name}}/{{id}}"  # with `+` for each `/` of the name

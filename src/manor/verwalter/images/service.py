@@ -9,6 +9,8 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.http.routes import Route
+from manor.model.reports import Reports
+from manor.model.schedule import Envelope
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
@@ -21,8 +23,6 @@ from manor.verwalter.images.rsync_daemon import RsyncDaemon
 from manor.verwalter.images.store import ImageStore
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.node_report import Reporter
-from manor.verwalter.schedule import Envelope
-from manor.verwalter.scheduler.reports import Reports
 from manor.verwalter.settings import Options
 
 MAINTAIN_EVERY_S: Final = 10.0

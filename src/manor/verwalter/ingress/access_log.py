@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.lithos.formats.services import HOST_NAME
+from manor.model.network.service_map import HOST_NAME
 
 PART_BYTES: Final = 10 * 2**20
 ROTATIONS_KEPT: Final = 3

@@ -12,10 +12,10 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from manor.model.ingress.route_options import RouteOptions
+from manor.model.ingress.routes import Route
 from manor.unavailable_page import UNAVAILABLE_PAGE
 from manor.verwalter.ingress.plan import IngressPlan
-from manor.verwalter.ingress.route_options import RouteOptions
-from manor.verwalter.ingress.routes import Route
 from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams
 
 FILE_PREFIX: Final = "location-"

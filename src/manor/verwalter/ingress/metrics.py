@@ -13,8 +13,8 @@ import time
 from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
+from manor.model.ingress.outcomes import METRIC, OUTCOMES, OutcomeCounter
 from manor.verwalter.ingress.access_log import AccessLog, Batch
-from manor.verwalter.ingress.outcomes import METRIC, OUTCOMES, OutcomeCounter
 
 PIPE_BYTES: Final = 2**20
 BATCH_S: Final = 0.02

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from manor.lithos.formats.ingress_ports import IngressPort
+from manor.model.ingress.proxies import client_directives
+from manor.model.ingress.routes import Route
 from manor.verwalter.ingress.locations import domain_locations, http_definitions
 from manor.verwalter.ingress.plan import IngressPlan as IngressPlan
-from manor.verwalter.ingress.proxies import client_directives
-from manor.verwalter.ingress.routes import Route
 from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams, servers
 from manor.verwalter.ingress.upstreams import TRIES as TRIES
 

@@ -6,10 +6,10 @@ from typing import Annotated
 
 import msgspec
 
-from manor.verwalter.ingress.maintenance import Maintenance
-from manor.verwalter.ingress.proxies import TrustedProxies
-from manor.verwalter.ingress.routes import Route
-from manor.verwalter.ingress.status import certificates_digest, chain_checksum
+from manor.model.ingress.maintenance import Maintenance
+from manor.model.ingress.proxies import TrustedProxies
+from manor.model.ingress.routes import Route
+from manor.model.ingress.status import certificates_digest, chain_checksum
 
 
 class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):

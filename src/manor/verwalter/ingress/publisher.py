@@ -16,12 +16,10 @@ import msgspec
 
 from manor.kernel.files import write_whole
 from manor.lithos import process_config as lithos
-from manor.verwalter.errors import Errors
-from manor.verwalter.ingress.maintenance import Maintenance
-from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
-from manor.verwalter.ingress.proxies import PROXIES_FILE, TrustedProxies
-from manor.verwalter.ingress.routes import sandbox_problem, scheduled_routes
-from manor.verwalter.ingress.status import (
+from manor.model.ingress.maintenance import Maintenance
+from manor.model.ingress.proxies import PROXIES_FILE, TrustedProxies
+from manor.model.ingress.routes import sandbox_problem, scheduled_routes
+from manor.model.ingress.status import (
     SERVING_FILE,
     IngressFault,
     IngressStatus,
@@ -29,8 +27,10 @@ from manor.verwalter.ingress.status import (
     options_digest,
     routes_digest,
 )
+from manor.model.schedule import Envelope, found_at
+from manor.verwalter.errors import Errors
+from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
 from manor.verwalter.ingress.stored_plan import encode_plan
-from manor.verwalter.schedule import Envelope, found_at
 from manor.verwalter.settings import Settings
 
 CHECK_INTERVAL_S: Final = 5.0  # for changed sandboxes and labels, and for the ingress' status

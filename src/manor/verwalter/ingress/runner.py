@@ -29,6 +29,7 @@ from manor.kernel import pidfds
 from manor.kernel.files import locked_directory, write_whole
 from manor.kernel.sd_notify import notify
 from manor.lithos.formats.ingress_ports import INGRESS_PORTS_FILE, IngressPort
+from manor.model.ingress.status import SERVING_FILE, IngressFault, IngressStatus, options_digest, routes_digest
 from manor.verwalter.ingress.access_log import AccessLog
 from manor.verwalter.ingress.isolation import rejected_roles, without_roles
 from manor.verwalter.ingress.locations import FILE_PREFIX, location_files
@@ -44,7 +45,6 @@ from manor.verwalter.ingress.nginx import (
     public_ports,
     render,
 )
-from manor.verwalter.ingress.status import SERVING_FILE, IngressFault, IngressStatus, options_digest, routes_digest
 from manor.verwalter.ingress.stored_plan import decode_plan
 
 NGINX: Final = Path("/usr/sbin/nginx")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from manor.model.ingress.routes import Route, split_routes
 from manor.verwalter.ingress.plan import IngressPlan
-from manor.verwalter.ingress.routes import Route, split_routes
 
 
 class _Extension(msgspec.Struct):

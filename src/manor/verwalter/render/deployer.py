@@ -29,6 +29,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.model.schedule import BackupJob, Envelope, found_at
 from manor.verwalter.backup_store import BackupStore
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.logs import DeploymentLogs
@@ -45,7 +46,6 @@ from manor.verwalter.render.protocol import (
     resolve_addresses,
     template_problem,
 )
-from manor.verwalter.schedule import BackupJob, Envelope, found_at
 from manor.verwalter.settings import Options
 from manor.verwalter.storage import Deployed, JobRun, Storage, StorageError
 

@@ -26,15 +26,11 @@ from manor.kernel.inotify import Watches
 from manor.kernel.pending_reboot import is_reboot_pending
 from manor.kernel.process import boot_id
 from manor.lithos import process_config as lithos
-from manor.verwalter.backup_status import BackupReport, read_backup_status, report_backups
-from manor.verwalter.election.network import Peers
-from manor.verwalter.election.node import Node
-from manor.verwalter.health.instance_history import History, mark_crash_loops
-from manor.verwalter.ingress.status import IngressStatus
-from manor.verwalter.limits import scaled_timeout
-from manor.verwalter.metadata import open_watches
-from manor.verwalter.render.deployer import Deployer
-from manor.verwalter.scheduler.reports import (
+from manor.model.backup_status import BackupReport, report_backups
+from manor.model.health.instance_history import History, mark_crash_loops
+from manor.model.ingress.status import IngressStatus
+from manor.model.limits import scaled_timeout
+from manor.model.reports import (
     CONTAINER_FORMAT,
     INGRESS_FORMAT,
     REPORT_BYTES_MAX,
@@ -48,7 +44,12 @@ from manor.verwalter.scheduler.reports import (
     Sandbox,
     machine_problem,
 )
-from manor.verwalter.scheduler.roles.nodes import ARCHITECTURE_FACT
+from manor.model.rules.nodes import ARCHITECTURE_FACT
+from manor.verwalter.backup_files import read_backup_status
+from manor.verwalter.election.network import Peers
+from manor.verwalter.election.node import Node
+from manor.verwalter.metadata import open_watches
+from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.volume_workers import VolumeWorkers
 from manor.volumes.attached import StorageStatus, read_storage_status
 from manor.volumes.fence import read_fences

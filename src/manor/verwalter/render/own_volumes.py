@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 
 from manor.kernel.files import write_whole
+from manor.model.schedule import Envelope
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.file_writer import FileWriter
-from manor.verwalter.schedule import Envelope
 from manor.verwalter.settings import Options
 from manor.volumes.pin import State, VolumePin, read_pins
 from manor.volumes.policy.copies import left_at

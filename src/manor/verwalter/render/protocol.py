@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from manor import VERSION
-from manor.verwalter.schedule import ADDRESS_OF, LITHOS, BackupJob
+from manor.model.schedule import ADDRESS_OF, LITHOS, BackupJob
 
 RENDER_SUFFIX: Final = ".render.yaml"
 REMOVE_SUFFIX: Final = ".remove.yaml"

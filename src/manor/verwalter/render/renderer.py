@@ -25,12 +25,12 @@ import msgspec
 
 from manor import VERSION
 from manor.config.errors import ManorError
+from manor.model.schedule import BackupJob
 from manor.verwalter.render.errors import BadInput
 from manor.verwalter.render.limits import by_sudo, read_limits, trusted_config_dir
 from manor.verwalter.render.pipeline import Work, check_names, remove_abandoned_directories, render_role
 from manor.verwalter.render.protocol import RenderRequest, RenderResult, locate_template
 from manor.verwalter.render.templates import ScheduleLookups
-from manor.verwalter.schedule import BackupJob
 
 if TYPE_CHECKING:
     from manor.volumes.disk.volume import Volume

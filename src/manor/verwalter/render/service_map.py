@@ -12,9 +12,9 @@ import msgspec
 
 from manor.kernel.files import write_whole
 from manor.lithos.process_config import standby_path
+from manor.model.schedule import Envelope, found_at
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.file_writer import FileWriter
-from manor.verwalter.schedule import Envelope, found_at
 
 FILE_NAME: Final = "services.json"
 POLL_S: Final = 0.25  # for the return of dead nodes

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from manor.verwalter.schedule import Envelope
+from manor.model.schedule import Envelope
 from manor.verwalter.storage import Deployed
 
 

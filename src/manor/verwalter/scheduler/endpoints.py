@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from manor.verwalter.schedule import count_of, entries, found_at
+from manor.model.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.services import service_map
 
 Instances = dict[str, dict[str, list[dict[str, Any]]]]  # role -> daemon -> elements

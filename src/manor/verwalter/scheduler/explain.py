@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from manor.verwalter.schedule import canonical, count_of, differences, entries, parse_result, summary
+from manor.model.schedule import canonical, count_of, differences, entries, parse_result, summary
 from manor.verwalter.scheduler.endpoints import add_instances, seen
 from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed
 from manor.verwalter.scheduler.history import Round

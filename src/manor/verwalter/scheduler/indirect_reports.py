@@ -16,12 +16,12 @@ from typing import Any, Final
 import aiohttp
 
 from manor.http.errors import HttpProblem
+from manor.model.limits import NODES_MAX
+from manor.model.reports import BadReport, Reports
 from manor.verwalter.election.membership import NodeState
 from manor.verwalter.election.messages import NodeId
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
-from manor.verwalter.limits import NODES_MAX
-from manor.verwalter.scheduler.reports import BadReport, Reports
 
 log = logging.getLogger(__name__)
 

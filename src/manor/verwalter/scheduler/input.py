@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from manor.model.reports import Reports
+from manor.model.schedule import Envelope, found_at
 from manor.verwalter.election.leader_election import needed_votes
 from manor.verwalter.election.node import Node
 from manor.verwalter.metadata import Tree
-from manor.verwalter.schedule import Envelope, found_at
-from manor.verwalter.scheduler.reports import Reports
 from manor.verwalter.storage import Member
 
 CLOCK_AHEAD_MAX_MS: Final = 3_600_000

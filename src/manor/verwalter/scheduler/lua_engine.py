@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from manor.verwalter.schedule import hash_of
+from manor.model.schedule import hash_of
 from manor.verwalter.scheduler.engines import Log, Result, Run, SchedulerFailed, SchedulerLoadFailed, Sources, checked
 
 try:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from types import ModuleType
 from typing import Any
 
-from manor.verwalter.schedule import hash_of
+from manor.model.schedule import hash_of
 from manor.verwalter.scheduler.engines import Log, Result, Run, SchedulerFailed, SchedulerLoadFailed, Sources, checked
 
 

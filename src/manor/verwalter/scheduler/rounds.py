@@ -17,11 +17,9 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.verwalter.election.node import Node
-from manor.verwalter.event_loop import run_due_timers
-from manor.verwalter.limits import scaled_timeout
-from manor.verwalter.metadata import Tree
-from manor.verwalter.schedule import (
+from manor.model.limits import scaled_timeout
+from manor.model.reports import Reports
+from manor.model.schedule import (
     OPTIONAL_QUERY,
     BadSchedule,
     Envelope,
@@ -34,15 +32,17 @@ from manor.verwalter.schedule import (
     parse_result,
     share_unchanged,
 )
+from manor.model.versions import version_key
+from manor.verwalter.election.node import Node
+from manor.verwalter.event_loop import run_due_timers
+from manor.verwalter.metadata import Tree
 from manor.verwalter.scheduler.actions import PendingActions
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import BUILT_IN, Result, SchedulerFailed, SchedulerLoadFailed, read_sources
 from manor.verwalter.scheduler.history import History, Round
 from manor.verwalter.scheduler.input import moment, scheduler_input
 from manor.verwalter.scheduler.metrics import Metrics
-from manor.verwalter.scheduler.reports import Reports
 from manor.verwalter.scheduler.runner import Runner, RunPreempted
-from manor.verwalter.scheduler.versions import version_key
 from manor.verwalter.scheduler.worker import as_json
 
 log = logging.getLogger(__name__)

@@ -15,16 +15,15 @@ import re
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
-from manor.config.units import Check, Pattern
 from manor.lithos import process_config as lithos
-from manor.lithos.formats.expected_ports import ExpectedPorts
-from manor.verwalter.allowed_domains import read_allowed_domains
-from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
-from manor.verwalter.schedule import count_of, entries, found_at
+from manor.model.allowed_domains import read_allowed_domains
+from manor.model.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
+from manor.model.network.expected_ports import ExpectedPorts
+from manor.model.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.generations import number_map
 from manor.verwalter.scheduler.pauses import with_pause
 
@@ -34,18 +33,6 @@ PORTS_PER_ROLE_MAX: Final = 256  # so that one role cannot use up the node ports
 DRAINING_MS: Final = 60_000  # how long a removed entry stays a backend of last resort
 MOVED_PORT_MS: Final = 15_000  # how long both ports work after the update, while each ingress reloads
 TUNNEL: Final = "tunnel"  # its name among the node ports
-
-
-def _port_problem(text: str) -> str | None:
-    try:
-        lithos.parse_service_port(text)
-    except ValueError as error:
-        return str(error)
-    return None
-
-
-ListenPort = Annotated[str, Check(_port_problem)]
-HostName = Annotated[str, Pattern(lithos.HOST_NAME, "write a host name of letters, digits, `_`, `.` and `-`")]
 
 
 class _Declared(msgspec.Struct, frozen=True):

@@ -27,10 +27,10 @@ import msgspec
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load_file
 from manor.config.units import Duration, Range
-from manor.verwalter.schedule import Outcome, count_of, entries, hash_of, parse_result
+from manor.model.schedule import Outcome, count_of, entries, hash_of, parse_result
+from manor.model.versions import read_versions
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import Run, SchedulerFailed
-from manor.verwalter.scheduler.versions import read_versions
 
 START_MS: Final = 1_773_479_702_000
 APPLY_MS: Final = 300  # from a schedule to its processes

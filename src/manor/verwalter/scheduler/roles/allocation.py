@@ -7,19 +7,17 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from manor.verwalter.scheduler.roles import completion, pacing, rollout, volumes
+from manor.model.declaration import Daemon, PerNode, Scaled
+from manor.model.role_state import Override, Scaling
+from manor.model.rules import pacing
+from manor.model.rules.nodes import Node, amounts
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import has_waited_for_start
+from manor.verwalter.scheduler.roles import completion, rollout, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
-from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
-from manor.verwalter.scheduler.roles.nodes import Node, amounts
 from manor.verwalter.scheduler.roles.placement import Budget, Counts, Needs, NodeUsage, Placed, Request, place, place_on
 from manor.verwalter.scheduler.roles.ports import PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.starts import has_waited_for_start
-from manor.verwalter.scheduler.roles.state import (
-    Override,
-    Scaling,
-)
 
 
 @dataclass(frozen=True)

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 import msgspec
 
+from manor.model.declaration import Pin
+from manor.model.role_state import Slot
+from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles import jobs, rollback, slots
-from manor.verwalter.scheduler.roles.declaration import Pin
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import Slot
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, is_earlier
 
 

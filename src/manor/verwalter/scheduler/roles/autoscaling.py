@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from manor.verwalter.scheduler.roles.declaration import Autoscale, Speed
-from manor.verwalter.scheduler.roles.state import Scaling
+from manor.model.declaration import Autoscale, Speed
+from manor.model.role_state import Scaling
 
 STEP_MS_MAX: Final = 60_000  # a clock that jumps further counts as this
 

@@ -12,12 +12,13 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.verwalter.schedule import BackupJob
-from manor.verwalter.scheduler.roles import cron, jobs
-from manor.verwalter.scheduler.roles.declaration import Backup
+from manor.model import cron
+from manor.model.declaration import Backup
+from manor.model.role_state import Cron, Run
+from manor.model.rules.role import RoleRound
+from manor.model.schedule import BackupJob
+from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.placement import tie_value
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import Cron, Run
 from manor.volumes.pin import StoredBackup, VolumeLock
 from manor.volumes.policy.copies import is_gone
 

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from manor.verwalter.scheduler.roles.nodes import COMPLETED, Node
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import Completion
+from manor.model.role_state import Completion
+from manor.model.rules.nodes import COMPLETED, Node
+from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.volumes import locate
 
 

@@ -14,13 +14,13 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.verwalter.scheduler.roles import cron
-from manor.verwalter.scheduler.roles.declaration import Command
+from manor.model import cron
+from manor.model.declaration import Command
+from manor.model.role_state import Cron, Run
+from manor.model.rules.nodes import Node
+from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.migrations import finished_fills
-from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import tie_value
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import Cron, Run
 from manor.verwalter.scheduler.roles.volumes import locate
 
 _UNPLACED_GRACE_MS: Final = 60_000  # a move or an image delivery may delay a run

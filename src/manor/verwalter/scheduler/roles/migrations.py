@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 
-from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.model.rules.role import RoleRound
 from manor.volumes.pin import VolumePin
 
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from manor.delivery.project_section import read_project_section
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.volumes import setups_of
+from manor.model.rules.role import RoleRound
+from manor.model.rules.volume_groups import setups_of
 from manor.volumes.pin import VolumePin
 
 

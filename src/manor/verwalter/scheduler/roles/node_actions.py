@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from manor.verwalter.scheduler.roles.nodes import Node
+from manor.model.role_state import ClusterState
+from manor.model.rules.nodes import Node
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused, apply_to_cluster
-from manor.verwalter.scheduler.roles.state import ClusterState
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,16 +9,17 @@ from typing import Any
 import msgspec
 
 from manor.config.units import parse_duration
-from manor.verwalter.allowed_domains import DomainAllowance, is_exact_domain
-from manor.verwalter.ingress.maintenance import EVERY_SERVICE, PAGE_BYTES_MAX, Maintenance
-from manor.verwalter.schedule import COUNT_MAX
-from manor.verwalter.scheduler.roles import backups, jobs, one_writer, rollback, slots
+from manor.model.allowed_domains import DomainAllowance, is_exact_domain
+from manor.model.ingress.maintenance import EVERY_SERVICE, PAGE_BYTES_MAX, Maintenance
+from manor.model.role_state import ClusterState, Failure, Mode, Override, RoleState, Update, schedule_key
+from manor.model.rules import one_writer
+from manor.model.rules.nodes import Node
+from manor.model.rules.role import RoleRound
+from manor.model.schedule import COUNT_MAX
+from manor.model.versions import version_key
+from manor.verwalter.scheduler.roles import backups, jobs, rollback, slots
 from manor.verwalter.scheduler.roles.migrations import unmigrated_volumes
-from manor.verwalter.scheduler.roles.nodes import Node
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import ClusterState, Failure, Mode, Override, RoleState, Update, schedule_key
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_action
-from manor.verwalter.scheduler.versions import version_key
 
 Action = Mapping[str, Any]
 

@@ -9,23 +9,25 @@ from typing import Any, Final
 import msgspec
 
 from manor.delivery.project_section import PROJECT_KEY, read_project_section
-from manor.verwalter.ingress.routes import hide_from_old_leaders
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.role_errors import RoleError
-from manor.verwalter.scheduler.roles import backups, jobs, pacing, rollout, volumes
-from manor.verwalter.scheduler.roles.daemon_ports import listening_ports, routes_with_ports
-from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled, Update
-from manor.verwalter.scheduler.roles.handover import is_predecessor, moved_ports, standby_routes
+from manor.model.declaration import Daemon, PerNode, Scaled, Update
+from manor.model.ingress.routes import hide_from_old_leaders
+from manor.model.role_errors import RoleError
+from manor.model.role_state import Failure, Setup, plain
+from manor.model.rules import pacing
+from manor.model.rules.daemon_ports import listening_ports, routes_with_ports
+from manor.model.rules.handover import is_predecessor, moved_ports, standby_routes
+from manor.model.rules.nodes import Node
+from manor.model.rules.port_evidence import expected_ports
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import overdue_daemon
+from manor.model.rules.volume_groups import pinned_hosts
+from manor.model.schedule import found_at
+from manor.verwalter.scheduler.roles import backups, jobs, rollout
 from manor.verwalter.scheduler.roles.migrations import migrations_of, unmigrated_volumes
-from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import Placed
-from manor.verwalter.scheduler.roles.port_evidence import expected_ports
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
-from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.rollback import rollback_target
 from manor.verwalter.scheduler.roles.slots import history
-from manor.verwalter.scheduler.roles.starts import overdue_daemon
-from manor.verwalter.scheduler.roles.state import Failure, Setup, plain
 from manor.verwalter.scheduler.roles.update_health import health_query
 from manor.verwalter.scheduler.roles.watch_queries import watch_queries
 
@@ -161,7 +163,7 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
         "maintenance_services": sorted(filter(state.maintenance.covers, role.daemons)),
         "declared_by": "release" if this.from_release else None,
         "with": list(role.with_),
-        "volumes": volumes.pinned_hosts(this),
+        "volumes": pinned_hosts(this),
         "services": _services(this),
         "allowed_pauses": _allowed_pauses(this),
         "networks": list(role.networks),

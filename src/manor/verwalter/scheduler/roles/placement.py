@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
-from manor.verwalter.scheduler.roles.declaration import Placement
-from manor.verwalter.scheduler.roles.nodes import Node
-from manor.verwalter.scheduler.volume_wait import VolumeWait
+from manor.model.declaration import Placement
+from manor.model.rules.nodes import Node
+from manor.model.volume_wait import VolumeWait
 
 NO_IMAGE: Final = "image not there"  # the one exclusion that an update waits out
 _ROUNDING: Final = 1e-9  # of sums of CPU shares

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from manor.config.errors import ManorError
-from manor.verwalter.scheduler.roles.declaration import Daemon
-from manor.verwalter.scheduler.roles.nodes import Node
+from manor.model.declaration import Daemon
+from manor.model.role_state import ClusterState, Ports
+from manor.model.rules.nodes import Node
+from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.placement import Counts, Placed
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import ClusterState, Ports
 
 RESTS_MS: Final = 60_000  # before a released port is reused
 

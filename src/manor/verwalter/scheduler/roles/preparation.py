@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from manor.verwalter.scheduler.roles.pacing import stops_first
-from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.model.rules.pacing import stops_first
+from manor.model.rules.role import RoleRound
 
 PREPARED_WITHIN: Final = 0.5  # of `up-timeout`; then the start does the rest
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from manor.verwalter.scheduler.roles.declaration import Role, Scaled
+from manor.model.declaration import Role, Scaled
 
 
 def promql_problems(role: Role) -> Iterator[tuple[tuple[str, ...], str]]:

@@ -10,11 +10,11 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from manor.verwalter.scheduler.roles import pacing
-from manor.verwalter.scheduler.roles.nodes import READY, Node
+from manor.model.role_state import ClusterState, Move, Rebalancing
+from manor.model.rules import pacing
+from manor.model.rules.nodes import READY, Node
+from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.placement import NodeUsage, Placed, Request, find_move
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import ClusterState, Move, Rebalancing
 
 STABLE_MS: Final = 120_000  # how long a node must have been usable before an instance moves to it
 _RETRY_MS: Final = 3_600_000  # after an instance did not become ready on it

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from manor.verwalter.schedule import hash_of
-from manor.verwalter.scheduler.roles.state import Receipt, RoleState
+from manor.model.role_state import Receipt, RoleState
+from manor.model.schedule import hash_of
 
 RECEIPTS_MAX: Final = 16
 _DIGEST_CHARS: Final = 16

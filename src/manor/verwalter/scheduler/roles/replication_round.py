@@ -6,10 +6,11 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
-from manor.verwalter.scheduler.roles.nodes import Node
-from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.model.rules.nodes import Node
+from manor.model.rules.role import RoleRound
+from manor.model.rules.volume_groups import setups_of
 from manor.verwalter.scheduler.roles.volume_facts import SpareCapacity, owners_of, role_facts
-from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes, setups_of
+from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes
 from manor.volumes.pin import VolumePin
 from manor.volumes.policy.facts import ReplicationFacts, working_pools
 from manor.volumes.policy.failover import FailoverPolicy

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from manor.model.role_state import Failure
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import any_cannot_start
 from manor.verwalter.scheduler.roles import jobs, slots
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.starts import any_cannot_start
-from manor.verwalter.scheduler.roles.state import Failure
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, hazards_of_revert
 
 

@@ -12,19 +12,19 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
+from manor.model.declaration import Step
+from manor.model.role_state import Update
+from manor.model.rules.handover import awaits_ingress
+from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import describe_patience, final_failure, initializing_daemon
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
-from manor.verwalter.scheduler.roles.declaration import Step
-from manor.verwalter.scheduler.roles.handover import awaits_ingress
 from manor.verwalter.scheduler.roles.migrations import migrations_of
-from manor.verwalter.scheduler.roles.pacing import Order, batch_size, starts_ahead, update_order
 from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
 from manor.verwalter.scheduler.roles.preparation import awaits_preparation
-from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.rollback import fail_update, revert_update
 from manor.verwalter.scheduler.roles.slots import activate, finish
-from manor.verwalter.scheduler.roles.starts import describe_patience, final_failure, initializing_daemon
-from manor.verwalter.scheduler.roles.state import Update
 from manor.verwalter.scheduler.roles.update_health import awaits_health, track_previous_owner, why_unhealthy
 from manor.verwalter.scheduler.roles.volumes import has_locked_volume
 from manor.verwalter.scheduler.roles.watch_judge import why_undecided

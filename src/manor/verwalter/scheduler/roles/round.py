@@ -18,11 +18,20 @@ import croniter  # noqa: F401  # `cron.py` imports it late, when the worker has 
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.verwalter.allowed_domains import ALLOW_DOMAIN
-from manor.verwalter.schedule import found_at
+from manor.model.allowed_domains import ALLOW_DOMAIN
+from manor.model.declaration import Declaration, Pin, Role, read_declaration
+from manor.model.role_errors import RoleError
+from manor.model.role_state import InvalidState, Parent, RoleState, merge_cluster, merge_role, plain, read_parents
+from manor.model.rules.nodes import Node, read_nodes
+from manor.model.rules.one_writer import note_databases
+from manor.model.rules.port_evidence import note_ports
+from manor.model.rules.releases import declaring_versions, preload_role_readers, takeover_problem
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import describe_probation
+from manor.model.schedule import found_at
+from manor.model.versions import read_versions
 from manor.verwalter.scheduler.endpoints import instances_of
 from manor.verwalter.scheduler.engines import Result, Run, Sources
-from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.roles import (
     auto_update,
     backups,
@@ -36,43 +45,21 @@ from manor.verwalter.scheduler.roles import (
     volumes,
 )
 from manor.verwalter.scheduler.roles.allocation import Allocator
-from manor.verwalter.scheduler.roles.declaration import (
-    Declaration,
-    Pin,
-    Role,
-    read_declaration,
-)
 from manor.verwalter.scheduler.roles.mount_records import record_backup_exclusions, record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions
-from manor.verwalter.scheduler.roles.nodes import Node, read_nodes
-from manor.verwalter.scheduler.roles.one_writer import note_databases
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
-from manor.verwalter.scheduler.roles.port_evidence import note_ports
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
-from manor.verwalter.scheduler.roles.releases import declaring_versions, preload_role_readers, takeover_problem
 from manor.verwalter.scheduler.roles.replication_round import (
     Failover,
     ReplicationRound,
     ReplicationStages,
     volumes_in_use_by_commands,
 )
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.starts import describe_probation
-from manor.verwalter.scheduler.roles.state import (
-    InvalidState,
-    Parent,
-    RoleState,
-    merge_cluster,
-    merge_role,
-    plain,
-    read_parents,
-)
 from manor.verwalter.scheduler.roles.watch import follow_updates
 from manor.verwalter.scheduler.roles.watch_judge import judge_release
-from manor.verwalter.scheduler.versions import read_versions
 from manor.volumes.coordinator import Coordinator
 from manor.volumes.merge import record_epoch
 from manor.volumes.policy.copies import follow_copies, lift_fences

@@ -12,10 +12,10 @@ from typing import Final
 
 import msgspec
 
-from manor.verwalter.scheduler.roles.declaration import Pin
-from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
-from manor.verwalter.scheduler.roles.state import Failure, Update
-from manor.verwalter.scheduler.versions import version_key
+from manor.model.declaration import Pin
+from manor.model.role_state import Failure, Update
+from manor.model.rules.role import RoleRound, other_slot
+from manor.model.versions import version_key
 
 HISTORY_MAX: Final = 50  # versions that can be rolled back, one after another
 _FAILURES_KEPT: Final = 20

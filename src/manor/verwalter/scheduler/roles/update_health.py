@@ -14,9 +14,9 @@ import re
 from typing import Final
 
 from manor.config.units import parse_duration
-from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
-from manor.verwalter.scheduler.roles.starts import reported_instances
-from manor.verwalter.scheduler.roles.state import Update
+from manor.model.role_state import Update
+from manor.model.rules.role import RoleRound, other_slot
+from manor.model.rules.starts import reported_instances
 
 FAILURES_MAX: Final = 3.0
 FAILURES: Final = 'sum(increase(lithos_failures_total{{sandbox="{sandbox}",process=~"$new"}}[1m]))'

@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from manor.verwalter.scheduler.roles.nodes import Node
+from manor.model.rules.nodes import Node
+from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
 from manor.verwalter.scheduler.roles.replication_round import volumes_in_use_by_commands
-from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.volume_facts import owners_of, role_facts
 from manor.volumes.coordinator import LEASE_MS as LEASE_MS
 from manor.volumes.pin import VolumePin

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from manor.delivery.releases import MOUNTS_KEY
+from manor.model.role_state import Update
+from manor.model.rules.role import RoleRound
+from manor.model.versions import Version, version_key
 from manor.verwalter.scheduler.roles import slots
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import Update
-from manor.verwalter.scheduler.versions import Version, version_key
 from manor.volumes.hazards import HazardKind, VolumeHazard, find_hazards
 
 _SERVED_AFTER_MS: Final = 3_000  # without a health check, even an instance that crashes at its start is briefly ready

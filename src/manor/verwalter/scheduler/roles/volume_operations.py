@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from manor.verwalter.scheduler.roles.nodes import Node
+from manor.model.role_state import ClusterState
+from manor.model.rules.nodes import Node
+from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import ClusterState
 from manor.volumes.coordinator import Coordinator
 from manor.volumes.operation import Milestone, Operation, OperationId, Phase, Progress, running_on
 from manor.volumes.pin import VolumePin

@@ -6,25 +6,19 @@ and are not pinned.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
-from manor.verwalter.scheduler.roles.declaration import PerNode
-from manor.verwalter.scheduler.roles.nodes import Node, amounts
+from manor.model.role_state import Setup
+from manor.model.rules.nodes import Node, amounts
+from manor.model.rules.role import RoleRound
+from manor.model.rules.shipped_volumes import binding_volumes, hosts_of_sharers, pin_written_volumes, placement_for
+from manor.model.rules.volume_groups import per_node_volumes, setups_of, volume_groups
+from manor.model.volume_wait import VolumeWait
 from manor.verwalter.scheduler.roles.placement import Location, NodeUsage, tie_value
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.shipped_volumes import (
-    binding_volumes,
-    hosts_of_sharers,
-    pin_written_volumes,
-    placement_for,
-)
-from manor.verwalter.scheduler.roles.state import Setup
-from manor.verwalter.scheduler.volume_wait import VolumeWait
-from manor.volumes.mounts import unpinned_volumes
 from manor.volumes.pin import State, VolumePin
 from manor.volumes.policy import placement
 from manor.volumes.policy.copies import holders_of
@@ -35,7 +29,7 @@ CONFIRM_EVERY_MS: Final = 500
 def locate(this: RoleRound, setup: Setup | None, *, is_daemon: bool = False) -> Location | None:
     """Return where a daemon or command must run because of its volumes; None if it may run anywhere."""
     names = [] if setup is None else binding_volumes(this, setup)
-    names = names and sorted(set(names) - _per_node_volumes(this))
+    names = names and sorted(set(names) - per_node_volumes(this))
     if not names:
         return None
     for name in names:
@@ -96,12 +90,6 @@ def why_cannot_run(this: RoleRound, user: str, setup: Setup, node: Node) -> str 
     return None
 
 
-def pinned_hosts(this: RoleRound) -> dict[str, str]:
-    """Return the node of each volume that the role uses."""
-    pins = {name: this.pins.get(f"{this.sandbox}/{name}") for group in volume_groups(this) for name in group}
-    return {name: pin.host for name, pin in pins.items() if pin is not None and pin.state is not State.CHOSEN}
-
-
 def pin_volumes(
     this: RoleRound, pins: dict[str, VolumePin], room: NodeUsage, *, majority: bool, deleted: Collection[str] = ()
 ) -> None:
@@ -148,21 +136,3 @@ def _choose(this: RoleRound, group: Sequence[str], room: NodeUsage) -> tuple[str
         return node.host in sharing, free_gib, tie_value(this.name, group[0], node.host)
 
     return max(suitable, key=rank).host, ""
-
-
-def volume_groups(this: RoleRound) -> list[list[str]]:
-    """Return the role's volumes, grouped by having to share a node."""
-    per_node = _per_node_volumes(this)
-    return placement.merge_groups(set(binding_volumes(this, setup)) - per_node for _, setup in setups_of(this))
-
-
-def setups_of(this: RoleRound) -> Iterator[tuple[str, Setup]]:
-    for _, slot in sorted(this.state.slots.items()):
-        yield from sorted(slot.commands.items())
-        yield from sorted(slot.daemons.items())
-
-
-def _per_node_volumes(this: RoleRound) -> set[str]:
-    per_node = {name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)}
-    mounts = [(name, setup.volumes) for name, setup in setups_of(this) if name in this.role.daemons]
-    return unpinned_volumes(mounts, per_node)

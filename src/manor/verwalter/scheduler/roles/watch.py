@@ -11,16 +11,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from manor.model.role_state import Baseline, Fallback, Update, Watch
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import reported_instances
+from manor.model.rules.watch_policy import data_risk, watch_settings
+from manor.model.verdict import OLD_REQUESTS_MIN, Verdict, is_doubtful
 from manor.verwalter.scheduler.roles import slots
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.starts import reported_instances
-from manor.verwalter.scheduler.roles.state import Baseline, Fallback, Update, Watch
 from manor.verwalter.scheduler.roles.volume_hazards import record_served
 from manor.verwalter.scheduler.roles.watch_judge import conclude, gather_evidence
 from manor.verwalter.scheduler.roles.watch_pauses import down_daemons, interrupt, reachable_roles
-from manor.verwalter.scheduler.roles.watch_policy import data_risk, watch_settings
 from manor.verwalter.scheduler.roles.watch_queries import SAMPLE_MS
-from manor.verwalter.scheduler.verdict import OLD_REQUESTS_MIN, Verdict, is_doubtful
 
 _BASELINE_MS: Final = 1_800_000
 _DRAINED_WITHIN_MS: Final = 3_000

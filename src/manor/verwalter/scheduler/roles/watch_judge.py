@@ -10,13 +10,14 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from manor.verwalter.scheduler import verdict as rule
-from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_policy, watch_queries
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.starts import reported_instances
-from manor.verwalter.scheduler.roles.state import Failure, Fallback, Watch
+from manor.model import verdict as rule
+from manor.model.role_state import Failure, Fallback, Watch
+from manor.model.rules import watch_policy
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import reported_instances
+from manor.model.verdict import Counts, Evidence, Outcome
+from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_queries
 from manor.verwalter.scheduler.roles.update_health import why_unhealthy
-from manor.verwalter.scheduler.verdict import Counts, Evidence, Outcome
 
 _NOTE_EVERY_MS: Final = 30_000  # new evidence is a new schedule
 _OVERTIME_MS: Final = 30_000  # for a suspicion, or an interruption

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.starts import reported_instances
-from manor.verwalter.scheduler.roles.state import Watch
+from manor.model.role_state import Watch
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import reported_instances
 from manor.verwalter.scheduler.roles.watch_queries import SAMPLE_MS, watched_slot
 
 _RECOVERY_MS: Final = 15_000  # for clients to reconnect to what was down

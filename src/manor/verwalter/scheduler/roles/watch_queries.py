@@ -10,11 +10,11 @@ import re
 from collections import Counter, defaultdict
 from typing import Any, Final, NamedTuple
 
-from manor.verwalter.ingress.outcomes import METRIC
-from manor.verwalter.schedule import OPTIONAL_QUERY
-from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import Baseline, Watch
-from manor.verwalter.scheduler.verdict import Counts
+from manor.model.ingress.outcomes import METRIC
+from manor.model.role_state import Baseline, Watch
+from manor.model.rules.role import RoleRound
+from manor.model.schedule import OPTIONAL_QUERY
+from manor.model.verdict import Counts
 
 SAMPLE_MS: Final = 2_000  # cantal's interval
 _JUST_BEFORE_MS: Final = 10_000

@@ -1,0 +1,12 @@
+"""The typed model of a cluster, which nodes and clients share. Nothing here does I/O or reads a clock.
+
+responses.py    what the API returns
+schedule.py     the leader's decisions; `role_state.py` is what the built-in scheduler keeps in them
+reports.py      what a node tells the leader
+versions.py     a release as the scheduler reads it; `declaration.py` is its `role:` section
+ingress/        routes, and what a node's ingress serves
+network/        the service map, and the state of a node's network
+rules/          the scheduler's rules that clients apply too: update order, handover, readiness
+views/          services, releases and volumes as users see them
+health/         what counts as a problem
+"""

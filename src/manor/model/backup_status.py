@@ -1,0 +1,98 @@
+"""The state of a node's off-site backups, as `manor.backup` writes it. It holds no secrets. Times are ms since 1970."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final, Literal
+
+import msgspec
+
+from manor.volumes.pin import OffSiteBackup, RestorePoint
+
+LATE_AFTER_MS: Final = 6 * 3_600_000
+UNSAFE: Final = "unsafe"  # the method of a backup that has read the files of a database while they could change
+
+FailureCause = Literal[
+    "unreachable", "full", "credentials", "wrong_key", "missing", "locked", "killed", "method", "no_restic", "other"
+]
+
+
+class BackupFailure(msgspec.Struct, frozen=True, kw_only=True):
+    cause: FailureCause
+    text: str
+
+
+class Drill(msgspec.Struct, frozen=True, kw_only=True):
+    time: int
+    failed: bool = False
+    text: str  # what it proved, or why it failed
+
+
+class RepositoryDamage(msgspec.Struct, frozen=True, kw_only=True):
+    text: str
+    needs_full_check: bool = False  # a snapshot was unreadable, so only reading all data shows that it is repaired
+
+
+class LoadFailure(msgspec.Struct, frozen=True, kw_only=True):
+    """A failure to load a dump that was restored before its service was deployed."""
+
+    time: int
+    setup: str  # a hash of the service's configuration; another one is tried at once
+    text: str
+
+
+class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
+    since: int  # when this node first saw the volume
+    restored: bool = False  # its content came from a backup
+    last_attempt: int | None = None
+    running_since: int | None = None
+    failure: BackupFailure | None = None  # of the last attempt
+    retention_failure: BackupFailure | None = None  # of deleting its expired backups
+    retention_retry: int | None = None  # when to try that again
+    damage: RepositoryDamage | None = None  # as its last backup, drill or restore found the repository
+    last_good: int | None = None
+    snapshot: str | None = None
+    method: str | None = None
+    verified: str | None = None  # a snapshot that is known to restore; retention keeps it
+    drill: Drill | None = None  # the last one
+    drilled: str | None = None  # the snapshot that it used
+    load_failure: LoadFailure | None = None
+    published_point: RestorePoint | None = None  # the last one that was copied into the repository
+    publish_retry: int = 0  # not before this time
+    volume_id: str = ""  # of the volume that all this is about
+
+
+class RepositoryInUse(msgspec.Struct, frozen=True, kw_only=True):
+    location: str
+    id: str = ""  # empty: unknown
+    since: int = 0  # when it replaced another one
+
+
+class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):
+    volumes: dict[str, VolumeBackupStatus] = {}  # by `SANDBOX/NAME`
+    due: dict[str, int | None] = {}  # the volumes that this node backs up now, and the time of their next backup
+    expected_since: int = 0  # by the schedule, a volume without a backup since then is late
+    repository: RepositoryInUse | None = None
+
+
+class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
+    """What the leader needs to know of a node's off-site backups."""
+
+    expected_since: int = 0
+    newest: dict[str, OffSiteBackup] = {}
+    repository_since: int = 0  # earlier backups went to another repository
+
+
+def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupReport:
+    """Summarise for the leader the backups of `volumes`, which are those that the node has now."""
+    newest = {
+        key: OffSiteBackup(
+            ts=status.last_good,
+            volume_id=status.volume_id,
+            drill_passed=None if status.drill is None else not status.drill.failed,
+        )
+        for key, status in backups.volumes.items()
+        if status.last_good is not None and key in volumes
+    }
+    since = 0 if backups.repository is None else backups.repository.since
+    return BackupReport(expected_since=backups.expected_since, newest=newest, repository_since=since)

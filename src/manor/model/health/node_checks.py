@@ -1,0 +1,280 @@
+"""Problems of the cluster and its nodes: leadership, liveness, resources, clocks and versions.
+
+Each check yields one problem for all nodes that it concerns.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from statistics import median_high, median_low
+from typing import Final
+
+from manor.model.health.snapshot import Snapshot, name_nodes
+from manor.model.limits import SCHEDULE_AWAITED_S
+from manor.model.responses import Kind, Problem
+
+USAGE_WARNING: Final = 0.90
+USAGE_CRITICAL: Final = 0.97
+CLOCK_SKEW_S: Final = 5.0  # more than a node report can be under way
+CLOCK_CRITICAL_S: Final = 60.0  # signed requests are refused beyond it; also more than the age of a sample
+DRAINED_MS: Final = 86_400_000
+CRITICAL_DOMAINS: Final = ("scheduler", "renderer", "disk")
+
+_RESOURCES: Final = (
+    ("disk", Kind.DISK_FULL, "disk space is low", "Delete files or enlarge the disk."),
+    ("inodes", Kind.DISK_FULL, "inodes are running out", "Delete files that are no longer needed."),
+    ("memory", Kind.MEMORY_LOW, "memory is low", "Limit or move what uses most, or add a node."),
+    ("cpu", Kind.CPU_HIGH, "CPU is saturated (5-minute average)", "Limit or move what uses most, or add a node."),
+)
+
+
+def check_cluster(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield what any node can tell, with or without a leader."""
+    status, partition = snapshot.status, snapshot.status.partition
+    if status.leader is None:
+        yield snapshot.problem(
+            Kind.NO_LEADER,
+            "critical",
+            "the cluster has no leader, so nothing is scheduled and the state of roles is unknown",
+            remedy="Instances keep running. An election needs verwalter and cantal on more than half of the nodes.",
+            command=("verwalter-ctl", "election"),
+        )
+    elif not snapshot.from_leader:
+        yield snapshot.problem(
+            Kind.DATA_MISSING,
+            "warning",
+            f"{status.hostname} cannot query the leader, {status.leader.hostname}, so cluster health is unknown",
+            subject="leader",
+            remedy="If this lasts, check that the nodes share a cluster key and reach each other over TCP.",
+        )
+    if not partition.majority:
+        yield snapshot.problem(
+            Kind.MINORITY,
+            "critical",
+            f"{status.hostname} is in a minority: it reaches {partition.responsive} of {partition.total} nodes",
+            remedy="Repair the network or start the missing nodes. If they are gone for good, use `manor node forget`.",
+            command=("cantal", "peers"),
+        )
+    if dead := _in_state(snapshot, "dead"):
+        died = filter(None, (snapshot.state_time("_cluster", "died", host) for host in dead))
+        remedy = "Start the machine or repair its network, and it rejoins by itself."
+        if snapshot.from_leader:
+            remedy += f" Only if it is gone for good, run `manor node forget {dead[0]}`."
+        yield snapshot.problem(
+            Kind.NODE_DEAD,
+            "critical",
+            f"{name_nodes(dead, 'is', 'are')} dead",
+            nodes=dead,
+            since=min(died, default=None),
+            remedy=remedy,
+            command=("manor", "doctor"),
+        )
+    if forgotten := status.forgotten_nodes:
+        yield snapshot.problem(
+            Kind.NODE_FORGOTTEN,
+            "warning",
+            f"{name_nodes(forgotten, 'was', 'were')} removed from the cluster, but manor still runs there",
+            nodes=forgotten,
+            remedy="A forgotten node stops its containers. Shut it down, or add it again with `manor setup HOST`.",
+        )
+    yield from _awaiting_schedule(snapshot)
+    yield from _daemon_errors(snapshot)
+
+
+def check_nodes(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield what only the leader can tell."""
+    for check in (_liveness, _missing_data, _resources, _clocks, _drained, _versions):
+        yield from check(snapshot)
+
+
+def _in_state(snapshot: Snapshot, state: str) -> list[str]:
+    return sorted(host for host, node in snapshot.nodes.items() if node.state == state)
+
+
+def _hostnames(snapshot: Snapshot, cantal_names: Iterable[str]) -> list[str]:
+    by_name = {node.name: host for host, node in snapshot.nodes.items()}
+    return [by_name.get(name, name) for name in cantal_names]
+
+
+def _awaiting_schedule(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield a problem if booted nodes hold instances back. With a leader, a short wait is part of every boot."""
+    grace_ms = 0 if snapshot.status.leader is None else 1000 * SCHEDULE_AWAITED_S
+    held: dict[str, list[int]] = defaultdict(list)
+    for host in _in_state(snapshot, "alive"):
+        report = snapshot.nodes[host].report
+        for instance in (report.instances or {}).values() if report is not None else ():
+            if instance.awaits_schedule and snapshot.now - instance.since >= grace_ms:
+                held[host].append(instance.since)
+    if held:
+        yield snapshot.problem(
+            Kind.AWAITING_SCHEDULE,
+            "critical",
+            f"{name_nodes(held, 'has', 'have')} booted, and services wait there until a leader's schedule is applied",
+            nodes=held,
+            since=min(map(min, held.values())),
+            remedy="They start by themselves then. Start them now only if no other node has taken over their volumes.",
+            command=("manor", "node", "start-services", *held),
+        )
+
+
+def _daemon_errors(snapshot: Snapshot) -> Iterator[Problem]:
+    by_host = {host: snapshot.nodes[host].errors for host in _in_state(snapshot, "alive")}
+    by_host[snapshot.status.hostname] = snapshot.status.errors
+    by_domain: dict[str, dict[str, str]] = defaultdict(dict)
+    for host, errors in by_host.items():
+        for domain, text in errors.items():
+            by_domain[domain][host] = text
+    for domain, errors in by_domain.items():
+        unit = "manor-backup" if domain == "backup" else "verwalter"
+        yield snapshot.problem(
+            Kind.VERWALTER_ERROR,
+            "critical" if domain in CRITICAL_DOMAINS else "warning",
+            f"{domain} error on {name_nodes(errors)}: {errors[min(errors)]}",
+            subject=domain,
+            errors=errors,
+            remedy=f"Fix what the error names. On {min(errors)}, `journalctl -u {unit}` has the details.",
+        )
+
+
+def _liveness(snapshot: Snapshot) -> Iterator[Problem]:
+    def silent_since(hosts: list[str]) -> int:
+        return snapshot.now - max(snapshot.nodes[host].silence_ms or 0 for host in hosts)
+
+    if hosts := _in_state(snapshot, "suspect"):
+        yield snapshot.problem(
+            Kind.NODE_SILENT,
+            "warning",
+            f"{name_nodes(hosts, 'does', 'do')} not respond",
+            nodes=hosts,
+            since=silent_since(hosts),
+            remedy="Check the machine and its network. Its instances move once it is declared dead.",
+            command=("cantal", "peers"),
+        )
+    if hosts := _in_state(snapshot, "unmanaged"):
+        yield snapshot.problem(
+            Kind.NODE_UNMANAGED,
+            "warning",
+            f"{name_nodes(hosts, 'is', 'are')} up, but verwalter does not respond there",
+            nodes=hosts,
+            since=silent_since(hosts),
+            remedy=(
+                f"Instances keep running but cannot be updated. On {hosts[0]}, run `systemctl status verwalter`. "
+                f"After a boot, services with volumes wait for it, or for `manor node start-services {hosts[0]}`."
+            ),
+        )
+
+
+def _missing_data(snapshot: Snapshot) -> Iterator[Problem]:
+    alive, usage = _in_state(snapshot, "alive"), snapshot.usage
+    if snapshot.schedule is None:
+        yield snapshot.problem(
+            Kind.DATA_MISSING,
+            "warning",
+            "there is no schedule yet, so the state of roles is unknown",
+            subject="schedule",
+            remedy="The first one follows the election within seconds, unless the scheduler fails.",
+        )
+    if hosts := [host for host in alive if snapshot.nodes[host].report is None]:
+        yield snapshot.problem(
+            Kind.DATA_MISSING,
+            "warning",
+            f"{name_nodes(hosts, 'has', 'have')} not reported to the leader, so what runs there is unknown",
+            subject="reports",
+            nodes=hosts,
+            remedy="Reports arrive seconds after an election. If this lasts, check the node's clock and firewall.",
+        )
+    hosts = sorted(set(_hostnames(snapshot, usage.missing)).intersection(alive))
+    if usage.error is not None or hosts:
+        cause = usage.error or f"cantal on {name_nodes(hosts)} does not respond"
+        leader = snapshot.status.hostname
+        yield snapshot.problem(
+            Kind.DATA_MISSING,
+            "warning",
+            f"disk, memory and CPU usage are unknown: {cause}",
+            subject="metrics",
+            nodes=hosts or [leader],
+            remedy=f"On {min(hosts, default=leader)}, run `systemctl status cantal`.",
+        )
+
+
+def _resources(snapshot: Snapshot) -> Iterator[Problem]:
+    for query, kind, text, remedy in _RESOURCES:
+        high = [reading for reading in snapshot.usage.readings.get(query, ()) if reading.value >= USAGE_WARNING]
+        if not high:
+            continue
+        worst, hosts = max(high), set(_hostnames(snapshot, (reading.node for reading in high)))
+        amount = f"{min(worst.value, 1):.0%}{f' of {worst.mountpoint}' if worst.mountpoint else ''} used"
+        yield snapshot.problem(
+            kind,
+            "critical" if worst.value >= USAGE_CRITICAL and kind is not Kind.CPU_HIGH else "warning",
+            f"{text} on {name_nodes(hosts)}: {amount}{f' on {worst.node}' if len(hosts) > 1 else ''}",
+            subject=query,
+            nodes=hosts,
+            remedy=remedy,
+            command=() if kind is Kind.DISK_FULL else ("cantal", "top", "--node", worst.node),
+        )
+
+
+def _clocks(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield a problem if clocks are skewed.
+
+    Node reports measure small offsets. A node with a large one cannot report, but its metrics show the time.
+    """
+    offsets = {
+        host: snapshot.clock_offsets_ms.get(snapshot.nodes[host].id, 0) / 1000 for host in _in_state(snapshot, "alive")
+    }
+    clocks = snapshot.usage.readings.get("clock", [])
+    for host, clock in zip(_hostnames(snapshot, (reading.node for reading in clocks)), clocks, strict=True):
+        if abs(offset := clock.value - snapshot.usage.at / 1000) > CLOCK_CRITICAL_S:
+            offsets[host] = offset
+    if not offsets:
+        return
+    usual = min(median_low(offsets.values()), median_high(offsets.values()), key=abs)  # the leader may be the odd one
+    skews = {host: abs(offset - usual) for host, offset in offsets.items()}
+    skewed = {host: skew for host, skew in skews.items() if skew > CLOCK_SKEW_S}
+    if skewed:
+        worst = max(skewed.values())
+        yield snapshot.problem(
+            Kind.CLOCK_SKEW,
+            "critical" if worst > CLOCK_CRITICAL_S else "warning",
+            f"the clock of {name_nodes(skewed)} is {'up to ' if len(skewed) > 1 else ''}{worst:.0f} s off",
+            nodes=skewed,
+            remedy=f"Synchronise it with NTP: on {min(skewed)}, run `timedatectl set-ntp true`.",
+        )
+
+
+def _drained(snapshot: Snapshot) -> Iterator[Problem]:
+    overdue = {}
+    for host in _in_state(snapshot, "alive"):
+        mode, since = snapshot.nodes[host].mode, snapshot.state_time("_cluster", "modes", host, "ts")
+        is_open_ended = mode.mode == "drain" or (mode.mode == "maintenance" and mode.until is None)
+        if is_open_ended and since is not None and snapshot.now - since >= DRAINED_MS:
+            overdue[host] = since
+    if overdue:
+        yield snapshot.problem(
+            Kind.NODE_DRAINED,
+            "warning",
+            f"{name_nodes(overdue, 'has', 'have')} been drained or in maintenance for over a day",
+            nodes=overdue,
+            since=min(overdue.values()),
+            remedy="Activate the node again, or remove it from the cluster.",
+            command=("manor", "node", "activate", min(overdue)),
+        )
+
+
+def _versions(snapshot: Snapshot) -> Iterator[Problem]:
+    by_version: dict[str, list[str]] = defaultdict(list)
+    for host in _in_state(snapshot, "alive"):
+        if (report := snapshot.nodes[host].report) is not None and report.version:
+            by_version[report.version].append(host)
+    if len(by_version) > 1:
+        groups = sorted(by_version.items(), key=lambda group: (-len(group[1]), group[0]))
+        listed = "; ".join(f"{version} on {name_nodes(hosts)}" for version, hosts in groups)
+        yield snapshot.problem(
+            Kind.VERSION_SKEW,
+            "warning",
+            f"nodes run different versions of manor: {listed}",
+            nodes=[host for _, hosts in groups[1:] for host in hosts],
+            remedy="Finish the upgrade: run `manor setup` again on the machine that set up the cluster.",
+        )

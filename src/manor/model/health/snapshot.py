@@ -1,0 +1,79 @@
+"""The input of `find_problems`: what one node knows about the cluster at one moment."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from manor.model.health.instance_history import History
+from manor.model.health.usage import Usage
+from manor.model.responses import CertificateInfo, InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Severity, Status
+from manor.model.schedule import found_at
+from manor.model.views.listings import ScheduleData
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Snapshot:
+    now: int
+    status: Status
+    nodes: Mapping[str, NodeInfo]
+    from_leader: bool  # otherwise `nodes` lacks the reports, and says little about who is alive
+    schedule: ScheduleData | None  # None before the first one
+    roles: Mapping[str, RoleInfo]
+    instances: Sequence[InstanceInfo] = ()
+    certificates: Sequence[CertificateInfo] = ()
+    history: History = field(default_factory=dict)
+    usage: Usage = field(default_factory=Usage)
+    clock_offsets_ms: Mapping[str, int] = field(default_factory=dict)  # node id -> how far ahead of the leader
+    written_copies: Mapping[str, set[str]] = field(default_factory=dict)  # volume -> the nodes of such stale copies
+
+    def state_time(self, *path: str) -> int | None:
+        """Return a timestamp from the built-in scheduler's state."""
+        value = found_at(self.schedule, "state", *path)
+        return value if isinstance(value, int) else None
+
+    def problem(
+        self,
+        kind: Kind,
+        severity: Severity,
+        message: str,
+        *,
+        remedy: str,
+        command: Sequence[str] = (),
+        role: str | None = None,
+        subject: str | None = None,
+        since: int | None = None,
+        nodes: Iterable[str] = (),
+        errors: Mapping[str, str] | None = None,
+        instances: Iterable[InstanceInfo] = (),
+    ) -> Problem:
+        """Build a problem. It concerns `nodes` and the nodes of `errors` and `instances`."""
+        by_node: dict[str, list[str]] = {}
+        for instance in instances:
+            by_node.setdefault(instance.node, []).append(instance.name)
+        hosts = sorted({*nodes, *(errors or ()), *by_node})
+        return Problem(
+            kind=kind.value,
+            severity=severity,
+            role=role,
+            subject=subject,
+            node=hosts[0] if len(hosts) == 1 else None,
+            nodes=hosts,
+            since=min(since or self.now, self.now),
+            message=" ".join((message if role is None else f"{role}: {message}").split()),
+            remedy=remedy,
+            command=shlex.join(command) or None,
+            errors=dict(errors or {}),
+            instances=by_node,
+        )
+
+
+def name_nodes(hosts: Iterable[str], singular: str = "", plural: str = "") -> str:
+    """Return `a is`, `a and b are` or `30 nodes (a, b, c, ...) are`; the verb is optional."""
+    *others, last = sorted(set(hosts))
+    if not others:
+        return f"{last} {singular}".rstrip()
+    if len(others) < 3:
+        return f"{', '.join(others)} and {last} {plural}".rstrip()
+    return f"{len(others) + 1} nodes ({', '.join(others[:3])}, ...) {plural}".rstrip()

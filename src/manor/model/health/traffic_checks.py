@@ -1,0 +1,101 @@
+"""Problems that real traffic shows: a service that fails many requests, and a worse release that still runs."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from manor.model.health.role_checks import logs_command
+from manor.model.health.snapshot import Snapshot
+from manor.model.responses import Kind, Problem, RoleInfo
+from manor.model.schedule import found_at
+
+_FAILURES_MIN: Final = 10
+_SHARE_WARNING: Final = 0.05
+_SHARE_CRITICAL: Final = 0.25
+
+
+def check_traffic(snapshot: Snapshot) -> Iterator[Problem]:
+    for name, role in snapshot.roles.items():
+        yield from _worse_release(snapshot, name, role)
+    yield from _failing_requests(snapshot)
+
+
+def _worse_release(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+    verdict = role.verdict
+    if verdict is None or verdict.outcome != "worse" or verdict.version in role.failed_versions:
+        return
+    if verdict.version not in (role.version, role.update and role.update.to):
+        return
+    target = [verdict.fallback] if verdict.fallback and role.update is None else []
+    yield snapshot.problem(
+        Kind.RELEASE_WORSE,
+        "critical",
+        f"{verdict.version} is worse than {verdict.compared_with}: {verdict.reason}",
+        role=name,
+        subject=verdict.service,
+        since=verdict.until,
+        remedy=f"It was not rolled back, because {verdict.kept_because}. Deploy a fix, or roll back if that is safe.",
+        command=("manor", "rollback", "-p", name, *target),
+    )
+
+
+def _failing_requests(snapshot: Snapshot) -> Iterator[Problem]:
+    """Yield a problem for each service that fails many requests.
+
+    Requests must fail in two periods with a gap between them, so that the downtime of a restart is no problem.
+    """
+    earlier = _outcomes(snapshot, "earlier_requests")
+    sparse = _outcomes(snapshot, "sparse_requests")
+    for (name, daemon), latest in _outcomes(snapshot, "latest_requests").items():
+        both = latest + earlier[name, daemon]
+        share = _failed_share(latest)
+        if _failed_share(sparse[name, daemon]) == 1:  # a quiet site may get no request in the latest period
+            both = sparse[name, daemon]
+            share = 1.0
+        if min(share, _failed_share(earlier[name, daemon])) < _SHARE_WARNING or _failed(both) < _FAILURES_MIN:
+            continue
+        is_scheduled = any((instance.role, instance.daemon) == (name, daemon) for instance in snapshot.instances)
+        if not is_scheduled or daemon in snapshot.roles[name].maintenance_services:
+            continue
+        behind = _changed_behind(snapshot, name, daemon)
+        yield snapshot.problem(
+            Kind.REQUESTS_FAILING,
+            "critical" if share >= _SHARE_CRITICAL and (both["error"] >= _FAILURES_MIN or share == 1) else "warning",
+            f"{daemon} fails {share:.0%} of its requests with a server error",
+            role=name,
+            subject=daemon,
+            remedy=_advise(snapshot.roles[name], behind),
+            command=logs_command(snapshot, name, *behind, daemon),
+        )
+
+
+def _changed_behind(snapshot: Snapshot, name: str, daemon: str) -> list[str]:
+    """Return the dependencies of an unchanged daemon that the last watched release changed."""
+    changed = found_at(snapshot.schedule, "state", name, "watch", "changed_behind", daemon)
+    return changed if isinstance(changed, list) else []
+
+
+def _advise(role: RoleInfo, behind: list[str]) -> str:
+    output = f"the output of {', '.join(behind)}, which changed last" if behind else "its output"
+    if role.verdict is not None and role.verdict.version in role.failed_versions:
+        progress = "was" if role.update is None else "is being"
+        return f"{role.verdict.version} {progress} rolled back. If the errors continue, read {output}."
+    return f"Read {output}. If a release caused this, roll back."
+
+
+def _outcomes(snapshot: Snapshot, query: str) -> defaultdict[tuple[str, str], Counter[str]]:
+    found = defaultdict[tuple[str, str], Counter[str]](Counter)
+    for reading in snapshot.usage.readings.get(query, ()):
+        labels = reading.labels
+        found[labels.get("role", ""), labels.get("daemon", "")][labels.get("outcome", "ok")] += round(reading.value)
+    return found
+
+
+def _failed(outcomes: Counter[str]) -> int:
+    return outcomes["error"] + outcomes["repeated"]
+
+
+def _failed_share(outcomes: Counter[str]) -> float:
+    return _failed(outcomes) / max(1, outcomes.total())

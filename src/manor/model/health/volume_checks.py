@@ -1,0 +1,46 @@
+"""Problems of volumes on the nodes' own disks: writes that a stale copy has taken."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from manor.model.health.snapshot import Snapshot, name_nodes
+from manor.model.responses import Kind, Problem
+from manor.volumes.pin import read_pins
+
+
+def check_volumes(snapshot: Snapshot) -> Iterator[Problem]:
+    written = snapshot.written_copies
+    if not written:
+        return
+    try:
+        pins = read_pins(snapshot.schedule)
+    except msgspec.ValidationError:  # a custom scheduler's state
+        return
+    for key in sorted(written.keys() & pins.keys()):
+        hosts = sorted(written[key] - {pins[key].host})  # one may have been promoted since its report
+        if hosts:
+            yield snapshot.problem(
+                Kind.STALE_COPY_WRITTEN,
+                "critical",
+                f"{key} was written to on {name_nodes(hosts)} after another node had taken it over; "
+                f"the live copy on {pins[key].host} lacks those writes",
+                subject=key,
+                nodes=hosts,
+                remedy=f"Recover what you need from the stale copy on {hosts[0]}, and then delete it.",
+                command=("manor", "volumes", "remove", key, "--node", hosts[0]),
+            )
+
+
+def find_written_copies(scheduler_nodes: Mapping[str, Any]) -> dict[str, set[str]]:
+    """Return the nodes that report writes to a stale copy, by volume. A snapshot's reports leave out `sandboxes`."""
+    written: dict[str, set[str]] = {}
+    for host, document in scheduler_nodes.items():
+        report = document.get("report") or {}
+        for sandbox, facts in report.get("sandboxes", {}).items():
+            for name in facts.get("written_copies", ()):
+                written.setdefault(f"{sandbox}/{name}", set()).add(host)
+    return written

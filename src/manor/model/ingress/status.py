@@ -1,0 +1,63 @@
+"""What a node's ingress serves. The runner writes it to serving.json, and verwalter completes it for its report."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+if TYPE_CHECKING:
+    from manor.model.ingress.routes import Route
+
+SERVING_FILE: Final = "serving.json"
+
+
+class IngressFault(msgspec.Struct, frozen=True):
+    """Why routes are not served. Each field that is set narrows which; `port` is such as `80/tcp`."""
+
+    text: str
+    port: str | None = None
+    domain: str | None = None
+    roles: list[str] = []
+    cannot_bind: bool = False
+
+
+class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """What the ingress serves. `routes` is a digest of the routes that it has applied, or None until it has."""
+
+    routes: int | None = 0
+    faults: list[IngressFault] = []
+    is_enabled: bool = True  # false if the node lacks the ingress' label
+    is_reloaded: bool = False  # nginx was seen to take up its last configuration; older releases do not look
+    options: int | None = None  # `options_digest` of the applied routes; None from an older release
+    in_maintenance: list[str] | None = None  # the routed services that show the page; None from an older release
+    certificates: int | None = None  # `certificates_digest` of those in use; None from an older release
+
+
+def routes_digest(routes: Iterable[Route]) -> int:
+    """Return a checksum of the routes. Clients and nodes of different releases compare this, so it must not change."""
+    keys = sorted((route.service, route.address, route.port, route.target_port, route.loopback) for route in routes)
+    return zlib.crc32(b"".join(map(msgspec.json.encode, keys)))
+
+
+def options_digest(routes: Iterable[Route]) -> int:
+    """Return a digest of what `routes_digest` leaves out, such as passwords. It must not change either."""
+    encoded = (msgspec.json.encode((route.address, route.options), order="sorted") for route in routes if route.options)
+    return zlib.crc32(b"".join(sorted(encoded)))
+
+
+def chain_checksum(pem: str) -> int:
+    """Return a checksum of a certificate chain, without the private key that may come before it."""
+    return zlib.crc32(pem.partition("-----BEGIN CERTIFICATE-----")[2].encode())
+
+
+def certificates_digest(checksums: Mapping[str, int]) -> int:
+    """Return a digest of the domains' chain checksums. It must not change either."""
+    return zlib.crc32(msgspec.json.encode(checksums, order="sorted"))
+
+
+def has_applied(status: IngressStatus, routes: Sequence[Route]) -> bool:
+    """Return whether an ingress serves exactly these routes, as far as its release can tell."""
+    return status.routes == routes_digest(routes) and status.options in (None, options_digest(routes))

@@ -1,0 +1,529 @@
+"""Response types of the HTTP API, shared by the server, the CLI and the tests.
+
+The OpenAPI document and the web UI's types are generated from these structs: after a change, run
+`scripts/generate_api_types.py`. Times are milliseconds since 1970. The server sends every field; defaults let a client
+decode the responses of older nodes, so a new field needs one.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Any, Literal
+
+from msgspec import UNSET, Struct, UnsetType, field
+
+from manor.model.reports import NodeReport
+from manor.model.verdict import Verdict
+from manor.model.volume_wait import VolumeWait
+
+# Problems
+
+
+class Kind(StrEnum):
+    """Kinds of problems, causes before their symptoms. Alert rules match these names, so they never change."""
+
+    NO_LEADER = "no_leader"
+    MINORITY = "minority"
+    NODE_DEAD = "node_dead"
+    NODE_SILENT = "node_silent"
+    NODE_UNMANAGED = "node_unmanaged"
+    NODE_FORGOTTEN = "node_forgotten"
+    AWAITING_SCHEDULE = "awaiting_schedule"
+    VERWALTER_ERROR = "verwalter_error"
+    NETWORK_BROKEN = "network_broken"
+    PORT_CLOSED = "port_closed"
+    STORAGE_UNAVAILABLE = "storage_unavailable"
+    STORAGE_DEGRADED = "storage_degraded"
+    STORAGE_FULL = "storage_full"
+    NO_FAILOVER = "no_failover"
+    STALE_COPY_WRITTEN = "stale_copy_written"
+    ROLE_FROZEN = "role_frozen"
+    RELEASE_UNUSABLE = "release_unusable"
+    DAEMON_MISSING = "daemon_missing"
+    RENDER_FAILED = "render_failed"
+    UNPLACEABLE = "unplaceable"
+    RELEASE_WORSE = "release_worse"
+    CRASH_LOOP = "crash_loop"
+    NOT_READY = "not_ready"
+    REQUESTS_FAILING = "requests_failing"
+    UPDATE_ROLLED_BACK = "update_rolled_back"
+    UPDATE_STUCK = "update_stuck"
+    JOB_FAILED = "job_failed"
+    BACKUP_LATE = "backup_late"
+    CERTIFICATE_FAILED = "certificate_failed"
+    CERTIFICATE_EXPIRING = "certificate_expiring"
+    DISK_FULL = "disk_full"
+    MEMORY_LOW = "memory_low"
+    CPU_HIGH = "cpu_high"
+    CLOCK_SKEW = "clock_skew"
+    NODE_DRAINED = "node_drained"
+    VERSION_SKEW = "version_skew"
+    DATA_MISSING = "data_missing"
+
+
+Severity = Literal["critical", "warning"]
+
+
+class Problem(Struct, frozen=True, kw_only=True):
+    """One thing that is wrong, on any number of nodes. `kind`, `role` and `subject` identify it."""
+
+    kind: str  # a `Kind`, or one that only a newer node knows
+    severity: Severity
+    role: str | None = None
+    subject: str | None = None  # the daemon, command, version or error domain
+    node: str | None = None  # set if exactly one node is affected
+    nodes: list[str] = []
+    since: int
+    message: str
+    remedy: str
+    command: str | None = None  # the next step, in a terminal
+    errors: dict[str, str] = {}  # node -> its own error text
+    instances: dict[str, list[str]] = {}  # node -> affected instances
+    domains: list[str] = []  # of the daemon if it has any, or else of its role
+
+
+class Problems(Struct, kw_only=True):
+    """Everything that is wrong, critical problems first. An empty list means that the cluster is healthy."""
+
+    at: int
+    problems: list[Problem]
+
+
+# The node and the election
+
+
+class Leader(Struct, kw_only=True):
+    id: str = ""
+    name: str = ""
+    hostname: str
+    address: str | None = None
+
+
+class Partition(Struct, frozen=True, kw_only=True):
+    """How many of the known nodes this node can reach, itself included."""
+
+    total: int = 1
+    responsive: int = 1
+    majority: bool = True
+    minority_allowed: bool = False
+
+
+class ShadowStatus(Struct, kw_only=True):
+    ok: bool
+    error: str | None
+    last_ms: float
+
+
+class SchedulerStatus(Struct, kw_only=True):
+    engine: str | None = None
+    directory: str | None = None
+    hash: str | None = None
+    last_ms: float = 0.0
+    rounds: int = 0
+    failures_in_row: int = 0
+    warnings: list[str] = []
+    shadows: dict[str, ShadowStatus] = {}
+
+
+class Status(Struct, kw_only=True):
+    """The state of one verwalter."""
+
+    version: str = ""
+    id: str = ""
+    name: str = ""
+    hostname: str = ""
+    cluster: str = ""
+    leader: Leader | None = None
+    state: str = ""
+    epoch: int = 0
+    partition: Partition = Partition()
+    schedule_id: str | None = None
+    schedule_status: str = ""
+    roles: int = 0
+    failed_roles: list[str] = []
+    orphaned_roles: list[str] = []
+    silent_members: list[str] = []
+    forgotten_nodes: list[str] = []  # that still run, this one included
+    scheduler: SchedulerStatus = field(default_factory=SchedulerStatus)
+    errors: dict[str, str] = {}
+
+
+class ElectionEvent(Struct, kw_only=True):
+    at: int
+    from_: str = field(name="from")
+    to: str
+    epoch: int
+    reason: str
+
+
+class Election(Struct, kw_only=True):
+    state: str
+    epoch: int
+    leader: str | None
+    votes: int | None
+    needed: int
+    counted: int
+    fresh: bool
+    may_stand: bool
+    counts: dict[str, int]
+    packets_dropped: dict[str, int]
+    events: list[ElectionEvent]
+
+
+# Nodes, roles and instances
+
+
+class NodeMode(Struct, frozen=True, kw_only=True):
+    """What an operator has set: `active`, `drain` or `maintenance`."""
+
+    mode: str = "active"
+    since: int | None = None
+    until: int | None = None
+    drained: bool = False
+
+
+class NodeInfo(Struct, kw_only=True):
+    """A node as the responding node sees it. Only the leader has the reports of all."""
+
+    id: str = ""
+    name: str = ""
+    address: str | None = None
+    is_self: bool = field(name="self", default=False)
+    state: Literal["alive", "unmanaged", "suspect", "dead"] = "alive"
+    silence_ms: int | None = None
+    errors: dict[str, str] = {}
+    report: NodeReport | None = None
+    mode: NodeMode = NodeMode()
+    instances: int = 0
+    former_ids: list[str] = []  # dead members with the same host name, as after a reinstall
+    ambiguous: bool = False  # another member has its name and address, and is not known to be dead yet
+
+    @property
+    def reboot_pending(self) -> bool:
+        return self.state == "alive" and self.report is not None and self.report.reboot_pending
+
+
+class NodeOffer(Struct, kw_only=True):
+    """What placement rules are matched against: a node's own facts, with those of roles.yaml."""
+
+    reported: bool  # otherwise its labels and capacity are not all known
+    labels: dict[str, str]
+    capacity: dict[str, float]  # without the reserved amounts; what is not listed is unlimited
+
+
+class Update(Struct, kw_only=True):
+    """A rollout in progress."""
+
+    from_: str = field(name="from", default="")
+    to: str = ""
+    step: str | None = None
+    direction: str = "forward"
+    paused: bool = False
+    waits_for: str | None = None
+    reason: str | UnsetType | None = UNSET
+    percent: int | float | UnsetType | None = UNSET
+    rollback: bool | UnsetType = UNSET
+    overdue: str | UnsetType = UNSET  # a daemon that is past `up-timeout`, and is awaited without a time limit
+
+
+class FailedVersion(Struct, kw_only=True):
+    """Why a version was rolled back. `manual`: an operator asked for it."""
+
+    reason: str = ""
+    entries: list[str] = []
+    manual: bool | UnsetType = UNSET
+    cannot_start: bool | UnsetType = UNSET  # a program of it could not be run
+
+
+class JobRun(Struct, kw_only=True):
+    id: str
+    node: str
+    status: str
+    exit: int | None
+    last_line: str
+    started: int
+    ended: int | None
+
+
+class JobInfo(Struct, kw_only=True):
+    """A command of a role. `last` is its latest finished run; of one on several nodes, a failed one if any."""
+
+    schedule: str | None = None
+    next_at: int | None = None
+    running: bool = False
+    last: JobRun | None = None
+    waits_for_node: str | UnsetType = UNSET  # it went down during a run, which may still be going on
+    unplaced_reason: str | UnsetType = UNSET  # why no node could start a due run, and still none can
+
+
+class CrashLoop(Struct, kw_only=True):
+    """The instances of one daemon that are in a crash loop. None of them counts as ready."""
+
+    instances: int = 0
+    between_crashes: int = 0
+    restarts: int = 0
+
+
+class Cutover(Struct, kw_only=True):
+    """Why a new connection or task may still reach an instance that is no longer scheduled."""
+
+    nodes: list[str] = []  # that have not applied the current service map
+    lingers: bool = False  # for some seconds after that: the ingress reuses connections, or a node is too old to tell
+    workers: list[str] = []  # daemons whose old instances take work without connections, and have yet to exit
+
+
+class RoleInfo(Struct, kw_only=True):
+    """A role's versions and placement. `rollback_to` is absent if the scheduler has no `rollback` action."""
+
+    nodes: list[str] = []
+    sandbox: str | None = None
+    version: str | None = None
+    versions: list[str] = []  # newest first
+    rollback_to: str | UnsetType | None = UNSET
+    wanted: int = 0
+    ready: int = 0
+    completed: int = 0  # of the ready instances, those that have exited with 0 and stay stopped
+    given_up: dict[str, str] = {}  # daemon -> how an instance, its hook, health check or port failed for good
+    crash_loops: dict[str, CrashLoop] = {}  # by daemon
+    unproven: dict[str, int] = {}  # daemon -> restarts; of a first version, while only time can show that it stays up
+    cutover: Cutover | None = None
+    title: str | None = None
+    error: str | None = None
+    waits_for: str | None = None
+    failed_versions: dict[str, FailedVersion] = {}
+    bad_versions: dict[str, str] = {}
+    failed: dict[str, str | None] = {}  # node -> why rendering failed there
+    orphaned: list[str] = []
+    unplaced: dict[str, int] = {}
+    unplaced_reasons: dict[str, str] = {}
+    volume_waits: dict[str, VolumeWait] = {}  # by daemon
+    missing_daemons: dict[str, str] = {}
+    update: Update | None = None
+    verdict: Verdict | None = None  # on the latest release that was watched
+    jobs: dict[str, JobInfo] = {}
+    up_timeout_s: float | None = None  # its `up-timeout`, if that is longer than the default
+    restart_error: str | None = None  # why the last restart was rolled back
+    maintenance_services: list[str] = []  # their routes show the maintenance page
+    declared_by: str | None = None
+    with_: list[str] = field(name="with", default_factory=list)
+    volumes: dict[str, str] = {}
+
+
+InstanceState = Literal["ready", "starting", "stopping", "failing", "pending", "unknown"]
+
+
+class InstanceInfo(Struct, kw_only=True):
+    """A scheduled instance. `pending`: lithos has not started it; `unknown`: its node does not report."""
+
+    name: str  # SANDBOX/PROCESS.N
+    role: str
+    daemon: str
+    process: str
+    version: str
+    node: str
+    state: InstanceState
+    since: int | None = None
+    restarts: int = 0
+    error: str | None = None
+    exited: bool = False  # it stays stopped: completed if it counts as `ready`, else failed
+    crash_loop: bool = False  # its state is then `failing`
+    between_crashes: bool = False  # it is in a crash loop, but serves at this moment
+    cannot_start: bool | UnsetType = UNSET  # its starts keep failing before the program runs
+
+    @property
+    def is_up(self) -> bool:
+        return self.state == "ready" or self.between_crashes
+
+
+class OpenPorts(Struct, kw_only=True):
+    """The TCP ports on which a ready instance listens. `loopback_ports` cannot be reached from outside of it."""
+
+    ports: list[int] = []
+    loopback_ports: list[int] = []
+    ready_for_ms: int = 0
+
+
+class CertificateInfo(Struct, kw_only=True):
+    """A domain's TLS certificate. `due_since` is set while a new one is being ordered."""
+
+    domain: str
+    role: str | None = None
+    source: Literal["acme", "own"] | None = None
+    not_before: int | None = None
+    not_after: int | None = None
+    due_since: int | None = None
+    retry_at: int | None = None
+    error: str | None = None
+    checksum: int | None = None  # of the chain; None from an older release
+
+
+# Schedules and decisions
+
+
+class StoredSchedule(Struct, kw_only=True):
+    hash: str
+    timestamp: int
+
+
+class Change(Struct, kw_only=True):
+    path: str
+    op: Literal["add", "remove", "change"]
+    old: Any
+    new: Any
+
+
+class Diff(Struct, kw_only=True):
+    summary: list[str]
+    changes: list[Change]
+
+
+class RoundSummary(Struct, kw_only=True):
+    """One run of the scheduler."""
+
+    id: str
+    at: int
+    reason: str = ""
+    changes: list[str] = []
+    error: str | None = None
+    took_ms: float = 0.0
+
+
+class Decision(RoundSummary, kw_only=True):
+    """A round of any leader. Without `has_details` only its outcome is known, because that leader is unreachable."""
+
+    leader: str = ""
+    nodes: list[str] = []  # whose part of the schedule changed
+    has_details: bool = True
+
+
+class Decisions(Struct, kw_only=True):
+    """Newest first. `unreachable` names nodes whose history could not be searched."""
+
+    decisions: list[Decision]
+    truncated: bool = False
+    unreachable: list[str] = []
+    has_led: bool = False  # whether the responding node stores rounds of its own
+
+
+class Replay(Struct, kw_only=True):
+    same: bool
+    error: str | None
+    difference: Diff | None
+
+
+class ShadowResult(Struct, kw_only=True):
+    schedule: dict[str, Any] | None
+    error: str | None
+    last_ms: float
+    difference: Diff | UnsetType = UNSET
+
+
+class ExplainedDaemon(Struct, kw_only=True):
+    wanted: int
+    why: str
+    versions: dict[str, int]
+    per_node: int | UnsetType = UNSET  # the count that `scale` sets for a `per-node` daemon
+
+
+class ExplainedInstance(Struct, kw_only=True):
+    name: str
+    node: str
+    why: str
+    state: str | None
+    since: int | None
+    restarts: int
+    error: str | None
+
+
+class Unplaced(Struct, kw_only=True):
+    daemon: str
+    count: int
+    nodes: dict[str, str]  # node -> why not there
+
+
+class Explanation(Struct, kw_only=True):
+    """Why each instance of a role is where it is, and why the missing ones are nowhere."""
+
+    daemons: dict[str, ExplainedDaemon]
+    instances: list[ExplainedInstance]
+    missing: list[Unplaced]
+    update: str | None
+    bad_versions: dict[str, str]
+    log: list[str]
+
+
+# Logs
+
+
+class Deployment(Struct, kw_only=True):
+    """One rendering of a role on a node."""
+
+    at: int
+    id: str
+    role: str
+    schedule: str
+    result: str  # done, same, failed or dry-run
+    took_ms: float
+    error: str | None
+    log: str | None
+
+
+class ChangeLine(Struct, kw_only=True):
+    at: int
+    hash: str
+    text: str
+
+
+class AuditEntry(Struct, kw_only=True):
+    """A request that tried to change something, or the `result` of an action. `at` is in ISO 8601."""
+
+    at: str
+    who: str | None
+    document: Any
+    role: str | UnsetType | None = UNSET
+    from_: str | UnsetType = field(name="from", default=UNSET)
+    method: str | UnsetType = UNSET
+    path: str | UnsetType = UNSET
+    status: int | UnsetType = UNSET
+    result: str | UnsetType = UNSET
+
+
+# Actions and sessions
+
+
+class Ok(Struct, kw_only=True):
+    ok: bool = True
+
+
+class CurrentSchedule(Struct, kw_only=True):
+    hash: str  # empty until the node has one
+
+
+class Restored(Ok, kw_only=True):
+    hash: str
+    timestamp: int
+
+
+class ActionResult(Ok, kw_only=True):
+    """The built-in scheduler's response to an action. A custom scheduler may return any JSON."""
+
+    message: str | UnsetType = UNSET
+    error: str | UnsetType = UNSET
+    volumes: list[str] | UnsetType = UNSET  # for `check_volume_move`: those that move together
+    hazards: list[str] | UnsetType = UNSET  # what it would do to volumes, if `accepted_hazards` lacks any of that
+
+
+class ActionQueued(Struct, kw_only=True):
+    registered: int
+
+
+class Caller(Struct, kw_only=True):
+    """The authenticated user. `acts_on` has glob patterns of the roles they may act on: none for a viewer."""
+
+    name: str | None = None
+    role: str | None = None
+    acts_on: list[str] = []
+
+
+class ErrorResponse(Struct, kw_only=True):
+    error: str

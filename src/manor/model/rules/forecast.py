@@ -1,0 +1,50 @@
+"""Set up a role outside a scheduling round, so that plans can query the scheduler's own rules."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from manor.model.declaration import PerNode, Role, Scaled
+from manor.model.role_state import RoleState
+from manor.model.rules.role import RoleRound
+from manor.model.versions import Version, Versions
+from manor.volumes.pin import VolumePin
+
+
+def role_without_nodes(
+    name: str, declaration: Role, state: RoleState, releases: Mapping[str, Version], pins: Mapping[str, VolumePin]
+) -> RoleRound:
+    """Return a role that its releases declare."""
+    return RoleRound(
+        name=name,
+        role=declaration,
+        versions=Versions(usable=dict(releases)),
+        state=state,
+        nodes={},
+        now=0,
+        wake=lambda _: None,
+        values={},
+        troubles={},
+        from_release=True,
+        pins=dict(pins),
+    )
+
+
+def forecast_role(
+    name: str, release: Version, pins: Mapping[str, VolumePin], databases: Mapping[str, str]
+) -> RoleRound:
+    """Return the role as it will be once it runs a release. Raises ConfigError."""
+    version = "v0"
+    state = RoleState(version=version, version_ts=0, slots={}, databases=dict(databases))
+    role = role_without_nodes(name, Role(), state, {version: release}, pins)
+    role.state.slots[role.state.slot] = role.new_slot(version)
+    role.refresh_role()
+    for daemon, declared in role.role.daemons.items():
+        match declared.instances:
+            case PerNode():
+                role.hosts[daemon] = {}
+            case Scaled(autoscale=rules):
+                role.wanted[daemon] = rules.min
+            case count:
+                role.wanted[daemon] = count
+    return role

@@ -1,0 +1,157 @@
+"""Domains and published ports that an update moves to another target port, or to another daemon, as in a rename.
+
+The route moves once the new daemon is ready. The old daemon runs until every node reports that nginx has reloaded.
+A node that cannot report that gets ten seconds, and one that is late a minute.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from manor.model.declaration import Daemon
+from manor.model.ingress.routes import Route, long_route, parse_domain, parse_published, scheduled_routes
+from manor.model.ingress.status import routes_digest
+from manor.model.role_state import Slot
+from manor.model.rules.daemon_ports import routes_with_ports
+from manor.model.rules.nodes import Node
+from manor.model.rules.role import RoleRound
+
+_RELOAD_MS: Final = 10_000  # for the report, the schedule and the reload of nginx on a busy node
+_LATE_RELOAD_MS: Final = 60_000  # one broken node must not hold up the update for ever
+
+
+class _Handover(NamedTuple):
+    route: str
+    old: str
+    new: str
+
+
+def awaits_successor(this: RoleRound, daemon: str) -> bool:
+    """Return whether a removed daemon must keep running for one of its routes."""
+    successors = {handover.new for handover in _handovers(this) if handover.old == daemon}
+    awaited = (new for new in successors if this.role.daemons[new].update_order != "stop-first")
+    return not all(_is_ready(this, new) and _has_taken_over(this, new) for new in awaited)
+
+
+def awaits_ingress(this: RoleRound) -> bool:
+    """Return whether the update must not end yet, because that would stop a daemon that may still get requests."""
+    update = this.state.update
+    if update is None or this.role.update.strategy == "blue-green":  # which has `keep-old`
+        return False
+    removed = this.state.slots[update.shrinking].daemons.keys() - this.state.slots[update.growing].daemons.keys()
+    successors = (new for _, old, new in _handovers(this) if old in removed and this.state.place.get(old))
+    return any(_is_ready(this, new) and not _has_taken_over(this, new) for new in successors)
+
+
+def is_predecessor(this: RoleRound, daemon: str) -> bool:
+    """Return whether the update removes the daemon and moves one of its routes.
+
+    It must be reachable until nginx reloads.
+    """
+    update = this.state.update
+    if update is None or daemon in this.state.slots[update.growing].daemons:
+        return False
+    return any(handover.old == daemon for handover in _handovers(this))
+
+
+def standby_routes(this: RoleRound) -> dict[str, list[str]]:
+    """Return, by daemon, the routes that it declares but that another daemon serves at this moment."""
+    standby: dict[str, list[str]] = {}
+    if (update := this.state.update) is None:
+        return standby
+    for route, old, new in _handovers(this):
+        if this.role.update.strategy == "blue-green":
+            has_moved = this.state.slot == update.growing
+        else:
+            has_moved = _is_ready(this, new, any_age=True) or not this.state.place.get(old)
+        standby.setdefault(old if has_moved else new, []).append(route)
+    return standby
+
+
+def moved_ports(role: RoleRound, daemon: str) -> list[tuple[int, int]]:
+    """Return the old and the new number of each TCP target port that the update replaces.
+
+    Ports that are split, merged or swapped are left out: a request could reach what another route protects.
+    """
+    update = role.state.update
+    if update is None:
+        return []
+    before = _tcp_targets(role, daemon, update.source)
+    after = _tcp_targets(role, daemon, update.target)
+    pairs = {(before[route], after[route]) for route in before.keys() & after.keys()}
+    uses = Counter(port for pair in pairs for port in pair)
+    kept = set(before.values()) & set(after.values())
+    return sorted(pair for pair in pairs if all(uses[port] == 1 and port not in kept for port in pair))
+
+
+def _tcp_targets(role: RoleRound, daemon: str, slot: str) -> dict[str, int]:
+    content = role.state.slots[slot]
+    declared = role.role_of(content).daemons.get(daemon)
+    if declared is None:
+        return {}
+    routes = _routes(daemon, declared, content)
+    forwarded = (route for route in routes if not (route.options and route.options.redirect))
+    return {str(route): route.target for route in forwarded if not route.udp}
+
+
+def _routes(name: str, daemon: Daemon, slot: Slot) -> list[Route]:
+    routes = [*map(parse_domain, daemon.domains), *map(parse_published, daemon.publish)]
+    return routes + [long_route(name, route) for route in routes_with_ports(daemon, slot.daemons.get(name))]
+
+
+def _has_taken_over(this: RoleRound, daemon: str) -> bool:
+    """Return whether every ingress sends the requests of the moved routes to their new daemon."""
+    routes = scheduled_routes(this.previous_schedule)
+    moved = {handover.route for handover in _handovers(this) if handover.new == daemon}
+    served = {str(route) for route in routes if route.service == f"{this.name}/{daemon}"}
+    digest = routes_digest(routes) if moved <= served else None
+    wait_ms = max((_reload_wait_ms(node, digest) for node in this.nodes.values()), default=0)
+    return wait_ms == 0 or _is_ready(this, daemon, age_ms=wait_ms)
+
+
+def _reload_wait_ms(node: Node, digest: int | None) -> int:
+    """Return how long the new daemon must have been ready for this node.
+
+    `digest` is None until the routes have moved.
+    """
+    if node.state == "dead" or node.ingress.get("is_enabled") is False:
+        return 0
+    if not node.ingress.get("is_reloaded"):
+        return _RELOAD_MS
+    if digest is not None and node.ingress.get("routes") == digest:
+        return _RELOAD_MS if _is_rejected(node) else 0
+    return _LATE_RELOAD_MS
+
+
+def _is_rejected(node: Node) -> bool:
+    """Return whether the node has a fault that is not about one port, so that nginx may still have its old routes."""
+    return any(fault.get("port") is None for fault in node.ingress.get("faults") or ())
+
+
+def _handovers(this: RoleRound) -> Iterator[_Handover]:
+    update = this.state.update
+    if update is None or not this.from_release:
+        return
+    before = _owners(this, update.shrinking)
+    for route, new in _owners(this, update.growing).items():
+        if before.get(route, new) != new:
+            yield _Handover(route, before[route], new)
+
+
+def _owners(this: RoleRound, slot: str) -> dict[str, str]:
+    """Return the daemon of each route."""
+    owners = {}
+    content = this.state.slots[slot]
+    for name, daemon in this.role_of(content).daemons.items():
+        owners.update({str(route): name for route in _routes(name, daemon, content)})
+    return owners
+
+
+def _is_ready(this: RoleRound, daemon: str, *, any_age: bool = False, age_ms: int = 0) -> bool:
+    update = this.state.update
+    assert update is not None
+    slot = this.state.slot if this.is_unchanged(daemon) else update.growing
+    ready = this.ready(daemon, slot, this.placed(daemon, slot), since=update.goal_ts, any_age=any_age, age_ms=age_ms)
+    return ready >= this.total(daemon)

@@ -1,0 +1,180 @@
+"""Update order and pace: how many old and new instances of a daemon may run at this moment of an update."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+
+from manor.model.declaration import Update
+from manor.model.rules.handover import awaits_successor
+from manor.model.rules.one_writer import awaits_predecessor, must_stop_first, successors
+from manor.model.rules.role import RoleRound, other_slot
+from manor.model.rules.shipped_volumes import binding_volumes
+from manor.volumes.mounts import read_only_volumes
+
+
+class Order(Enum):
+    START_FIRST = "start a batch of new instances, then stop as many old ones"
+    STOP_FIRST = "stop a batch of old instances, then start as many new ones"
+    STOP_ALL_FIRST = "never run two versions at the same time"
+    SIDE_BY_SIDE = "blue-green: run both sets in full"
+
+
+class PauseCause(Enum):
+    ONE_WRITER = "it runs a database server, or its volume passes to or from another service"
+    DECLARED = "its update order is `stop-first`"
+    WRITES_VOLUME = "it can write to a volume"
+    RESTART_STRATEGY = "the update strategy is `restart`"
+
+
+def writable_volumes(role: RoleRound, daemon: str) -> list[str]:
+    """Return the volumes that a version of the daemon can write to. Older releases mark none as read-only."""
+    writable: set[str] = set()
+    for slot in role.state.slots.values():
+        volumes = binding_volumes(role, slot.daemons[daemon]) if daemon in slot.daemons else []
+        if volumes:
+            release = role.versions.usable.get(slot.version)
+            process = None if release is None else release.daemons.get(daemon)
+            writable |= set(volumes) - read_only_volumes(process and process.volume_mounts)
+    return sorted(writable)
+
+
+def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:
+    """Return why the daemon stops before its successor starts, or None if the two overlap."""
+    if must_stop_first(role, daemon):
+        return PauseCause.ONE_WRITER
+    declared = role.role.daemons[daemon].update_order
+    if declared is not None:
+        return PauseCause.DECLARED if declared == "stop-first" else None
+    if writable_volumes(role, daemon):
+        return PauseCause.WRITES_VOLUME
+    return PauseCause.RESTART_STRATEGY if role.role.update.strategy == "restart" else None
+
+
+def update_order(this: RoleRound, daemon: str) -> Order:
+    strategy = this.role.update.strategy
+    if pause_cause(this, daemon) is None:
+        return Order.SIDE_BY_SIDE if strategy == "blue-green" else Order.START_FIRST
+    shares_volume = bool(writable_volumes(this, daemon)) and daemon not in this.hosts
+    return Order.STOP_ALL_FIRST if shares_volume or strategy == "restart" else Order.STOP_FIRST
+
+
+def stops_first(this: RoleRound, daemon: str) -> bool:
+    return pause_cause(this, daemon) is not None
+
+
+def batch_size(this: RoleRound, daemon: str, wanted: int) -> int:
+    """Return how many instances are replaced at a time.
+
+    A bad release is replaced all at once, unless the role limits its batches or the daemon would be down.
+    """
+    batch = this.role.update.batch
+    is_urgent = this.is_leaving_bad_release and batch == Update().batch and not stops_first(this, daemon)
+    return wanted if is_urgent else batch.of(wanted)
+
+
+def starts_ahead(this: RoleRound, daemon: str) -> int:
+    """Return how many new instances may run before any has reached `min-age`, if that exceeds a batch.
+
+    Each node of the old instances holds one extra at some time during an update anyway.
+    """
+    update = this.state.update
+    if update is None or update.backward or daemon in this.hosts or update_order(this, daemon) is not Order.START_FIRST:
+        return 0
+    process = this.released_daemon(daemon, update.target)
+    if process is None or not process.start_ahead or this.role.update.max_surge is not None:
+        return 0
+    return len(this.placed(daemon, update.source))
+
+
+def pace(
+    wanted: int, growing: int, shrinking: int, goal: int, ready: int, *, surge: int, unavailable: int
+) -> tuple[int, int]:
+    """Return the next counts of the growing and the shrinking side, never fewer than `wanted - unavailable` serving.
+
+    Wanted 10, goal 2, surge 1: 1 + 10, (one is ready) 2 + 9, (two are ready) 2 + 8.
+    """
+    unavailable = max(unavailable, 1 if surge == 0 else 0)  # otherwise nothing could ever move
+    shrinking = max(0, wanted - goal, min(shrinking, wanted - unavailable - ready))
+    # What grows never loses instances to arithmetic, as when an update is rolled back half-way.
+    return max(min(goal, wanted + surge - shrinking), min(growing, wanted), 0), shrinking
+
+
+def counts(this: RoleRound, daemon: str) -> dict[str, int]:
+    """Return the instances per slot of a daemon with a cluster-wide count, the growing slot last."""
+    update, wanted = this.state.update, this.wanted[daemon]
+    goal = 0 if update is None else min(update.goals.get(daemon, 0), wanted)
+    return _split(this, daemon, wanted, goal, {slot: this.placed(daemon, slot) for slot in "ab"}, None)
+
+
+def counts_on_nodes(this: RoleRound, daemon: str) -> dict[str, dict[str, int]]:
+    """Return a `per-node` daemon's instances by slot and host. It is updated node by node, in the order of names."""
+    update, placed = this.state.update, {slot: this.placed(daemon, slot) for slot in "ab"}
+    nodes_begun = 0 if update is None else update.goals.get(daemon, 0)
+    old = other_slot(this.state.slot) if update is None else update.shrinking
+    blocked = (
+        update_order(this, daemon) is Order.STOP_ALL_FIRST
+        and not this.is_unchanged(daemon)
+        and bool(placed[old] or this.lingering(daemon, old))
+    )
+    result: dict[str, dict[str, int]] = {}
+    for number, (host, wanted) in enumerate(sorted(this.hosts[daemon].items())):
+        here = {slot: {host: placed[slot].get(host, 0)} for slot in placed}
+        for slot, count in _split(this, daemon, wanted, wanted if number < nodes_begun else 0, here, host).items():
+            result.setdefault(slot, {})[host] = min(count, here[slot][host]) if blocked and slot != old else count
+    return result
+
+
+def _split(
+    this: RoleRound, daemon: str, wanted: int, goal: int, placed: Mapping[str, Mapping[str, int]], host: str | None
+) -> dict[str, int]:
+    """Divide `wanted` instances between the slots, on one host or in the whole cluster."""
+    state, update, settings = this.state, this.state.update, this.role.update
+    if this.is_unchanged(daemon):
+        return {state.slot: wanted}
+    growing = state.slot if update is None else update.growing
+    shrinking = other_slot(growing)
+    grown, left = sum(placed[growing].values()), sum(placed[shrinking].values())
+    if update is None or update.switched_ts is not None:
+        goal = wanted
+    if stops_first(this, daemon):
+        if goal and update_order(this, daemon) is Order.STOP_ALL_FIRST:
+            goal = wanted
+        grows, shrinks = min(grown, wanted), wanted - goal
+        if update is not None and any(update.goals.get(successor) for successor in successors(this, daemon)):
+            shrinks = 0
+        if (
+            grows < goal
+            and left <= shrinks
+            and this.lingering(daemon, shrinking, host or _holder(this, daemon)) <= shrinks
+            and (grown or not awaits_predecessor(this, daemon))
+        ):
+            grows = goal
+    elif update is None:
+        grows, shrinks = wanted, 0
+    elif update_order(this, daemon) is Order.SIDE_BY_SIDE:
+        grows, shrinks = (wanted, 0) if update.backward else (goal, wanted)
+    elif any(daemon not in slot.daemons for slot in state.slots.values()):
+        grows, shrinks = max(goal, min(grown, wanted)), wanted - goal
+        if left > shrinks and awaits_successor(this, daemon):
+            shrinks = min(left, wanted)
+    else:
+        ready = this.ready(daemon, growing, placed[growing], since=update.goal_ts)
+        surge = settings.max_surge.of(wanted) if settings.max_surge else batch_size(this, daemon, wanted)
+        unavailable = settings.max_unavailable.of(wanted)
+        surge = max(surge, starts_ahead(this, daemon))
+        grows, shrinks = pace(wanted, grown, left, goal, ready, surge=surge, unavailable=unavailable)
+    if update is not None and update.backward:  # a failed version never grows again, even if more are wanted now
+        shrinks = min(shrinks, left)
+    both = {shrinking: shrinks, growing: grows}
+    return {slot: n if daemon in state.slots[slot].daemons else 0 for slot, n in both.items() if slot in state.slots}
+
+
+def _holder(this: RoleRound, daemon: str) -> str | None:
+    """Return the node of a replicated volume that all its versions mount.
+
+    Ceph fences the others, whatever they report.
+    """
+    mounts = [set(slot.daemons[daemon].volumes) for slot in this.state.slots.values() if daemon in slot.daemons]
+    pins = (this.pins.get(f"{this.sandbox}/{name}") for name in sorted(set.intersection(*mounts) if mounts else ()))
+    return next((pin.host for pin in pins if pin is not None and pin.is_movable), None)

@@ -1,0 +1,138 @@
+"""Work out where a release's new instances must listen, and find those that evidently listen elsewhere.
+
+lithos keeps an instance from being ready while an expected port is closed. Only a release with `named_ports` has any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from manor.model.ingress.routes import long_route, parse_domain, parse_published
+from manor.model.network.expected_ports import EPHEMERAL_PORTS, ExpectedPorts, ListeningPorts
+from manor.model.role_state import Predecessor, Update
+from manor.model.rules.nodes import READY
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import may_convert_data, reported_instances
+
+_EVIDENT_AFTER_MS: Final = 5_000  # beyond the time that the predecessor took to start: ports open one by one
+_ASSUMED_START_MS: Final = 25_000  # without a predecessor
+
+
+def note_ports(role: RoleRound) -> None:
+    """Record where the old instances listen, and set `wrong_ports` for the new ones."""
+    state = role.state
+    if state.update is not None:
+        _note_predecessors(role, state.update)
+    suspected = {}
+    for daemon in role.changed_daemons(role.slot_on_trial) if role.slot_on_trial else ():
+        fault = _find_fault(role, daemon)
+        if fault is None:
+            continue
+        suspected[daemon] = state.wrong_port_ts.get(daemon, role.now)
+        predecessor = _predecessor(role, daemon)
+        start_ms = predecessor.start_ms if predecessor.ports else _ASSUMED_START_MS
+        evident_at = suspected[daemon] + start_ms + _EVIDENT_AFTER_MS
+        if role.now >= evident_at:
+            role.wrong_ports[daemon] = fault
+        else:
+            role.wake(evident_at)
+    state.wrong_port_ts = suspected
+
+
+def expected_ports(role: RoleRound, daemon: str) -> ExpectedPorts | None:
+    """Return where the daemon's new instances must listen, or None if anywhere will do."""
+    slot = role.slot_on_trial
+    if slot is None or role.is_unchanged(daemon) or daemon not in role.state.slots[slot].daemons:
+        return None
+    process = role.released_daemon(daemon, slot)
+    if process is None or process.named_ports is None:
+        return None
+    named = _tcp_ports(process.named_ports)
+    served = [port for port in _predecessor(role, daemon).ports if port in named or port not in EPHEMERAL_PORTS]
+    still_named = [port for port in named if port in served]
+    required = set(_route_targets(role, daemon, slot))
+    known = {*served, *named}
+    update = role.state.update
+    if update is not None and daemon in role.state.slots[update.source].daemons:
+        # A route that led nowhere before must not block every update.
+        required -= {group for group in _route_targets(role, daemon, update.source) if set(group).isdisjoint(served)}
+        exposed_before = role.state.slots[update.source].daemons[daemon].exposed_ports
+        known.update(_tcp_ports(set(process.exposed_ports) - set(exposed_before)))
+    if still_named:
+        required.add((still_named[0],))
+    if not required and not served:
+        return None
+    return ExpectedPorts(
+        required=tuple(sorted(required)), inherited=tuple(still_named or served), known=tuple(sorted(known))
+    )
+
+
+def _note_predecessors(role: RoleRound, update: Update) -> None:
+    for daemon in role.changed_daemons(update.source):
+        if daemon in update.predecessors:
+            continue
+        reported = (instance for _, instance in reported_instances(role, daemon, update.source))
+        serving = [instance for instance in reported if instance["state"] == READY and _ports_of(instance).reachable]
+        if serving:
+            common = set.intersection(*(set(_ports_of(instance).reachable) for instance in serving))
+            start_ms = max(instance.get("start_ms", 0) for instance in serving)
+            update.predecessors[daemon] = Predecessor(ports=sorted(common), start_ms=start_ms)
+
+
+def _predecessor(role: RoleRound, daemon: str) -> Predecessor:
+    update = role.state.update
+    return Predecessor() if update is None else update.predecessors.get(daemon, Predecessor())
+
+
+def _route_targets(role: RoleRound, daemon: str, slot: str) -> Iterator[tuple[int, ...]]:
+    """Yield the port of each whole domain, and one group for all routes: images often publish optional ports."""
+    declared = role.role_of(role.state.slots[slot]).daemons.get(daemon)
+    if declared is None:
+        return
+    routes = [*map(parse_domain, declared.domains), *map(parse_published, declared.publish)]
+    routes += [long_route(daemon, route) for route in declared.routes if route.port and not route.redirect]
+    yield from ((route.target,) for route in routes if route.address == route.domain)
+    if routes and not any(route.udp for route in routes):
+        yield tuple(sorted({route.target for route in routes}))
+
+
+def _find_fault(role: RoleRound, daemon: str) -> str | None:
+    """Describe a new instance that listens elsewhere. A database may do that while it prepares its data."""
+    expected = expected_ports(role, daemon)
+    update = role.state.update
+    if expected is None or role.slot_on_trial is None:
+        return None
+    if daemon in role.state.databases and (update is None or may_convert_data(role, update, daemon)):
+        return None
+    for _, instance in reported_instances(role, daemon, role.slot_on_trial):
+        ports = _ports_of(instance)
+        if instance["state"] == "starting" and expected.listens_elsewhere(ports):
+            return _describe_fault(expected, ports)
+    return None
+
+
+def _describe_fault(expected: ExpectedPorts, ports: ListeningPorts) -> str:
+    missing = expected.missing(ports)
+    local = [port for port in missing if port in ports.loopback]
+    if local:
+        return f"listens on port {_listed(local)} only at localhost; make it listen on 0.0.0.0"
+    fault = f"listens on port {_listed(ports.reachable)}, not on {_listed(missing)}"
+    if set(missing).isdisjoint(expected.inherited):
+        return f"{fault}; correct the port in its `ports`, domains or settings"
+    return f"{fault} as before; if that is intended, name only the new port in its `expose`, `ports` and domains"
+
+
+def _ports_of(instance: Mapping[str, Any]) -> ListeningPorts:
+    return msgspec.convert(instance.get("open_ports", {}), ListeningPorts)
+
+
+def _tcp_ports(ports: Iterable[str]) -> list[int]:
+    numbers = (port.removesuffix("/tcp") for port in ports)
+    return [int(number) for number in numbers if number.isdecimal()]
+
+
+def _listed(ports: Iterable[int]) -> str:
+    return ", ".join(map(str, ports))

@@ -1,0 +1,344 @@
+"""One role during one round: its declaration, releases and state, and queries about its reported instances."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+
+from manor.model.declaration import OF_THE_ROLE, Daemon, Role
+from manor.model.role_state import RoleState, Setup, Slot
+from manor.model.rules.nodes import COMPLETED, READY, Node
+from manor.model.rules.releases import declared_role, for_older_clients
+from manor.model.versions import Process, Versions
+from manor.volumes.pin import VolumePin
+
+_PROBATION_PER_RESTART_MS: Final = 3_000
+_PROBATION_RESTARTS_MAX: Final = 4
+_FIRST_PROBATION_MAX_MS: Final = 30_000  # one crash may be a long wait for a database that has timed out
+
+
+@dataclass(slots=True)
+class RoleRound:
+    """A role's working data; discarded at the end of the round.
+
+    Attributes:
+        wake: requests another round at a time, in ms.
+        values, troubles: results and errors of the metric queries, by name.
+    """
+
+    name: str
+    role: Role
+    versions: Versions
+    state: RoleState
+    nodes: Mapping[str, Node]
+    now: int
+    wake: Callable[[int], None]
+    values: Mapping[str, list[dict[str, Any]]]
+    troubles: Mapping[str, str]
+    changes: list[str] = field(default_factory=list)
+    wanted: dict[str, int] = field(default_factory=dict)  # of daemons whose instances are counted in the cluster
+    hosts: dict[str, dict[str, int]] = field(default_factory=dict)  # of daemons with so many on each node
+    why: dict[str, str] = field(default_factory=dict)  # daemon -> why so many
+    waits_for: str | None = None  # what the update is waiting for
+    next_runs: dict[str, int] = field(default_factory=dict)  # command -> its next due time
+    from_release: bool = False  # `role` comes from the releases in the slots, not from roles.yaml
+    partners: list[RoleRound] = field(default_factory=list, repr=False, compare=False)  # linked by `with`
+    complete: bool = False  # its update only waits for those of its partners
+    pins: dict[str, VolumePin] = field(default_factory=dict)  # of the whole cluster
+    deleted_volumes: Mapping[str, int] = field(default_factory=dict, kw_only=True)  # -> the generation of that
+    unpinned: dict[str, str] = field(default_factory=dict)  # volume -> why it has no node yet
+    members: int = 1  # of the cluster
+    up_to_date: frozenset[str] = frozenset()  # the nodes that have stored the previous schedule
+    awaits_majority: bool = False  # before a job starts; not where a minority may lead
+    previous_schedule: Mapping[str, Any] = field(default_factory=dict, repr=False, kw_only=True)
+    wrong_ports: dict[str, str] = field(default_factory=dict, kw_only=True)  # daemon -> where it listens instead
+
+    @property
+    def sandbox(self) -> str | None:
+        return self.name if self.role.sandbox == OF_THE_ROLE else self.role.sandbox
+
+    @property
+    def incoming_version(self) -> str | None:
+        """Return the other version that an update is moving forward to, if there is one."""
+        update, slots = self.state.update, self.state.slots
+        if update is None or update.backward or slots[update.target].version == slots[update.source].version:
+            return None
+        return slots[update.target].version
+
+    @property
+    def is_leaving_bad_release(self) -> bool:
+        """Return whether a watch is rolling back.
+
+        The old release has proved itself, and every second costs requests.
+        """
+        return self.state.watch is not None and self.state.watch.is_rolling_back
+
+    @property
+    def slot_on_trial(self) -> str | None:
+        """Return the slot whose instances have yet to show that they work. The target of a rollback has done so."""
+        update = self.state.update
+        if update is None:
+            return self.state.slot if self.state.unproven else None
+        return None if update.rollback else update.target
+
+    def say(self, text: str) -> None:
+        self.changes.append(f"{self.name}: {text}")
+
+    def load(self, name: str) -> float | None:
+        """Return the sum of a query's elements; None if there is no answer."""
+        samples = self.values.get(f"{self.name}.{name}")
+        return None if not samples else float(sum(sample["value"] for sample in samples))
+
+    def total(self, daemon: str) -> int:
+        return sum(self.hosts[daemon].values()) if daemon in self.hosts else self.wanted[daemon]
+
+    def new_slot(self, version: str) -> Slot:
+        """Return what instances of a version would be started with now; as before, if its release file is gone."""
+        known = next((slot for slot in self.state.slots.values() if slot.version == version), None)
+        if version not in self.versions.usable and known is not None:
+            return known
+        release = self.versions.usable[version]
+        role = declared_role(release.role, release.daemons, release.commands) if self.from_release else self.role
+        daemons = {
+            key: daemon_setup(release.daemons[key], one) for key, one in role.daemons.items() if key in release.daemons
+        }
+        commands = {
+            key: Setup(
+                image=one.image,
+                config=one.config,
+                variables=role.commands[key].variables,
+                volumes=sorted(one.named_volumes),
+                shipped_volumes=sorted(one.shipped_volumes),
+            )
+            for key, one in release.commands.items()
+            if key in role.commands
+        }
+        declaration = for_older_clients(release.role) if self.from_release else None
+        return Slot(version=version, daemons=daemons, commands=commands, declaration=declaration)
+
+    def role_of(self, slot: Slot) -> Role:
+        """Return the declaration that applies to a slot's instances."""
+        if not self.from_release:
+            return self.role
+        declaration = slot.declaration
+        release = self.versions.usable.get(slot.version)
+        if release is not None and release.role != declaration and for_older_clients(release.role) == declaration:
+            declaration = release.role
+        return declared_role(declaration, slot.daemons, slot.commands)
+
+    def refresh_role(self) -> None:
+        """Take the declaration from the release that is being rolled out. Call it after the slots have changed.
+
+        Daemons that only the outgoing release has stay declared until the update ends.
+        """
+        if not self.from_release:
+            return
+        state, update = self.state, self.state.update
+        self.role = self.role_of(state.slots[state.slot if update is None else update.growing])
+        if update is not None:
+            outgoing = self.role_of(state.slots[update.shrinking])
+            self.role = msgspec.structs.replace(
+                self.role,
+                daemons=outgoing.daemons | self.role.daemons,
+                update=outgoing.update if update.backward else self.role.update,  # undo it by the same strategy
+            )
+
+    def suffix(self, daemon: str, slot: str) -> str:
+        """Return `a` or `b`, the end of the daemon's entry name. An unchanged daemon keeps it from slot to slot."""
+        if slot not in self.state.slots:  # it was dropped
+            return other_slot(self.suffix(daemon, self.state.slot))
+        return self.state.slots[slot].suffixes.get(daemon, slot)
+
+    def is_unchanged(self, daemon: str) -> bool:
+        """Return whether both slots share the daemon's instances, so that the update does not restart them."""
+        slots = [name for name, slot in self.state.slots.items() if daemon in slot.daemons]
+        return len(slots) == 2 and self.suffix(daemon, slots[0]) == self.suffix(daemon, slots[1])
+
+    def container_format(self, slot: str) -> int:
+        release = self.versions.usable.get(self.state.slots[slot].version)
+        return 1 if release is None else release.container_format
+
+    def is_setup_release(self, version: str) -> bool:
+        """Return whether `manor run` made it, before the first deployment."""
+        release = self.versions.usable.get(version)
+        return release is not None and release.setup_services is not None
+
+    def can_run(self, node: Node, image: str) -> bool:
+        """Return whether the image is for the node's architecture."""
+        return node.can_run(self.versions.architectures.get(image))
+
+    def can_run_daemon(self, node: Node, daemon: str) -> bool:
+        """Return whether that is so for the daemon's image in every slot."""
+        setups = (slot.daemons.get(daemon) for slot in self.state.slots.values())
+        return all(self.can_run(node, setup.image) for setup in setups if setup is not None)
+
+    def changed_daemons(self, slot: str) -> list[str]:
+        return [daemon for daemon in sorted(self.state.slots[slot].daemons) if not self.is_unchanged(daemon)]
+
+    def entry(self, daemon: str, slot: str, index: int | None = None) -> str:
+        """Return the name of the lithos entry."""
+        name = f"{daemon}-{self.suffix(daemon, slot)}"
+        return name if index is None else f"{name}-{index}"
+
+    def placed(self, daemon: str, slot: str, *, in_maintenance: bool = False) -> dict[str, int]:
+        """Return the instances per host, without the nodes in maintenance or on those alone."""
+        counts = self.state.place.get(daemon, {}).get(slot, {})
+        return {host: count for host, count in counts.items() if self.is_in_maintenance(host) == in_maintenance}
+
+    def is_in_maintenance(self, host: str) -> bool:
+        """Return whether a node is in maintenance. It then keeps its part of the schedule, and is otherwise ignored."""
+        node = self.nodes.get(host)
+        return node is not None and node.mode == "maintenance" and node.state != "dead"
+
+    def ready(
+        self,
+        daemon: str,
+        slot: str,
+        hosts: Mapping[str, int],
+        *,
+        since: int = 0,
+        any_age: bool = False,
+        age_ms: int = 0,
+    ) -> int:
+        """Return how many of the placed instances have served for `min-age`, by the nodes' reports.
+
+        Args:
+            since: on nodes without lithos, which report no instances, they count from this moment.
+            age_ms: count only instances that have each served this long, whatever `min-age` is.
+        """
+        min_age = 0 if any_age or self.is_leaving_bad_release else int(self.role.update.min_age * 1000)
+        min_age = age_ms or min_age
+        setup = self.state.slots[slot].daemons.get(daemon)
+        total = of_any_age = 0
+        for host, count in hosts.items():
+            node = self.nodes.get(host)
+            if node is None or node.state == "dead" or setup is None or not node.reported:
+                continue
+            if self.sandbox is None or node.instances is None:
+                total += count if self._is_old(since, min_age) else 0
+                continue
+            for name in self.instance_names(daemon, slot, host, count):
+                one = node.instances.get(f"{self.sandbox}/{name}")
+                if one is not None and one["state"] in (READY, COMPLETED) and one["image"] in ("", setup.image):
+                    if min_age and not age_ms and self.is_on_probation(daemon, slot, one):
+                        continue
+                    total += self._is_old(one["since"], min_age)
+                    of_any_age += 1
+        if age_ms:
+            return total
+        return of_any_age if 0 < total < of_any_age and self._needs_min_age_once(daemon, slot) else total
+
+    def is_on_probation(self, daemon: str, slot: str, instance: Mapping[str, Any]) -> bool:
+        """Return whether a new instance has crashed, and has yet to run clearly longer than it did then."""
+        crashed_after_ms = instance.get("crashed_after_ms")
+        if not crashed_after_ms or instance["state"] != READY or slot != self.slot_on_trial:
+            return False
+        process = self.released_daemon(daemon, slot)
+        if process is None or process.named_ports is None:
+            return False
+        restarts = min(instance["restarts"], _PROBATION_RESTARTS_MAX)
+        probation_ms = crashed_after_ms * 3 // 2 + restarts * _PROBATION_PER_RESTART_MS
+        if restarts <= 1:
+            probation_ms = min(probation_ms, _FIRST_PROBATION_MAX_MS)
+        return not self._is_old(instance["since"], probation_ms)
+
+    def _needs_min_age_once(self, daemon: str, slot: str) -> bool:
+        process = self.released_daemon(daemon, slot)
+        return process is not None and process.min_age_once
+
+    def released_daemon(self, daemon: str, slot: str) -> Process | None:
+        """Return the daemon's entry in the slot's release, if releases declare the role."""
+        release = self.versions.usable.get(self.state.slots[slot].version) if self.from_release else None
+        return None if release is None else release.daemons.get(daemon)
+
+    def lingering(self, daemon: str, slot: str, host: str | None = None) -> int:
+        """Count a slot's instances that still run or are stopping. A node that has not reported yet may have one."""
+        pattern = self._instance_pattern([daemon], slot)
+        hosts = self.state.hosts if host is None else [host]
+        return sum(
+            sum(pattern.fullmatch(name) is not None for name in node.instances or ())
+            if node.reported
+            else node.state != "unmanaged"
+            for node in map(self.nodes.get, hosts)
+            if node is not None and node.state != "dead" and node.mode != "maintenance"
+        )
+
+    def has_failing_predecessor(self, daemon: str, slot: str) -> bool:
+        """Return whether a live node reports an error for this entry, but with another image than the slot's."""
+        pattern = self._instance_pattern([daemon], slot)
+        image = self.state.slots[slot].daemons[daemon].image
+        return any(
+            one.get("error") and one["image"] not in ("", image) and pattern.fullmatch(name)
+            for node in map(self.nodes.get, self.state.hosts)
+            if node is not None and node.state == "alive"
+            for name, one in (node.instances or {}).items()
+        )
+
+    def _instance_pattern(self, daemons: list[str], slot: str) -> re.Pattern[str]:
+        entries = "|".join(re.escape(f"{self.sandbox}/{self.entry(daemon, slot)}") for daemon in daemons)
+        return re.compile(rf"({entries})(-[0-9]+)?\.[0-9]+")
+
+    def failing_entries(self, slot: str) -> list[str]:
+        """Return the slot's new entries for which a node reports an error; all new ones if there is none."""
+        daemons = self.changed_daemons(slot)
+        failing = [
+            name for node in self.nodes.values() for name, one in (node.instances or {}).items() if one.get("error")
+        ]
+        found = [daemon for daemon in daemons if any(map(self._instance_pattern([daemon], slot).fullmatch, failing))]
+        return [self.entry(daemon, slot) for daemon in found or daemons]
+
+    def trouble(self, slot: str) -> str | None:
+        """Return why the slot's instances fail to start, as reported by a node; or else which one is not ready."""
+        pattern = self._instance_pattern(self.changed_daemons(slot), slot)
+        for host, node in self.nodes.items():
+            said = [(node.roles.get(self.name) or {}).get("error")]
+            said += [one.get("error") for name, one in (node.instances or {}).items() if pattern.fullmatch(name)]
+            if node.state != "dead" and (text := next(filter(None, said), None)):
+                return f"{host}: {text}"
+        return next(self._unready(slot), None)
+
+    def _unready(self, slot: str) -> Iterator[str]:
+        for daemon in self.changed_daemons(slot) if self.sandbox is not None else ():
+            for host, count in self.placed(daemon, slot).items():
+                if (node := self.nodes.get(host)) is None or node.instances is None:
+                    continue
+                for name in self.instance_names(daemon, slot, host, count):
+                    one = node.instances.get(f"{self.sandbox}/{name}")
+                    if one is None or one["state"] not in (READY, COMPLETED):
+                        yield f"{host}: {name} is {one['state'] if one else 'not reported'}"
+
+    def _is_old(self, since: int, min_age: int) -> bool:
+        if self.now - since >= min_age:
+            return True
+        self.wake(since + min_age)
+        return False
+
+    def instance_names(self, daemon: str, slot: str, host: str, count: int) -> list[str]:
+        indexes = self.state.ports.get(daemon, {}).get(slot, {}).get(host)
+        entry = self.entry(daemon, slot)
+        if indexes is None:
+            return [f"{entry}.{number}" for number in range(count)]
+        return [f"{entry}-{index}.0" for index in indexes]
+
+
+def other_slot(slot: str) -> str:
+    return "b" if slot == "a" else "a"
+
+
+def daemon_setup(process: Process, daemon: Daemon) -> Setup:
+    """Return what a daemon's instances start with. An update replaces them if this or the placement changes."""
+    needs = daemon.resources or process.resources
+    return Setup(
+        image=process.image,
+        config=process.config,
+        variables=daemon.variables,
+        cpu=needs.cpu,
+        memory=needs.memory,
+        volumes=sorted({*process.named_volumes, *daemon.volumes}),
+        shipped_volumes=sorted(process.shipped_volumes),
+        exposed_ports=list(process.exposed_ports),
+    )

@@ -1,0 +1,73 @@
+"""Volumes that start as a copy of a release's files. They have no node until a service writes there.
+
+Each node makes its own copy, and reports it only once it was written to. The volume is then pinned to that node like
+any other, and its services follow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from manor.model.declaration import PerNode
+from manor.model.role_state import Setup
+from manor.model.rules.role import RoleRound
+from manor.volumes.pin import VolumePin
+from manor.volumes.policy.placement import Placement
+
+
+def binding_volumes(this: RoleRound, setup: Setup) -> list[str]:
+    """Return the volumes that decide where a daemon or command runs.
+
+    One that is pinned elsewhere than the others is left out: a directory that the service may only read must not keep
+    it from running. A replicated volume is no obstacle, because it follows the others.
+    """
+    names = list(setup.volumes)
+    for name in setup.shipped_volumes:
+        pin = this.pins.get(f"{this.sandbox}/{name}")
+        if pin is not None and _fixed_hosts(this, names) <= {pin.host} and not _is_per_node(this, setup):
+            names.append(name)
+    return names
+
+
+def pin_written_volumes(this: RoleRound, pins: dict[str, VolumePin]) -> None:
+    setups = [setup for setup in _setups(this) if not _is_per_node(this, setup)]
+    for name in sorted({name for setup in setups for name in setup.shipped_volumes}):
+        placement_for(this, pins, this.deleted_volumes).pin_if_written(name, hosts_of_sharers(this, [name]))
+
+
+def placement_for(this: RoleRound, pins: dict[str, VolumePin], deleted: Collection[str]) -> Placement:
+    generations = {key: this.deleted_volumes.get(key, 0) for key in deleted}
+    return Placement(
+        sandbox=this.sandbox,
+        pins=pins,
+        unpinned=this.unpinned,
+        nodes=this.nodes,
+        deleted=generations,
+        now=this.now,
+        say=this.say,
+    )
+
+
+def hosts_of_sharers(this: RoleRound, shipped: Collection[str]) -> set[str]:
+    """Return the nodes to which the services with these shipped volumes are pinned."""
+    services = (setup for setup in _setups(this) if not set(setup.shipped_volumes).isdisjoint(shipped))
+    return _hosts(this, (name for setup in services for name in (*setup.volumes, *setup.shipped_volumes)))
+
+
+def _hosts(this: RoleRound, names: Iterable[str]) -> set[str]:
+    return {pin.host for name in names if (pin := this.pins.get(f"{this.sandbox}/{name}")) is not None}
+
+
+def _fixed_hosts(this: RoleRound, names: Iterable[str]) -> set[str]:
+    pins = (this.pins.get(f"{this.sandbox}/{name}") for name in names)
+    return {pin.host for pin in pins if pin is not None and not pin.is_movable}
+
+
+def _setups(this: RoleRound) -> list[Setup]:
+    return [setup for slot in this.state.slots.values() for setup in (*slot.daemons.values(), *slot.commands.values())]
+
+
+def _is_per_node(this: RoleRound, setup: Setup) -> bool:
+    """Return whether the setup belongs to a `per-node` daemon, which keeps a copy on each node."""
+    per_node = [name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)]
+    return any(slot.daemons.get(name) == setup for name in per_node for slot in this.state.slots.values())

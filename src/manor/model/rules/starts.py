@@ -1,0 +1,166 @@
+"""What the first moments of an update's new instances mean for it: a failure that is final, or work to be awaited."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from manor.model.reports import cannot_start
+from manor.model.role_state import Slot, Update
+from manor.model.rules.role import RoleRound
+from manor.model.rules.shipped_volumes import binding_volumes
+from manor.model.versions import Process
+
+RESTARTS_MAX: Final = 2  # it may have started before its database; more is a crash loop
+STARTED_AFTER_MS: Final = 60_000  # how long a dependency that only has to be started may take to become ready
+
+
+def final_failure(this: RoleRound, slot: str) -> str | None:
+    """Describe a new instance that has failed for good, or can never become ready, so that waiting is of no use."""
+    for daemon in this.changed_daemons(slot):
+        if daemon in this.wrong_ports:
+            return f"{daemon} {this.wrong_ports[daemon]}"
+        for host, instance in reported_instances(this, daemon, slot):
+            error = instance.get("error")
+            if _cannot_start(instance):
+                return f"{daemon} cannot start on {host}: {error}"
+            if instance["state"] == "failed":
+                return f"{daemon} on {host} {error or 'has failed'}"
+            if instance.get("hook_failed"):
+                return f"{daemon} on {host}: {error}"
+            if instance.get("check_cannot_run"):
+                return f"the health check of {daemon} cannot be executed on {host}: {error}"
+    return None
+
+
+def any_cannot_start(role: RoleRound, slot: str) -> bool:
+    """Return whether a node cannot run the program of one of a slot's new instances."""
+    daemons = role.changed_daemons(slot)
+    return any(_cannot_start(instance) for name in daemons for _, instance in reported_instances(role, name, slot))
+
+
+def _cannot_start(instance: Mapping[str, Any]) -> bool:
+    return cannot_start(instance["state"], instance.get("failed_starts"))
+
+
+def initializing_daemon(this: RoleRound) -> str | None:
+    """Return a daemon that is starting on a volume for the first time or with a new image, or is restarting.
+
+    A rollback must not stop it: half an import looks complete, and half an upgrade suits neither version.
+    Undoing a restart would only begin the same start again.
+    """
+    return next((daemon for daemon, _ in _initializing(this)), None)
+
+
+def describe_patience(role: RoleRound, daemon: str) -> str:
+    """Return what an update waits for while `daemon` is initializing."""
+    update = role.state.update
+    assert update is not None
+    if update.rollback:
+        return f"{daemon} of {role.incoming_version} to become ready"
+    if _is_restarting(role, update, daemon):
+        reason = "that would only start it again"
+    elif daemon in role.state.databases:
+        reason = "it may be importing or upgrading its data"
+    else:
+        reason = "this image is new to its volume"
+    return f"{daemon} to become ready; no automatic rollback, because {reason}; `manor rollback -p {role.name}` aborts"
+
+
+def describe_probation(role: RoleRound) -> str | None:
+    """Return what the role waits for if a new instance runs again after a crash."""
+    slot = role.slot_on_trial
+    if slot is None:
+        return None
+    for daemon in role.changed_daemons(slot):
+        if any(role.is_on_probation(daemon, slot, instance) for _, instance in reported_instances(role, daemon, slot)):
+            return f"{daemon} to stay up after a crash"
+    return None
+
+
+def overdue_daemon(this: RoleRound) -> str | None:
+    """Return such a daemon once it has taken longer than any other may, or listens on the wrong port."""
+    for daemon, since in _initializing(this):
+        due_at = since + int(this.role.update.up_timeout * 1000)
+        if this.now >= due_at or daemon in this.wrong_ports:
+            return daemon
+        this.wake(due_at)
+    return None
+
+
+def has_waited_for_start(this: RoleRound, daemon: str, dependency: str) -> bool:
+    """Return whether a daemon may start before its dependency is ready, like the proxy in front of a setup page."""
+    update = this.state.update
+    slot = this.state.slot if update is None else update.growing
+    process = this.released_daemon(daemon, slot)
+    if process is None or dependency not in process.after_started or dependency not in this.state.slots[slot].daemons:
+        return False
+    for _, instance in reported_instances(this, dependency, slot):
+        if instance["state"] == "starting":
+            due_at = instance["since"] + STARTED_AFTER_MS
+            if this.now >= due_at:
+                return True
+            this.wake(due_at)
+    return False
+
+
+def _initializing(this: RoleRound) -> Iterator[tuple[str, int]]:
+    """Yield the daemon and the start time of each instance that is awaited without a time limit."""
+    update = this.state.update
+    if update is None or update.backward:
+        return
+    for daemon in this.changed_daemons(update.target):
+        if not may_convert_data(this, update, daemon) and not _is_restarting(this, update, daemon):
+            continue
+        for _, instance in reported_instances(this, daemon, update.target):
+            is_hopeless = instance.get("check_cannot_run") or (instance.get("restarts") or 0) > RESTARTS_MAX
+            if instance["state"] == "starting" and not is_hopeless and not _cannot_start(instance):
+                yield daemon, instance["since"]
+
+
+def _is_restarting(role: RoleRound, update: Update, daemon: str) -> bool:
+    """Return whether old instances have stopped for new ones with the same settings."""
+    source = role.state.slots[update.source]
+    target = role.state.slots[update.target]
+    if source.version != target.version or source.daemons.get(daemon) != target.daemons[daemon]:
+        return False
+    return sum(role.placed(daemon, update.source).values()) < role.wanted.get(daemon, 1)
+
+
+def may_convert_data(this: RoleRound, update: Update, daemon: str) -> bool:
+    """Return whether the daemon can write to a volume on which its image has not run before."""
+    source, target = this.state.slots[update.source], this.state.slots[update.target]
+    process = _released(this, target, daemon)
+    if process is None or not process.patient:
+        return False
+    volumes = binding_volumes(this, target.daemons[daemon])
+    if not volumes:
+        return False
+    before = source.daemons.get(daemon)
+    if before is None or not set(volumes) <= {*before.volumes, *before.shipped_volumes}:
+        return True
+    previous = _released(this, source, daemon)
+    if previous is not None and previous.base_image and process.base_image:
+        return previous.base_image != process.base_image
+    return before.image != process.image
+
+
+def _released(this: RoleRound, slot: Slot, daemon: str) -> Process | None:
+    release = this.versions.usable.get(slot.version)
+    return None if release is None else release.daemons.get(daemon)
+
+
+def reported_instances(this: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the reported instances of a daemon, with their nodes.
+
+    An earlier release may have had the same entry names.
+    """
+    image = this.state.slots[slot].daemons[daemon].image
+    for host, count in this.placed(daemon, slot).items():
+        node = this.nodes.get(host)
+        if node is None or node.state == "dead" or not node.instances:
+            continue
+        for name in this.instance_names(daemon, slot, host, count):
+            instance = node.instances.get(f"{this.sandbox}/{name}")
+            if instance is not None and instance["image"] in ("", image):
+                yield host, instance

@@ -1,0 +1,37 @@
+"""Which volumes of a role must share a node, and where they are."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from manor.model.declaration import PerNode
+from manor.model.role_state import Setup
+from manor.model.rules.role import RoleRound
+from manor.model.rules.shipped_volumes import binding_volumes
+from manor.volumes.mounts import unpinned_volumes
+from manor.volumes.pin import State
+from manor.volumes.policy import placement
+
+
+def pinned_hosts(this: RoleRound) -> dict[str, str]:
+    """Return the node of each volume that the role uses."""
+    pins = {name: this.pins.get(f"{this.sandbox}/{name}") for group in volume_groups(this) for name in group}
+    return {name: pin.host for name, pin in pins.items() if pin is not None and pin.state is not State.CHOSEN}
+
+
+def volume_groups(this: RoleRound) -> list[list[str]]:
+    """Return the role's volumes, grouped by having to share a node."""
+    per_node = per_node_volumes(this)
+    return placement.merge_groups(set(binding_volumes(this, setup)) - per_node for _, setup in setups_of(this))
+
+
+def setups_of(this: RoleRound) -> Iterator[tuple[str, Setup]]:
+    for _, slot in sorted(this.state.slots.items()):
+        yield from sorted(slot.commands.items())
+        yield from sorted(slot.daemons.items())
+
+
+def per_node_volumes(this: RoleRound) -> set[str]:
+    per_node = {name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)}
+    mounts = [(name, setup.volumes) for name, setup in setups_of(this) if name in this.role.daemons]
+    return unpinned_volumes(mounts, per_node)

@@ -1,0 +1,49 @@
+"""Decide whether a release is watched, and whether its watch may roll it back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from manor.delivery.project_section import read_project_section
+from manor.model.rules.pacing import writable_volumes
+from manor.model.rules.role import RoleRound
+from manor.model.rules.shipped_volumes import binding_volumes
+from manor.model.versions import UpdateWatch
+
+
+def watch_settings(role: RoleRound, version: str) -> UpdateWatch | None:
+    """Return None if the release is not watched."""
+    release = role.versions.usable.get(version)
+    if release is None or role.sandbox is None:
+        return None
+    if release.update_watch is None:
+        return UpdateWatch() if read_project_section(release.project) else None
+    return None if release.update_watch.action == "off" else release.update_watch
+
+
+def first_migration(role: RoleRound) -> str | None:
+    """Return a command that runs in every update."""
+    return next((step.run for step in role.role.steps if step.run is not None), None)
+
+
+def data_risk(role: RoleRound, slot: str, changed: Iterable[str]) -> str | None:
+    """Return why the previous release may not understand the data, once the slot's daemons have replaced its own."""
+    contents = role.state.slots[slot]
+    migration = first_migration(role)
+    if migration is not None:
+        return f"{contents.version} ran the migration {migration}"
+    for daemon in changed:
+        if set(binding_volumes(role, contents.daemons[daemon])).intersection(writable_volumes(role, daemon)):
+            return f"{contents.version} changed {daemon}, which has a volume"
+    return None
+
+
+def why_only_reported(role: RoleRound, settings: UpdateWatch, risk: str | None) -> str | None:
+    """Return why the rollback of a worse release is left to an operator, or None if it is automatic."""
+    if settings.action == "alert":
+        return "its watch is set to `alert`"
+    if settings.action == "rollback":
+        return None
+    if role.role.update.on_failure == "pause":
+        return "its updates are set to pause on failure"
+    return risk

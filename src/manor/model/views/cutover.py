@@ -1,0 +1,101 @@
+"""Tell from node reports whether traffic can still reach the instances that an update has retired. Pure.
+
+The scheduler ends an update when it drops the last old instance. Each node routes to that instance until it has applied
+the new service map, and the ingress may reuse a connection to it until it has drained.
+A worker fetches its own tasks, so it counts until it has exited.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Iterator, Mapping
+from typing import Any, Final
+
+from manor.delivery.project_section import PROJECT_KEY
+from manor.model.ingress.routes import scheduled_routes
+from manor.model.reports import NodeReport
+from manor.model.responses import Cutover, NodeInfo
+from manor.model.schedule import ENTRY_SUFFIX, found_at
+
+_INSTANCE: Final = re.compile(rf"(?P<sandbox>[^/]+)/(?P<daemon>.+){ENTRY_SUFFIX}\.[0-9]+")
+
+
+def find_cutovers(
+    schedule: Mapping[str, Any], nodes: Mapping[str, NodeInfo], scheduled: Container[tuple[str, str]]
+) -> dict[str, Cutover]:
+    """Return the unfinished cutovers, by role. `scheduled` has the node and name of each instance in the schedule."""
+    generation = found_at(schedule, "network", "generation")
+    if not isinstance(generation, int):
+        return {}
+    live = {host: node for host, node in nodes.items() if node.state != "dead" and node.mode.mode != "maintenance"}
+    reports = {host: node.report for host, node in live.items()}
+    retired = {*_reported_retired(reports, scheduled), *_unreported_retired(schedule, reports)}
+    running = set(_reported_retired(reports, scheduled, with_drained=True))
+    if not retired and not running:
+        return {}
+    behind = {host: report for host, report in reports.items() if _is_behind(report, generation)}
+    awaited = sorted(host for host, report in behind.items() if report is None or _reports_generations(report))
+    has_old_nodes = len(awaited) < len(behind)
+    cutovers = {}
+    for role, part in (schedule.get("roles") or {}).items():
+        daemons = [daemon for sandbox, daemon in retired if sandbox == (part or {}).get("sandbox", role)]
+        is_proxied = any(
+            found_at(schedule, "network", "services", f"{role}/{name}", "request_ports") for name in daemons
+        )
+        if daemons and (behind or is_proxied):
+            cutovers[role] = Cutover(nodes=awaited, lingers=is_proxied or has_old_nodes)
+        own = (daemon for sandbox, daemon in running if sandbox == role)
+        workers = sorted(daemon for daemon in own if _is_worker(schedule, role, daemon))
+        if workers:
+            cutovers.setdefault(role, Cutover()).workers = workers
+    return cutovers
+
+
+def _is_worker(schedule: Mapping[str, Any], role: str, daemon: str) -> bool:
+    """Return whether it is a Compose service that is removed, listens nowhere, or has no route and no dependent."""
+    if found_at(schedule, "roles", role, "info", PROJECT_KEY, "name") != role:
+        return False
+    if not found_at(schedule, "network", "services", f"{role}/{daemon}", "listens"):
+        return True
+    if any(route.service == f"{role}/{daemon}" for route in scheduled_routes(schedule)):
+        return False
+    state = found_at(schedule, "state", role)
+    declared = found_at(state, "slots", str(found_at(state, "slot") or "a"), "declaration", "daemons")
+    others = declared.values() if isinstance(declared, Mapping) else ()
+    return not any(daemon in (options or {}).get("after", ()) for options in others)
+
+
+def _reported_retired(
+    reports: Mapping[str, NodeReport | None], scheduled: Container[tuple[str, str]], *, with_drained: bool = False
+) -> Iterator[tuple[str, str]]:
+    """Yield the sandbox and daemon of each instance that has left the schedule and, by default, has not drained."""
+    for host, report in reports.items():
+        if report is None or not report.instances:
+            continue
+        for name, instance in report.instances.items():
+            counts = with_drained or instance.drained is not True
+            if (host, name) not in scheduled and counts and (match := _INSTANCE.fullmatch(name)):
+                yield match["sandbox"], match["daemon"]
+
+
+def _unreported_retired(
+    schedule: Mapping[str, Any], reports: Mapping[str, NodeReport | None]
+) -> Iterator[tuple[str, str]]:
+    """Yield the sandbox and daemon of the draining backends on nodes that have not reported to a new leader yet."""
+    for host in (host for host, report in reports.items() if report is None):
+        for name, service in schedule["network"].get("services", {}).items():
+            if found_at(service, "backends", host, "draining"):
+                yield service["sandbox"], name.partition("/")[2]
+
+
+def _is_behind(report: NodeReport | None, generation: int) -> bool:
+    """Return whether a node may still route by an older generation. A node without lithos routes nothing."""
+    return report is None or (report.instances is not None and report.routes_generation < generation)
+
+
+def _reports_generations(report: NodeReport) -> bool:
+    """Return whether the node's lithos reports the generation of its routes.
+
+    Zero is also the first generation. Every lithos that prepares images reports them.
+    """
+    return report.routes_generation > 0 or report.prepared_images is not None

@@ -1,0 +1,319 @@
+"""Say what happens to each service of a Compose project in an update, after a bad release, and if its node dies.
+
+No I/O. The outcomes come from the scheduler's own rules; this module adds the reasons and the remedies.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from msgspec import Struct
+
+from manor.config.errors import ConfigError
+from manor.delivery.project_section import PROJECT_KEY, ProjectSection, read_project_section
+from manor.model.declaration import holds
+from manor.model.responses import NodeInfo
+from manor.model.rules import pacing, watch_policy
+from manor.model.rules.forecast import forecast_role
+from manor.model.rules.nodes import machine_labels
+from manor.model.rules.role import RoleRound
+from manor.model.rules.shipped_volumes import binding_volumes
+from manor.model.rules.volume_groups import pinned_hosts, volume_groups
+from manor.model.versions import read_versions
+from manor.volumes.mounts import ServiceMounts, read_mounts
+from manor.volumes.pin import VolumePin
+
+STOP_FIRST: Final = "`deploy: { update_config: { order: stop-first } }`"
+_START_FIRST: Final = "`deploy: { update_config: { order: start-first } }`"
+_ROLL_BACK: Final = "`x-manor: { update: { watch: rollback } }`"
+_REPLICATE: Final = "`x-manor: { replicated: true }`"
+NODES_TO_FAIL_OVER: Final = 3  # with fewer, the survivors are no majority
+
+
+class Topic(StrEnum):
+    UPDATE = "update"
+    BAD_RELEASE = "bad release"
+    NODE_FAILURE = "node failure"
+
+
+class Effect(StrEnum):
+    OVERLAP = "overlap"
+    IN_TURN = "replaced in turn"
+    PAUSE = "pause"
+    ROLLED_BACK = "rolled back"
+    REPORTED = "only reported"
+    UNWATCHED = "not watched"
+    MOVED = "moved to another node"
+    CONTINUES = "served by the other nodes"
+    DOWN = "down until the node returns"
+
+
+class Guarantee(Struct, frozen=True):
+    """What an event does to some services. Backticks in the texts enclose code."""
+
+    topic: Topic
+    services: tuple[str, ...]
+    effect: Effect
+    detail: str = ""  # the reason, or a consequence
+    remedy: str = ""  # what changes the effect
+    uses_host: bool = False  # the services depend on their node, yet nothing keeps them on it
+    max_wait_s: int = 0  # of a new connection during a pause
+
+
+class ClusterFacts(Struct, frozen=True, kw_only=True):
+    """What a project's guarantees depend on besides its release."""
+
+    nodes: Mapping[str, NodeInfo] = {}
+    pins: Mapping[str, VolumePin] = {}
+    databases: Mapping[str, str] = {}  # service -> its database's volume
+    manual_counts: Mapping[str, int | None] = {}
+
+
+class _Outcome(NamedTuple):
+    effect: Effect
+    detail: str = ""
+    remedy: str = ""
+    uses_host: bool = False
+    max_wait_s: int = 0
+
+
+def find_guarantees(release: Mapping[str, Any], facts: ClusterFacts) -> list[Guarantee]:
+    """Return the guarantees by topic, with equal services together. Only a Compose project's release has any."""
+    project = _read_project(release, facts)
+    if project is None:
+        return []
+    rules = {
+        Topic.UPDATE: project.on_update,
+        Topic.BAD_RELEASE: project.on_bad_release,
+        Topic.NODE_FAILURE: project.on_node_failure,
+    }
+    guarantees = []
+    for topic, rule in rules.items():
+        services_of = defaultdict[_Outcome, list[str]](list)
+        for service in project.services:
+            services_of[rule(service)].append(service)
+        for outcome in sorted(services_of, key=lambda outcome: list(Effect).index(outcome.effect)):
+            guarantees.append(Guarantee(topic, tuple(services_of[outcome]), *outcome))
+    return guarantees
+
+
+def find_doubled_workers(release: Mapping[str, Any], facts: ClusterFacts) -> list[str]:
+    """Return the workers that have one instance, except during an update."""
+    project = _read_project(release, facts)
+    return [] if project is None else project.doubled_workers
+
+
+def _read_project(release: Mapping[str, Any], facts: ClusterFacts) -> _Project | None:
+    section = read_project_section(release.get(PROJECT_KEY))
+    version = read_versions({"v0": release}).usable.get("v0")
+    if section is None or version is None or not isinstance(version.role, dict) or version.setup_services is not None:
+        return None
+    mounts = read_mounts(release)
+    databases = {**_expected_databases(mounts), **facts.databases}
+    try:
+        role = forecast_role(section.name, version, facts.pins, databases)
+    except ConfigError:  # a newer manor has deployed it
+        return None
+    return _Project(role, section, mounts, facts)
+
+
+def _expected_databases(mounts: Mapping[str, ServiceMounts]) -> dict[str, str]:
+    """Return the volume of each database server that the nodes will report once it runs."""
+    databases = {}
+    for service, mounted in mounts.items():
+        for source in filter(None, map(mounted.source_at, mounted.databases)):
+            databases[service] = source.parts[0]
+    return databases
+
+
+@dataclass(frozen=True)
+class _Project:
+    role: RoleRound
+    section: ProjectSection
+    mounts: Mapping[str, ServiceMounts]
+    facts: ClusterFacts
+
+    @property
+    def services(self) -> list[str]:
+        return sorted(self.role.state.slots[self.role.state.slot].daemons)
+
+    @cached_property
+    def doubled_workers(self) -> list[str]:
+        """The single workers whose old and new instances run together during an update.
+
+        Ports do not tell a worker from a server, because the two often share an image.
+        """
+        daemons = self.role.role.daemons
+        servers = {name for name, daemon in daemons.items() if daemon.domains or daemon.routes or daemon.publish}
+        servers.update(*(daemon.after for daemon in daemons.values()))
+        single = (name for name in self.services if name not in servers and self._count(name) == 1)
+        return [name for name in single if not pacing.stops_first(self.role, name)]
+
+    def on_update(self, service: str) -> _Outcome:
+        role = self.role
+        if not pacing.stops_first(role, service):
+            remedy = ""
+            if self.doubled_workers:
+                workers = _listed([f"`{name}`" for name in self.doubled_workers], "or")
+                remedy = f"if only one {workers} may run at a time: {STOP_FIRST}"
+            return _Outcome(Effect.OVERLAP, "the new instance starts before the old one stops", remedy)
+        reason, remedy = self._why_stopped_first(service)
+        count = self._count(service)
+        is_batched = pacing.update_order(role, service) is pacing.Order.STOP_FIRST
+        if is_batched and pacing.batch_size(role, service, count) < count:
+            return _Outcome(Effect.IN_TURN, reason, remedy)
+        max_wait_s = role.versions.usable[role.state.version].max_wait_s
+        if not max_wait_s or service in self.section.host_network:  # whose clients bypass the service map
+            return _Outcome(Effect.PAUSE, f"{reason}; new connections fail", remedy)
+        detail = f"{reason}; new connections wait up to {max_wait_s} s"
+        return _Outcome(Effect.PAUSE, detail, remedy, max_wait_s=max_wait_s)
+
+    def _why_stopped_first(self, service: str) -> tuple[str, str]:
+        """Return the reason and the remedy."""
+        cause = pacing.pause_cause(self.role, service)
+        if cause is pacing.PauseCause.ONE_WRITER:
+            return "database, whose open connections break", ""
+        if service in self.section.host_network or self._network_anchors(service):
+            return "`network_mode` leaves no ports for a second instance", ""
+        if cause is pacing.PauseCause.WRITES_VOLUME:
+            return "writable volume", f"if two instances can share the files, as with uploads: {_START_FIRST}"
+        return "set to stop first", ""
+
+    def on_bad_release(self, service: str) -> _Outcome:
+        role = self.role
+        settings = watch_policy.watch_settings(role, role.state.version)
+        remedy = f"if old code can always use new data, at the top level: {_ROLL_BACK}"
+        if settings is None:
+            return _Outcome(Effect.UNWATCHED, "`watch` is `off`", remedy)
+        risk = watch_policy.data_risk(role, role.state.slot, [service])
+        if watch_policy.why_only_reported(role, settings, risk) is None:
+            return _Outcome(Effect.ROLLED_BACK)
+        setting = watch_policy.why_only_reported(role, settings, None)
+        migration = watch_policy.first_migration(role)
+        if setting is not None:
+            return _Outcome(Effect.REPORTED, setting, remedy)
+        lasting = "changes to a volume"
+        if migration is not None:
+            lasting = f"`{migration}`"
+            remedy = f"if migrations are backward-compatible, at the top level: {_ROLL_BACK}"
+        return _Outcome(Effect.REPORTED, f"unless it crashes at once; a rollback would not undo {lasting}", remedy)
+
+    def on_node_failure(self, service: str) -> _Outcome:
+        nodes = self.facts.nodes
+        eligible = self._eligible_nodes(service)
+        if len(nodes) <= 1:
+            return _Outcome(Effect.DOWN, "the cluster has one node", "failover needs three: `manor setup HOST...`")
+        if len(eligible) == 1:
+            return _Outcome(Effect.DOWN, f"`deploy.placement` allows only {eligible[0]}")
+        group = self._volume_group(service)
+        if self._is_anchored(service):
+            return _Outcome(Effect.DOWN, "services that share a network by `network_mode` stay on their node")
+        if self._is_pinned(service):
+            return self._pinned_outcome
+        if not group and service in self.role.hosts:
+            return _Outcome(Effect.CONTINUES)
+        if len(nodes) >= NODES_TO_FAIL_OVER:
+            outcome = _Outcome(Effect.MOVED, "replicated volumes follow" if group else "")
+        elif self._count(service) > 1 and not group:
+            outcome = _Outcome(Effect.CONTINUES)
+        else:
+            outcome = _Outcome(Effect.DOWN, "two nodes do not fail over", "add a third: `manor setup HOST`")
+        return self._with_host_caveat(service, outcome)
+
+    def _with_host_caveat(self, service: str, outcome: _Outcome) -> _Outcome:
+        """Add that a service which uses its node will not always find the same one."""
+        if service in self.section.host_network:
+            caveat = "listens only on whichever node runs it"
+        elif service in self.section.host_gateway:
+            caveat = "`host-gateway` is whichever node runs it"
+        else:
+            return outcome
+        remedy = "to stay on one: `deploy: { placement: { constraints: [node.hostname == NAME] } }`"
+        return _Outcome(outcome.effect, "; ".join(filter(None, (outcome.detail, caveat))), remedy, uses_host=True)
+
+    @cached_property
+    def _pinned_outcome(self) -> _Outcome:
+        """The common outcome of all services that volumes keep on a node, which says where they are."""
+        hosts = pinned_hosts(self.role)
+        on_host = defaultdict[str, list[str]](list)
+        unplaced = defaultdict[str, list[str]](list)
+        pinned = list(filter(self._is_pinned, self.services))
+        for service in pinned:
+            group = self._volume_group(service)
+            host = next((hosts[volume] for volume in group if volume in hosts), None)
+            if host is None:
+                unplaced[group[0]].append(service)
+            else:
+                on_host[host].append(service)
+        places = [f"{_listed(services)} on {host}" for host, services in sorted(on_host.items())]
+        places += [f"{_listed(services)} on the same node" for services in unplaced.values() if len(services) > 1]
+        alone = [services[0] for services in unplaced.values() if len(services) == 1]
+        if alone:
+            places.append(f"{_listed(alone)} on one node{' each' if len(alone) > 1 else ''}")
+        return _Outcome(Effect.DOWN, f"volumes keep {'; '.join(places)}", self._advise_replication())
+
+    def _advise_replication(self) -> str:
+        nodes = self.facts.nodes.values()
+        steps = []
+        if len(nodes) < NODES_TO_FAIL_OVER:
+            steps.append("a third node")
+        if not any(node.report and node.report.storage for node in nodes):
+            steps.append("`manor storage enable`")
+        return f"to fail over: {_listed([*steps, f'named volumes with {_REPLICATE}'])}"
+
+    def _count(self, service: str) -> int:
+        """Return the instances, or the nodes of a global service."""
+        if service in self.role.hosts:
+            return len(self._eligible_nodes(service))
+        return self.facts.manual_counts.get(service) or self.role.wanted[service]
+
+    def _eligible_nodes(self, service: str) -> list[str]:
+        """Return the nodes that meet its constraints, and those of the services that share its volumes."""
+        group = self._volume_group(service)
+        companions = [name for name in self.services if group and self._volume_group(name) == group]
+        rules = [rule for name in (service, *companions) for rule in self.role.role.daemons[name].placement.require]
+        return [host for host, node in sorted(self.facts.nodes.items()) if _meets(host, node, rules)]
+
+    def _volumes(self, service: str) -> list[str]:
+        return binding_volumes(self.role, self.role.state.slots[self.role.state.slot].daemons[service])
+
+    def _network_anchors(self, service: str) -> set[str]:
+        return set(self._volumes(service)) - self.mounts[service].volumes
+
+    @cached_property
+    def _groups(self) -> dict[str, list[str]]:
+        return {volume: group for group in volume_groups(self.role) for volume in group}
+
+    def _volume_group(self, service: str) -> list[str]:
+        """Return the volumes that stay on one node with the service."""
+        return next((self._groups[volume] for volume in self._volumes(service) if volume in self._groups), [])
+
+    def _is_anchored(self, service: str) -> bool:
+        """Return whether a shared network keeps it on its node, which replication does not change."""
+        group = self._volume_group(service)
+        return any(self._network_anchors(name).intersection(group) for name in self.services)
+
+    def _is_pinned(self, service: str) -> bool:
+        return not all(map(self._is_replicated, self._volume_group(service))) and not self._is_anchored(service)
+
+    def _is_replicated(self, volume: str) -> bool:
+        declared = self.role.role.volumes.get(volume)
+        if declared is not None:
+            return declared.replicated
+        pin = self.role.pins.get(f"{self.role.sandbox}/{volume}")
+        return pin is not None and pin.is_movable
+
+
+def _meets(host: str, node: NodeInfo, rules: Iterable[str]) -> bool:
+    labels = {} if node.report is None else machine_labels(node.report.machine)
+    return all(holds(rule, host, labels) for rule in rules)
+
+
+def _listed(names: Sequence[str], conjunction: str = "and") -> str:
+    *others, last = names
+    return f"{', '.join(others)} {conjunction} {last}" if others else last

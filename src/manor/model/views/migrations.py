@@ -1,0 +1,112 @@
+"""Read from a schedule which release a volume's data belongs to, and which migrations other data may lack. Pure.
+
+`scheduler/roles/migrations.py` keeps these facts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+from msgspec import Struct
+
+from manor.model.schedule import found_at
+from manor.model.views.listings import ScheduleData, convert_leniently
+from manor.volumes.pin import read_pins
+
+
+class _Role(Struct, frozen=True):
+    """A role's part of the schedule."""
+
+    sandbox: str | None = None
+    version: str | None = None
+    versions: list[str] = []
+    setup_only: bool = False
+    migrations: list[str] = []
+    unmigrated_volumes: list[str] = []
+
+
+def release_of_data(schedule: ScheduleData, key: str) -> str:
+    """Return the release whose migrations a volume's content has seen, or nothing if that is not known."""
+    roles = _roles_sharing(schedule, [key])
+    roles = {name: role for name, role in roles.items() if role.migrations} or roles
+    if len(roles) != 1:
+        return ""
+    [(name, role)] = roles.items()
+    if key.partition("/")[2] in role.unmigrated_volumes:
+        fill = read_pins(schedule)[key].fill
+        return fill.release if fill is not None else ""
+    awaits_first_migrations = found_at(schedule, "state", name, "preparing_ts") is not None
+    return "" if awaits_first_migrations else role.version or ""
+
+
+def pending_jobs(schedule: ScheduleData, project: str) -> tuple[str, ...]:
+    """Return the migrations that a deployment must run even without a change, because data was replaced."""
+    role = convert_leniently((schedule.get("roles") or {}).get(project) or {}, _Role)
+    return tuple(role.migrations) if role.unmigrated_volumes else ()
+
+
+def migration_warnings(schedule: ScheduleData, releases: Mapping[str, str]) -> list[str]:
+    """Return a warning for each project whose jobs may not have run on the data that volumes are about to get.
+
+    `releases` has the `release_of_data` of each volume's new content.
+    """
+    warnings = []
+    for project, role in _roles_sharing(schedule, releases).items():
+        own = {key: release for key, release in releases.items() if key.startswith(f"{role.sandbox}/")}
+        doubtful = {key: release for key, release in own.items() if release != role.version}
+        completed = _completed_services(schedule, project)
+        if not doubtful or not (role.migrations or completed):
+            continue
+        doubtful = {key: release for key, release in doubtful.items() if release} or doubtful  # prefer a named one
+        origins = set(doubtful.values())
+        origin = origins.pop() if len(origins) == 1 else ""
+        source = f"is from release {origin}, so it " if origin else ""
+        jobs = _quoted([*role.migrations, *completed])
+        warnings.append(
+            f"the data for {', '.join(sorted(doubtful))} {source}may not have seen {jobs} of the running release"
+            f" {role.version}, which manor does not run by itself."
+            f" Afterwards, either {_way_back(project, role, origin)}, or {_way_forward(project, role, completed)}"
+        )
+    return warnings
+
+
+def describe_pending(schedule: ScheduleData, keys: Collection[str]) -> str:
+    """Return how to migrate these volumes, as the continuation of an error message. Nothing if there is no need."""
+    names = {key.partition("/")[2] for key in keys}
+    for project, role in _roles_sharing(schedule, keys).items():
+        if names.intersection(role.unmigrated_volumes):
+            return f"; the data may lack a migration: `manor deploy` of {project} runs {_quoted(role.migrations)}"
+    return ""
+
+
+def _roles_sharing(schedule: ScheduleData, keys: Iterable[str]) -> dict[str, _Role]:
+    """Return the deployed roles in the sandboxes of these volumes."""
+    sandboxes = {key.partition("/")[0] for key in keys}
+    roles = {name: convert_leniently(part, _Role) for name, part in (schedule.get("roles") or {}).items()}
+    return {
+        name: role for name, role in roles.items() if role.sandbox in sandboxes and role.version and not role.setup_only
+    }
+
+
+def _completed_services(schedule: ScheduleData, project: str) -> list[str]:
+    """Return the services that have run to their end. One may be a migration that no other service awaits."""
+    completed = found_at(schedule, "state", project, "completed")
+    return sorted(completed) if isinstance(completed, Mapping) else []
+
+
+def _way_back(project: str, role: _Role, origin: str) -> str:
+    if not origin:
+        return f"return to the release that wrote it (see `manor releases -p {project}` and `manor rollback`)"
+    if origin not in role.versions:
+        return f"deploy the code of {origin} again (the nodes no longer keep it for `manor rollback`)"
+    return f"return to that release with `manor rollback -p {project} {origin}`"
+
+
+def _way_forward(project: str, role: _Role, completed: list[str]) -> str:
+    commands = [f"`manor deploy` of {project}"] if role.migrations else []
+    commands += [f"`manor restart {project}/{service}`" for service in completed]
+    return f"migrate the data with {' and '.join(commands)}"
+
+
+def _quoted(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)

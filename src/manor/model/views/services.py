@@ -1,0 +1,190 @@
+"""The services of deployed projects, derived from the schedule and the nodes' reports."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Literal
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.model.ingress.routes import scheduled_routes
+from manor.model.responses import InstanceInfo, JobInfo, NodeInfo, RoleInfo
+from manor.model.role_state import Override, RoleState
+from manor.model.schedule import ENTRY_SUFFIX, found_at
+from manor.model.views.listings import describe_roles, list_instances
+from manor.model.views.runs import RunInfo, list_runs
+from manor.volumes.pin import VolumePin, read_pins
+
+ServiceState = Literal[
+    "running", "starting", "failing", "unplaced", "unknown", "stopping", "stopped", "completed", "job"
+]
+
+
+class NotDeployed(ManorError):
+    """The cluster does not run the project or service."""
+
+
+class ServiceStatus(msgspec.Struct, kw_only=True):
+    """One service of `manor ps`."""
+
+    project: str
+    service: str
+    state: ServiceState
+    ready: int = 0
+    wanted: int = 0
+    manual_count: int | None = None  # set by `manor scale` or `manor stop`; it overrides the file
+    scaled_by: str | None = None
+    error: str | None = None
+    published: list[str] = []  # domains and ports
+    maintenance: bool = False
+    instances: list[InstanceInfo] = []
+    job: JobInfo | None = None
+    runs: list[RunInfo] | msgspec.UnsetType = msgspec.UNSET  # present while it has any
+
+    @property
+    def is_up(self) -> bool:
+        """Whether an instance serves at this moment, if only between two crashes."""
+        return self.ready > 0 or any(instance.between_crashes for instance in self.instances)
+
+
+def role_state(schedule: Mapping[str, Any], project: str) -> RoleState | None:
+    """Return the built-in scheduler's state of a project; None with a custom scheduler."""
+    try:
+        return msgspec.convert(found_at(schedule, "state", project), RoleState)
+    except msgspec.ValidationError:
+        return None
+
+
+def manual_counts(schedule: Mapping[str, Any], project: str) -> dict[str, Override]:
+    """Return the services whose instance count an operator has set."""
+    state = role_state(schedule, project)
+    overrides = state.overrides if state is not None else {}
+    return {service: override for service, override in overrides.items() if override.count is not None}
+
+
+@dataclass(frozen=True)
+class ClusterServices:
+    """What the cluster schedules and what its nodes report, at one moment."""
+
+    schedule: Mapping[str, Any]
+    nodes: Mapping[str, NodeInfo]
+
+    @cached_property
+    def instances(self) -> list[InstanceInfo]:
+        return list_instances(dict(self.schedule), self.nodes)
+
+    @cached_property
+    def projects(self) -> dict[str, RoleInfo]:
+        """The deployed projects. A removed one stays in the schedule, without a version."""
+        roles = describe_roles(dict(self.schedule), self.nodes, self.instances)
+        return {name: role for name, role in roles.items() if role.version is not None or role.wanted}
+
+    def project(self, name: str) -> RoleInfo:
+        """Return a deployed project's role. Raises NotDeployed."""
+        if name not in self.projects:
+            others = f", or choose with -p: {', '.join(self.projects)}" if self.projects else ""
+            raise NotDeployed(f"the project `{name}` is not deployed; run `manor deploy`{others}")
+        return self.projects[name]
+
+    def volume_pin(self, project: str, volume: str) -> VolumePin | None:
+        key = f"{self.project(project).sandbox}/{volume}"
+        return read_pins(self.schedule).get(key)
+
+    def services(self, project: str) -> dict[str, ServiceStatus]:
+        """Return a project's long-running services, then its jobs. Raises NotDeployed."""
+        role, state = self.project(project), role_state(self.schedule, project)
+        slots = state.slots.values() if state is not None else ()
+        names = {instance.daemon for instance in self.instances if instance.role == project}
+        names.update(name for slot in slots for name in slot.daemons)
+        services = {name: self._service(project, name) for name in sorted(names)}
+        for name in sorted({name for slot in slots for name in slot.commands} - names):
+            services[name] = ServiceStatus(project=project, service=name, state="job", job=role.jobs.get(name))
+        for name in self.scheduled_jobs(project):
+            pause = state.pause_of(name) if state is not None else None
+            if pause is not None and name in services:
+                services[name].manual_count = 0
+                services[name].scaled_by = pause.by or None
+        for run in list_runs(self.nodes, role.sandbox or project, services):
+            if (service := services.get(run.service)) is not None:
+                service.runs = [*(service.runs or ()), run]
+        return services
+
+    def scheduled_jobs(self, project: str) -> list[str]:
+        """Return the jobs that have a schedule of their own, which a volume's backups do not."""
+        timed = found_at(self.schedule, "state", project, "cron")
+        jobs = self.project(project).jobs
+        return [name for name, job in jobs.items() if job.schedule and found_at(timed, name) is not None]
+
+    def runs(self, project: str) -> list[RunInfo]:
+        """Return a project's running jobs and one-off containers, also of services that are not deployed."""
+        return list(list_runs(self.nodes, self.project(project).sandbox or project, self.services(project)))
+
+    def is_setup_only(self, project: str) -> bool:
+        """Return whether the project has only what `manor run` has started before its first deployment."""
+        return found_at(self.schedule, "roles", project, "setup_only") is True
+
+    def _service(self, project: str, name: str) -> ServiceStatus:
+        role = self.projects[project]
+        instances = [instance for instance in self.instances if (instance.role, instance.daemon) == (project, name)]
+        states, unplaced = {instance.state for instance in instances}, role.unplaced.get(name, 0)
+        manual = manual_counts(self.schedule, project).get(name)
+        error = next((instance.error for instance in instances if instance.error and instance.state != "ready"), None)
+        state: ServiceState = "running" if instances else "stopped"
+        if looping := [instance for instance in instances if instance.crash_loop]:
+            state = "failing"
+            error = f"crash loop: {looping[0].error or 'it keeps exiting'}"
+        elif "failing" in states:
+            state = "failing"
+        elif unplaced:
+            state, error = "unplaced", role.unplaced_reasons.get(name)
+        elif "unknown" in states:
+            state = "unknown"
+        elif states - {"ready"}:
+            state = "starting"
+        elif instances and all(instance.exited for instance in instances):
+            state = "completed"
+        elif self._has_surplus(project, name, instances):
+            state = "stopping"
+        elif not instances and found_at(self.schedule, "state", project, "completed", name) is not None:
+            state = "completed"
+        elif not instances and role.waits_for and not (manual and manual.count == 0):
+            state, error = "starting", f"waits for {role.waits_for}"
+        elif not instances and self._awaits_successor(project, name) and not (manual and manual.count == 0):
+            state = "starting"
+        routes = [route for route in scheduled_routes(self.schedule) if route.service == f"{project}/{name}"]
+        return ServiceStatus(
+            project=project,
+            service=name,
+            state=state,
+            ready=sum(instance.state == "ready" for instance in instances),
+            wanted=len(instances) + unplaced,
+            manual_count=manual.count if manual else None,
+            scaled_by=(manual.by or None) if manual else None,
+            error=error,
+            published=[route.summary for route in routes],
+            maintenance=name in role.maintenance_services,
+            instances=instances,
+        )
+
+    def reported_instances(self, project: str, service: str) -> dict[str, list[str]]:
+        """Return the service's reported instances by node, scheduled or not. Dead nodes are left out."""
+        pattern = re.compile(re.escape(f"{self.project(project).sandbox}/{service}") + rf"{ENTRY_SUFFIX}\.\d+")
+        reports = {host: node.report for host, node in self.nodes.items() if node.state != "dead" and node.report}
+        found = {host: sorted(filter(pattern.fullmatch, report.instances or ())) for host, report in reports.items()}
+        return {host: names for host, names in found.items() if names}
+
+    def _awaits_successor(self, project: str, name: str) -> bool:
+        """Return whether an update will start the service. Between its stop and its start, it has no instance."""
+        state = found_at(self.schedule, "state", project)
+        slot = found_at(state, "update", "source" if found_at(state, "update", "backward") else "target")
+        is_kept = found_at(state, "slots", str(slot), "daemons", name) is not None
+        return is_kept and bool(found_at(state, "update", "goals", name))
+
+    def _has_surplus(self, project: str, service: str, scheduled: list[InstanceInfo]) -> bool:
+        """Return whether a node still reports an instance of the service that is no longer scheduled."""
+        reported = {(host, name) for host, names in self.reported_instances(project, service).items() for name in names}
+        return bool(reported - {(instance.node, instance.name) for instance in scheduled})

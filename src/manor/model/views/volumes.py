@@ -1,0 +1,121 @@
+"""Named volumes: where each is, which services mount it, and its backups."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import msgspec
+
+from manor.model.responses import NodeInfo
+from manor.model.role_state import Places, Slot
+from manor.model.schedule import found_at
+from manor.model.views.listings import ScheduleData
+from manor.volumes.pin import OffSiteBackup, SavedCopy, StoredBackup, VolumePin, read_pins
+from manor.volumes.replication import Stage
+from manor.volumes.status import Observation, VolumeStatus
+
+
+@dataclass
+class VolumeInfo:
+    name: str  # SANDBOX/NAME
+    node: str | None = None  # to which it is pinned
+    copies: list[str] = field(default_factory=list)  # nodes with another copy: stale, or of a `per-node` daemon
+    users: list[str] = field(default_factory=list)  # the services that mount it, as PROJECT/NAME
+    backups: list[StoredBackup] = field(default_factory=list)
+    size: int | None = None  # bytes on disk
+    id: str = ""  # new at each creation; empty if an older release created it
+    generation: int = 0
+    lost: bool = False  # its node is dead or forgotten, or no longer has it
+    off_site: OffSiteBackup | None = None
+    saved: SavedCopy | None = None
+    replicated: bool = False
+
+
+@dataclass
+class Inventory:
+    """All volumes of a cluster, by `SANDBOX/NAME`. Sizes are not set: only root can measure them."""
+
+    volumes: dict[str, VolumeInfo]
+    live_nodes: set[str]
+    unwritten: dict[str, set[str]] = field(default_factory=dict)  # shipped directories -> the nodes of their services
+
+
+def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inventory:
+    forgotten = msgspec.convert(found_at(schedule, "state", "_cluster", "forgotten") or {}, dict[str, int])
+    pins = read_pins(schedule)
+    nodes = {host: node for host, node in nodes.items() if host not in forgotten}  # still listed for a second
+    inventory = Inventory(
+        volumes={key: _describe(key, pin, nodes.get(pin.host)) for key, pin in pins.items()},
+        live_nodes={host for host, node in nodes.items() if node.state != "dead"},
+    )
+    for host, node in nodes.items():
+        for sandbox, facts in node.report.sandboxes.items() if node.report is not None else ():
+            for key in (f"{sandbox}/{name}" for name in facts.volumes or ()):
+                volume = inventory.volumes.setdefault(key, VolumeInfo(key))
+                if host != volume.node and not volume.replicated:
+                    volume.copies.append(host)
+        for key in _stale_on_disk(node, pins):
+            inventory.volumes[key].copies.append(host)
+    for role, part in (schedule.get("roles") or {}).items():
+        _add_services(inventory, schedule, role, part.get("sandbox"))
+    return inventory
+
+
+def users_of(schedule: ScheduleData, key: str) -> list[str]:
+    """Return the daemons and commands that mount a volume, whether or not it is pinned."""
+    inventory = Inventory({key: VolumeInfo(key)}, set())
+    for role, part in (schedule.get("roles") or {}).items():
+        _add_services(inventory, schedule, role, part.get("sandbox"))
+    return inventory.volumes[key].users
+
+
+def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
+    return VolumeInfo(
+        key,
+        pin.host,
+        backups=pin.backups,
+        id=pin.id,
+        generation=pin.generation,
+        lost=VolumeStatus(pin, _observe(key, pin, node)).is_lost,
+        off_site=pin.off_site,
+        saved=pin.saved,
+        replicated=pin.is_movable,
+    )
+
+
+def _stale_on_disk(node: NodeInfo, pins: Mapping[str, VolumePin]) -> list[str]:
+    """Return the replicated volumes that also have a copy on the node's own disk.
+
+    Those under conversion are left out, because that copy may be the newest.
+    """
+    if node.report is None or node.report.storage is None:
+        return []
+    replications = {key: pins[key].replication for key in node.report.storage.on_disk if key in pins}
+    return [key for key, replication in replications.items() if replication and replication.stage == Stage.LIVE]
+
+
+def _observe(key: str, pin: VolumePin, node: NodeInfo | None) -> Observation | None:
+    if node is None:
+        return None
+    if node.report is None or node.state == "dead":
+        return Observation(is_node_dead=node.state == "dead")
+    sandbox, _, name = key.partition("/")
+    facts = node.report.sandboxes.get(sandbox)
+    storage = node.report.storage
+    held = storage.held.get(pin.replication.image) if storage and pin.replication else None
+    return Observation(
+        has_copy=None if facts is None or facts.volumes is None else name in facts.volumes,
+        is_attached=held is not None and held.is_usable,
+    )
+
+
+def _add_services(inventory: Inventory, schedule: ScheduleData, role: str, sandbox: str) -> None:
+    slots = msgspec.convert(found_at(schedule, "state", role, "slots") or {}, dict[str, Slot])
+    for service, setup in (pair for slot in slots.values() for pair in (slot.daemons | slot.commands).items()):
+        for name in (*setup.volumes, *setup.shipped_volumes):
+            if volume := inventory.volumes.get(key := f"{sandbox}/{name}"):
+                volume.users = sorted({*volume.users, f"{role}/{service}"})
+            elif name in setup.shipped_volumes:
+                places = msgspec.convert(found_at(schedule, "state", role, "place") or {}, Places)
+                inventory.unwritten.setdefault(key, set()).update(*places.get(service, {}).values())
