@@ -1,41 +1,34 @@
-"""Which connections hold up the stop of a paused service. The drain began 7 s ago, and it was closed 2 s ago."""
+"""Which connections hold up the stop signal of a paused service."""
 
 import pytest
 
 from manor.kernel.tcp_diagnostics import TcpSocket
-from manor.lithos.network.last_requests import handle_http, handle_persistent, handle_recent
+from manor.lithos.network.last_requests import is_awaited
+
+KINDS = {
+    "persistent": {"is_persistent": True, "is_http": False},
+    "recent": {"is_persistent": False, "is_http": False},
+    "ingress": {"is_persistent": False, "is_http": True},
+}
 
 
 def connection(received, sent, **fields):
-    ages = {"received_age_s": received, "sent_age_s": sent, "ack_age_s": min(received, sent)}
+    ages = {"received_age_s": received, "sent_age_s": sent}
     return TcpSocket(family=2, id=b"", port=80, bytes_received=1, bytes_sent=1, **ages)._replace(**fields)
 
 
 @pytest.mark.parametrize(
-    ("seen", "expected"),
+    ("closed_s", "seen", "awaited"),
     [
-        pytest.param(connection(60.1, 60), "RESET", id="idle"),
-        pytest.param(connection(0.2, 0.1), "RESET", id="between two requests"),
-        pytest.param(connection(0.1, 0.1, ack_age_s=0.06), "RESET", id="answered within a tick"),
-        pytest.param(connection(0.1, 0.1), "AWAIT", id="either may have spoken last"),
-        pytest.param(connection(3, 4), "AWAIT", id="slow request"),
-        pytest.param(connection(0.2, 0.1, is_busy=True), "AWAIT", id="unsent response"),
-        pytest.param(connection(60, 3), "IGNORE", id="stream"),
+        pytest.param(4, connection(3, 4), "persistent recent ingress", id="slow request"),
+        pytest.param(4, connection(4, 4, bytes_sent=0), "persistent recent ingress", id="slow first request"),
+        pytest.param(4, connection(0.2, 0.1, is_busy=True), "persistent recent ingress", id="unsent response"),
+        pytest.param(6, connection(7, 8), "recent ingress", id="long poll"),
+        pytest.param(1, connection(0.6, 0.5), "recent ingress", id="gap in a response"),
+        pytest.param(8, connection(9, 2), "recent ingress", id="download"),
+        pytest.param(4, connection(4.1, 4), "ingress", id="silent"),
+        pytest.param(4, connection(0.2, 0.1), "", id="reused"),
     ],
 )
-def test_a_connection_that_outlasted_the_drain(seen, expected):
-    assert handle_persistent(seen, draining_s=7, closed_s=2).name == expected
-
-
-@pytest.mark.parametrize(
-    ("seen", "expected"),
-    [
-        pytest.param(connection(3, 3, bytes_sent=0), "AWAIT AWAIT AWAIT", id="slow first request"),
-        pytest.param(connection(3, 0.5), "AWAIT AWAIT AWAIT", id="download"),
-        pytest.param(connection(3.1, 3), "IGNORE RESET AWAIT", id="silent"),
-        pytest.param(connection(0.2, 0.1), "RESET RESET AWAIT", id="reused"),
-    ],
-)
-def test_a_recent_connection_alone_in_a_pool_and_from_the_ingress(seen, expected):
-    found = handle_recent(seen, 2, is_pooled=False), handle_recent(seen, 2, is_pooled=True), handle_http(seen, 2)
-    assert [handling.name for handling in found] == expected.split()
+def test_which_kinds_of_connections_are_awaited(closed_s, seen, awaited):
+    assert [kind for kind, flags in KINDS.items() if is_awaited(seen, closed_s, **flags)] == awaited.split()

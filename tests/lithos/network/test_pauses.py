@@ -1,6 +1,8 @@
 """Connections wait during a pause, with real containers, nftables and relays on two nodes."""
 
+import asyncio
 import contextlib
+import json
 import resource
 import select
 import selectors
@@ -11,7 +13,8 @@ import time
 import pytest
 
 from manor.kernel import cgroups
-from manor.lithos.network.relay import WAITING_MAX
+from manor.kernel.process import boottime
+from manor.lithos.network.relay import WAITING_MAX, Relay
 from tests.lithos.machine import PATIENCE_S, wait_until
 from tests.lithos.network.lan import CONFIGS, Container, Lan, load
 
@@ -53,6 +56,11 @@ class Shop:
     def lead_until(self, condition):
         wait_until(lambda: self.lan.publish(confirm=True) or condition(), self.here.machine.describe)
         self.lan.publish(confirm=True)
+
+    def is_closed(self):
+        with contextlib.suppress(FileNotFoundError):  # while the rules change
+            applied = json.loads((self.here.machine.run_dir / "network/applied.json").read_bytes())
+            return applied["ruleset"]["elements"]["closed"]
 
     def has_stopped(self):
         return "shop/db_1.0" not in self.here.machine.states()
@@ -149,6 +157,31 @@ def test_the_wait_ends_without_a_leader_and_without_the_services_node(lan):
     assert "pause" in lan.schedule["network"]["services"]["shop/db"]
 
 
+def test_a_connection_keeps_waiting_when_a_rollback_renews_the_pause(tmp_path):
+    async def wait_through_renewal(client, server):
+        def end_pause_in(seconds):
+            limits.write_text(json.dumps({"127.0.0.1": (60, boottime() + seconds)}))
+
+        limits = tmp_path / "limits.json"
+        end_pause_in(1)
+        waiting = asyncio.create_task(Relay(server, limits)._wait_for_server(client, server.getsockname()))
+        await asyncio.sleep(0)
+        end_pause_in(60)
+        await asyncio.sleep(1.2)
+        server.listen()
+        return await waiting
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as relay,
+        socket.create_connection(relay.getsockname()) as client,
+        socket.socket() as server,
+    ):
+        server.bind(("127.0.0.1", 0))
+        connection = asyncio.run(wait_through_renewal(client, server))
+        with connection:
+            assert connection.getpeername() == server.getsockname()
+
+
 @pytest.mark.slow
 def test_only_so_many_wait_and_all_of_those_are_served(lan):
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -163,7 +196,7 @@ def test_only_so_many_wait_and_all_of_those_are_served(lan):
     assert list(responses(waiting)) == ["shop/db_2.0"] * WAITING_MAX
 
 
-def test_requests_finish_and_keep_alive_connections_close_between_two(lan):
+def test_requests_finish_and_keep_alive_connections_are_left_to_the_server(lan):
     shop = Shop(lan, drain_delay=6)
     listener = shop.listen(shop.old)
     pooled = shop.connect(shop.local, 81)
@@ -181,7 +214,10 @@ def test_requests_finish_and_keep_alive_connections_close_between_two(lan):
     in_progress = shop.accept(listener)
     assert in_progress.recv(100) == REQUEST
 
-    assert response(pooled) == "reset"
+    wait_until(shop.is_closed, shop.here.machine.describe)
+    assert is_waiting(pooled, slow)
+    served.sendall(b"the rest of its response")
+    assert pooled.recv(100) == b"the rest of its response"
     held = shop.connect(shop.local)
     assert is_waiting(held, slow)
     assert not shop.has_stopped()

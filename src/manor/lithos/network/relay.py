@@ -104,7 +104,7 @@ class Relay:
             return None
         self._waiting[service] += 1
         try:
-            async with asyncio.timeout(max(self._allowed_wait_s(service), CONNECT_TIMEOUTS_S[1])):
+            async with asyncio.timeout(max(self._max_wait_s(service), CONNECT_TIMEOUTS_S[1])):
                 if destination not in self._queues:
                     with contextlib.suppress(OSError):
                         return await _connect(destination, CONNECT_TIMEOUTS_S[0])
@@ -123,7 +123,7 @@ class Relay:
         timeout_s = CONNECT_TIMEOUTS_S[0]
         tries_left = LAST_TRIES
         while tries_left and not _is_abandoned_request(client):
-            is_paused = self._allowed_wait_s(destination[0]) > 0
+            is_paused = self._max_wait_s(destination[0]) > 0
             try:
                 return await _connect(destination, timeout_s)
             except TimeoutError:
@@ -135,12 +135,13 @@ class Relay:
                     tries_left -= 1
         return None
 
-    def _allowed_wait_s(self, service: str) -> float:
+    def _max_wait_s(self, service: str) -> float:
+        """Return a connection's longest wait, or 0 after the pause. A rollback can postpone the end of a pause."""
         try:
             max_wait_s, ends_at = json.loads(self._limits_file.read_bytes())[service]
         except (OSError, ValueError, KeyError):
             return 0.0
-        return float(min(max_wait_s, ends_at - time.clock_gettime(time.CLOCK_BOOTTIME)))
+        return float(max_wait_s) if time.clock_gettime(time.CLOCK_BOOTTIME) < ends_at else 0.0
 
 
 def _original_destination(client: socket.socket) -> Address:
