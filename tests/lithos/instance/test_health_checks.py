@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import select
 import signal
 import socket
 import struct
@@ -316,6 +317,28 @@ def test_a_long_table_of_connections_holds_up_nobody(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(probes, "_queued", long)
     asyncio.run(story())
+
+
+@pytest.mark.parametrize(("accepts", "failure"), [(True, None), (False, "the port was closed again")])
+def test_a_server_that_closes_its_port_without_accepting_is_not_ready(accepts, failure):
+    server = socket.create_server(("127.0.0.1", 0))
+    port = server.getsockname()[1]
+
+    async def reset_first(look):
+        if not accepts:
+            server.close()
+        elif select.select([server], [], [], 0)[0]:
+            with server.accept()[0] as connection:
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        return await in_thread(look)
+
+    web = instance(readiness=Probe(tcp=str(port), timeout=60.0))
+    record = Record(
+        name="shop/web.0", owner="master", config="{}", id="x", boot_id="", state="running", init_pid=os.getpid()
+    )
+    with server:
+        done = asyncio.run(Prober(None, reset_first).run(RunProbe(web, record, web.readiness, is_health=False)))
+    assert done.failure == (failure and f"tcp probe {port}: {failure}")
 
 
 def test_a_pre_stop_delay_is_published_before_the_term(machine: Machine) -> None:

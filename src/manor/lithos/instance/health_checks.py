@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from manor.kernel.process import boottime
 from manor.kernel.rooted_paths import stat_inside
+from manor.kernel.tcp_sockets import listening_sockets
 from manor.lithos.events import ProbeDone, RunProbe
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.check_commands import why_not_executed
@@ -210,7 +211,8 @@ async def _check_port(request: RunProbe, port: int, in_thread: InThread) -> str 
         async with asyncio.timeout_at(deadline):
             while await in_thread(lambda: _queued(request.record, port, own_port)):  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(ACCEPTED_POLL_S)
-        return None
+        # A reset also empties the queue: a server whose workers fail to start closes its port before it exits.
+        return await in_thread(lambda: _closed(request.record, port)) if writer.is_closing() else None
     finally:
         writer.close()
 
@@ -242,6 +244,13 @@ def _queued(record: Record, port: int, remote_port: int) -> str | None:
     tables = (Path(f"/proc/{record.init_pid}/net/{name}") for name in TCP_TABLES)
     waits = any(is_in_accept_queue(table.read_text(), port, remote_port) for table in tables if table.exists())
     return "not accepted" if waits else None
+
+
+def _closed(record: Record, port: int) -> str | None:
+    if record.ports or record.init_pid is None:  # lithos holds those ports open
+        return None
+    is_open = any(listener.port == port for listener in listening_sockets(record.init_pid))
+    return None if is_open else "the port was closed again"
 
 
 def is_in_accept_queue(table: str, port: int, remote_port: int) -> bool:
