@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from manor.model.declaration import PerNode
 from manor.model.role_state import Setup
+from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.volumes.mounts import unpinned_volumes
@@ -35,3 +36,12 @@ def per_node_volumes(this: RoleRound) -> set[str]:
     per_node = {name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)}
     mounts = [(name, setup.volumes) for name, setup in setups_of(this) if name in this.role.daemons]
     return unpinned_volumes(mounts, per_node)
+
+
+def why_cannot_run(this: RoleRound, user: str, setup: Setup, node: Node) -> str | None:
+    """Return what keeps a service with a volume off a node, apart from its image's delivery and its resources."""
+    if user in this.role.daemons and (rule := node.unmet(this.role.daemons[user].placement.require)):
+        return f"{this.name}/{user} requires `{rule}`, which {node.host} does not satisfy"
+    if not this.can_run(node, setup.image):
+        return f"{node.host} is {node.architecture}, and cannot run the image {setup.image}"
+    return None

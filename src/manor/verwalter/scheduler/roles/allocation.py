@@ -10,12 +10,13 @@ from functools import cached_property
 from manor.model.declaration import Daemon, PerNode, Scaled
 from manor.model.role_state import Override, Scaling
 from manor.model.rules import pacing
+from manor.model.rules.node_usage import Needs, NodeUsage
 from manor.model.rules.nodes import Node, amounts
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import has_waited_for_start
 from manor.verwalter.scheduler.roles import completion, rollout, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
-from manor.verwalter.scheduler.roles.placement import Budget, Counts, Needs, NodeUsage, Placed, Request, place, place_on
+from manor.verwalter.scheduler.roles.placement import Budget, Counts, Placed, Request, place, place_on
 from manor.verwalter.scheduler.roles.ports import PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 

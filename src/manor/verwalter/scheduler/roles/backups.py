@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from manor.model import cron
 from manor.model.declaration import Backup
 from manor.model.role_state import Cron, Run
+from manor.model.rules.node_usage import tie_value
 from manor.model.rules.role import RoleRound
 from manor.model.schedule import BackupJob
 from manor.verwalter.scheduler.roles import jobs
-from manor.verwalter.scheduler.roles.placement import tie_value
 from manor.volumes.pin import StoredBackup, VolumeLock
 from manor.volumes.policy.copies import is_gone
 

@@ -17,10 +17,10 @@ import msgspec
 from manor.model import cron
 from manor.model.declaration import Command
 from manor.model.role_state import Cron, Run
+from manor.model.rules.node_usage import tie_value
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.migrations import finished_fills
-from manor.verwalter.scheduler.roles.placement import tie_value
 from manor.verwalter.scheduler.roles.volumes import locate
 
 _UNPLACED_GRACE_MS: Final = 60_000  # a move or an image delivery may delay a run

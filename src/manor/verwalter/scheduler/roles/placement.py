@@ -8,9 +8,7 @@ by the caller.
 
 from __future__ import annotations
 
-import hashlib
 import heapq
-import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -18,42 +16,13 @@ from itertools import islice
 from typing import Final
 
 from manor.model.declaration import Placement
+from manor.model.rules.node_usage import Needs, NodeUsage, tie_value
 from manor.model.rules.nodes import Node
 from manor.model.volume_wait import VolumeWait
 
 NO_IMAGE: Final = "image not there"  # the one exclusion that an update waits out
-_ROUNDING: Final = 1e-9  # of sums of CPU shares
 
 Counts = dict[str, int]  # host name -> instances
-Needs = Mapping[str, float]  # one instance's share of the nodes' capacity
-
-
-class NodeUsage:
-    """The CPU and memory allocated on each node in this round."""
-
-    def __init__(self, nodes: Mapping[str, Node]) -> None:
-        self._nodes = nodes
-        self._used: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
-        self._shares: dict[str, float] = {}
-
-    def lacks(self, host: str, need: Needs) -> str | None:
-        """Return the resource that does not suffice for one more."""
-        for key, amount in need.items():
-            if self._used[host][key] + amount - _ROUNDING > self._nodes[host].capacity.get(key, math.inf):
-                return key
-        return None
-
-    def take(self, host: str, need: Needs, count: int = 1) -> None:
-        for key, amount in need.items():
-            self._used[host][key] += amount * count
-            self._shares.pop(host, None)
-
-    def share(self, host: str) -> float:
-        """Return the used share of the scarcest resource; 0.0 if nothing is limited."""
-        if host not in self._shares:
-            capacity, used = self._nodes[host].capacity, self._used[host]
-            self._shares[host] = max((used[key] / total for key, total in capacity.items() if total > 0), default=0.0)
-        return self._shares[host]
 
 
 @dataclass(slots=True)
@@ -297,10 +266,6 @@ def _removal_order(
 def _worst(node: Node) -> int:
     """Return the priority for removing surplus: draining nodes, then those that are not alive."""
     return 2 if node.mode == "drain" else 1 if node.state != "alive" else 0
-
-
-def tie_value(role: str, daemon: str, host: str) -> int:
-    return int.from_bytes(hashlib.sha256(f"{role}/{daemon}/{host}".encode()).digest()[:8], "big")
 
 
 class _Ties:

@@ -12,9 +12,10 @@ from typing import Any, Final
 
 from manor.model.role_state import ClusterState, Move, Rebalancing
 from manor.model.rules import pacing
+from manor.model.rules.node_usage import NodeUsage
 from manor.model.rules.nodes import READY, Node
 from manor.model.rules.role import RoleRound
-from manor.verwalter.scheduler.roles.placement import NodeUsage, Placed, Request, find_move
+from manor.verwalter.scheduler.roles.placement import Placed, Request, find_move
 
 STABLE_MS: Final = 120_000  # how long a node must have been usable before an instance moves to it
 _RETRY_MS: Final = 3_600_000  # after an instance did not become ready on it

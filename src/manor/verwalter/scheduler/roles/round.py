@@ -22,6 +22,8 @@ from manor.model.allowed_domains import ALLOW_DOMAIN
 from manor.model.declaration import Declaration, Pin, Role, read_declaration
 from manor.model.role_errors import RoleError
 from manor.model.role_state import InvalidState, Parent, RoleState, merge_cluster, merge_role, plain, read_parents
+from manor.model.rules.new_volumes import pin_volumes
+from manor.model.rules.node_usage import NodeUsage
 from manor.model.rules.nodes import Node, read_nodes
 from manor.model.rules.one_writer import note_databases
 from manor.model.rules.port_evidence import note_ports
@@ -42,14 +44,13 @@ from manor.verwalter.scheduler.roles import (
     slots,
     volume_actions,
     volume_operations,
-    volumes,
 )
 from manor.verwalter.scheduler.roles.allocation import Allocator
 from manor.verwalter.scheduler.roles.mount_records import record_backup_exclusions, record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
-from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
+from manor.verwalter.scheduler.roles.placement import Budget
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 from manor.verwalter.scheduler.roles.replication_round import (
@@ -442,7 +443,7 @@ class _Round:
 
     def _place(self, this: RoleRound) -> None:
         state = this.state
-        volumes.pin_volumes(
+        pin_volumes(
             this,
             self.cluster.volumes,
             self.allocator.room,

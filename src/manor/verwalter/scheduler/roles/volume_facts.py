@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from manor.model.role_state import Setup
+from manor.model.rules.node_usage import NodeUsage, tie_value
 from manor.model.rules.nodes import Node, amounts
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.model.rules.volume_groups import setups_of, volume_groups
-from manor.verwalter.scheduler.roles.placement import NodeUsage, tie_value
-from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes, why_cannot_run
+from manor.model.rules.volume_groups import setups_of, volume_groups, why_cannot_run
+from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes
 from manor.volumes.policy.facts import RoleFacts, Service, WantedReplication
 from manor.volumes.replication import Stage
 
