@@ -42,7 +42,8 @@ MODULES: Final[dict[str, str]] = {
     "cantal.sources.programs": "cantal.sources.app_metrics",
     "cantal.sources.reading": "cantal.sources.readers",
     "cli.build_images": "deployment.build_images",
-    "cli.cached_reads": "deployment.cached_reads",
+    "cli.cached_reads": "client.connection",
+    "deployment.cached_reads": "client.connection",
     "cli.daily": "cli.logs",
     "cli.default_sandbox": "provision.default_sandbox",
     "cli.on_node": "provision.on_node",
@@ -225,6 +226,9 @@ MODULES: Final[dict[str, str]] = {
 # "current.module:OldName" -> "NewName" in the same module, or "other.module:NewName".
 NAMES: Final[dict[str, str]] = {
     "backup.dumps:GZIP_MAGIC": "volumes.dump_check:GZIP_MAGIC",
+    "client.connection:CachedReads": "Connection",
+    "provision.clusters:act": "client.connection:act",
+    "cli.clusters:act": "client.connection:act",
     "backup.dumps:HEAD_BYTES": "backup.dump_files:HEAD_BYTES",
     "compose.mounts:CONTENT_DIRECTORY": "compose.binds:CONTENT_DIRECTORY",
     "compose.mounts:TIME_ZONE_FILES": "compose.binds:TIME_ZONE_FILES",

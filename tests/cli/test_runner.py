@@ -5,6 +5,7 @@ import pytest
 from manor import cli
 from manor.cli.listing import fit_rows
 from manor.cli.runner import Command
+from manor.client import changes
 from manor.http.client import NoConnection
 
 SCHEDULE = {"nodes": {"a": {"roles": {"shop": {"daemons": {"db-a": {"daemon": "db"}}}}}}}
@@ -79,6 +80,26 @@ def test_errors_become_one_line_and_a_status(error, status, message, capsys):
         raise error
 
     assert Command("fail", "", fail, interrupted="repeat it")([]) == status
+    assert capsys.readouterr().err == f"manor fail: {message}\n"
+
+
+@pytest.mark.parametrize(
+    ("made", "error", "message"),
+    [
+        (True, KeyboardInterrupt(), "interrupted; db is stopped; web still runs"),
+        (False, KeyboardInterrupt(), "interrupted; web still runs"),
+        (True, NoConnection("no node"), "db is stopped\nmanor fail: web still runs\nmanor fail: no node"),
+        (False, NoConnection("no node"), "no node"),
+    ],
+)
+def test_a_failure_says_what_has_changed_and_what_has_not(made, error, message, capsys):
+    def fail(_):
+        changes.pending("web", "web still runs")
+        if made:
+            changes.made("db", "db is stopped")
+        raise error
+
+    Command("fail", "", fail, interrupted="repeat it")([])
     assert capsys.readouterr().err == f"manor fail: {message}\n"
 
 

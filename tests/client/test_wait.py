@@ -77,6 +77,11 @@ def test_progress_restarts_the_deadline_but_going_in_circles_does_not(virtual_cl
         run(virtual_clock, lambda waited_s: Waiting("web", progress=waited_s // 90 % 3))
 
 
+def test_time_without_a_limit_does_not_count_afterwards(virtual_clock):
+    with pytest.raises(DeadlineExceeded, match="after 600 s"):
+        run(virtual_clock, lambda waited_s: Waiting("a job", within_s=math.inf if waited_s <= 500 else None))
+
+
 def test_a_failure_is_raised_at_once_as_the_callers_error(virtual_clock):
     with pytest.raises(WaitFailed, match=r"^it crashes$"):
         run(virtual_clock, lambda _: Failed("it crashes"))

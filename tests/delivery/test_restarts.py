@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.client.connection import Connection
 from manor.delivery import spread
 from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.delivery.manifest import build
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import DEFAULT_TRANSPORT, Options, push
 from manor.deployment import upload
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import Release
 from manor.deployment.release_diff import differs
@@ -141,7 +141,7 @@ def test_a_deployment_survives_a_lost_connection_at_each_request(cluster, tmp_pa
     agent = Restarting(f"{cluster.address[entry]}:{cluster.port}")
     release = Release("site", ProjectRole(image="v21"), image, "v21", {"daemons": {}}, "v21")
     release.other_images["v21.other"] = other
-    assert isinstance(CachedReads(agent).get("/v1/roles"), dict)
+    assert isinstance(Connection(agent).get("/v1/roles"), dict)
     upload.deliver(None, release, LinesDisplay())
     assert_delivered(cluster, image, "v21")
     assert not differs(agent, release, {"version": "v21"})

@@ -4,10 +4,11 @@ import socket
 
 import pytest
 
+from manor.client.connection import act
 from manor.http.client import Client, NoAnswer
-from manor.provision.clusters import act
 from manor.verwalter.api import actions, forwarding
 from manor.verwalter.durability import MAJORITY_WITHIN_S
+from tests.client.clock import virtual_clock as virtual_clock
 
 
 def timeout_of(request, **settings):
@@ -32,7 +33,6 @@ def test_the_client_outwaits_every_node_that_may_hold_an_action():
     assert timeout_of(lambda agent: agent.get("/v1/actions")) == 30
 
 
-def test_actions_have_a_timeout_of_their_own(monkeypatch):
-    monkeypatch.setattr("manor.delivery.retry.RESTART_WITHIN_S", 0.0)
+def test_actions_have_a_timeout_of_their_own(virtual_clock):
     assert timeout_of(lambda agent: act(agent, action="restart"), answer_within_s=10) == 160
     assert timeout_of(send_action, action_within_s=2) == 2

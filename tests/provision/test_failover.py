@@ -4,9 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from manor.client.connection import act
 from manor.deployment.upload import open_upload_channel
 from manor.http.client import NoConnection
-from manor.provision.clusters import Cluster, ClusterFile, Host, act
+from manor.provision.clusters import Cluster, ClusterFile, Host
 
 # Logs the request, and responds with the login, unless the file LOGIN.off exists.
 SSH = r"""

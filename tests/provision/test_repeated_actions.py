@@ -4,18 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.delivery import retry
+from manor.client.connection import act
 from manor.http.client import NoConnection, Refused
-from manor.provision.clusters import act
+from tests.client.clock import virtual_clock as virtual_clock
 
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 UNCONFIRMED = Refused("it may not last", 504, {"code": "unconfirmed"})
 NO_LEADER = Refused("no leader is known", 503, {})
 REFUSAL = {"ok": False, "error": "unknown node"}
-
-
-@pytest.fixture(autouse=True)
-def _no_pauses(monkeypatch):
-    monkeypatch.setattr(retry, "RETRY_EVERY_S", 0.0)
 
 
 def agent_with(*outcomes):
@@ -50,9 +46,8 @@ def test_a_refusal_is_final():
 
 
 @pytest.mark.parametrize(("later", "shown"), [(NO_LEADER, "no leader is known"), (REFUSAL, "unknown node")])
-def test_a_later_failure_says_that_the_action_may_have_lasted(monkeypatch, later, shown):
+def test_a_later_failure_says_that_the_action_may_have_lasted(later, shown):
     agent = agent_with(UNCONFIRMED, later)
-    monkeypatch.setattr(retry, "time", SimpleNamespace(monotonic=lambda: 40 * len(agent.sent), sleep=lambda _: None))
     with pytest.raises(Refused) as raised:
         restart(agent)
     assert str(raised.value) == f"it may not last (sent again: {shown})"

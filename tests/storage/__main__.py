@@ -14,7 +14,7 @@ from collections import Counter
 from itertools import islice, takewhile
 from pathlib import Path
 
-from manor.provision.clusters import act
+from manor.client.connection import act
 from tests.failure_log import record_failure
 from tests.storage.testbed import SMALL, open_testbed
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli.project import ProjectRole
+from manor.client.connection import act
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.publish_release import publish_release
@@ -14,7 +15,6 @@ from manor.deployment.release import Release
 from manor.deployment.release_diff import differs
 from manor.http.client import Client, Refused
 from manor.kernel import mounts
-from manor.provision.clusters import act
 from manor.trust.keys import generate_key
 from tests.verwalter.cluster import ALONE, running_cluster, until
 

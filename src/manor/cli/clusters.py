@@ -19,7 +19,6 @@ from manor.provision.clusters import (
     Remote,
     RemoteFailed,
     WireguardPeer,
-    act,
     home,
     kept,
 )
@@ -43,7 +42,6 @@ __all__ = [
     "Remote",
     "RemoteFailed",
     "WireguardPeer",
-    "act",
     "home",
     "kept",
 ]

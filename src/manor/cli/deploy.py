@@ -19,6 +19,7 @@ from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wan
 from manor.cli.rollback import roll_back_projects
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
+from manor.client.connection import Connection
 from manor.compose.parser.loader import NoComposeFile
 from manor.compose.parser.model import Project
 from manor.compose.parser.resolve import shown_path
@@ -26,7 +27,6 @@ from manor.config.errors import ManorError, visible
 from manor.delivery.names import check_role_version
 from manor.delivery.progress import Display, QuietDisplay
 from manor.deployment.build_images import build_roles, needs_node
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.change import apply_changes, deployment_of
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.directory_lock import lock_generated_files
@@ -144,7 +144,7 @@ def _refuse_unplaceable(options: DeployOptions, lines: list[str], display: Displ
         display.say(f"warning: {line}")
 
 
-def _safeguard(options: DeployOptions, reads: CachedReads, directory: Path, display: Display) -> Safeguard:
+def _safeguard(options: DeployOptions, reads: Connection, directory: Path, display: Display) -> Safeguard:
     reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask)
     return Safeguard(reads, directory, reaction, display, options.env_file or ())
 

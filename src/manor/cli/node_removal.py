@@ -19,13 +19,14 @@ import msgspec
 from manor.cli.confirmation import confirm
 from manor.cli.node_drain import DRAINED_WITHIN_S as DRAINED_WITHIN_S
 from manor.cli.node_drain import wait_for_moves
+from manor.client.connection import act
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment import services
 from manor.deployment.drain import runs_on
 from manor.http.client import Client, ClientError
 from manor.provision import wireguard
-from manor.provision.clusters import Cluster, Host, RemoteFailed, act
+from manor.provision.clusters import Cluster, Host, RemoteFailed
 from manor.provision.errors import SetupFailed
 from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.forgetting import FORGOTTEN_WITHIN_S, forget_in_gossip, forget_nodes, read_view

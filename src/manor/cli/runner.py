@@ -17,11 +17,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
+from manor.client import changes
 from manor.config.errors import ManorError
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
     from manor.cli.clusters import Cluster
     from manor.cli.project import ProjectSelection
+    from manor.client.connection import Connection
     from manor.delivery.progress import Display
     from manor.http.client import Client
 
@@ -58,6 +60,13 @@ class Context:
     def agent(self) -> Client:
         """An API client for a node that responds."""
         return self.cluster.any_agent()
+
+    @cached_property
+    def connection(self) -> Connection:
+        """Requests that are retried, and waits, through `agent`."""
+        from manor.client.connection import Connection
+
+        return Connection(self.agent, self.warn)
 
     @cached_property
     def project(self) -> ProjectSelection:
@@ -104,7 +113,7 @@ class Command:
     cluster: bool = True  # takes --cluster
     project: bool = False  # takes -p, -f, --env-file and --profile
     json: str | None = None  # the help of --json, if it takes that
-    interrupted: str | None = None  # advice to print after Ctrl-C
+    interrupted: str | None = None  # advice to print after Ctrl-C, if `changes` has nothing to say
     epilog: str | None = None
     intermixed: bool = False  # options may stand between the values of a positional list
 
@@ -116,21 +125,22 @@ class Command:
         chosen, chosen_parser = vars(options).pop("chosen_command", (self, parser))
         if chosen.run is None:
             parser.error(f"expected one of: {', '.join(command.name for command in self.subcommands)}")
+        changes.clear()
         try:
             with contextlib.ExitStack() as cleanup:
                 status: int = chosen.run(Context(chosen_parser, options, cleanup)) or 0
             sys.stdout.flush()
         except ManorError as error:
-            print(f"{parser.prog}: {error}", file=sys.stderr)
+            _report_failure(parser, str(error))
             return error.exit_status
         except OSError as error:
             if isinstance(error, BrokenPipeError) and discard_closed_stdout():
                 return BROKEN_PIPE
             path = f"{error.filename}: " if error.filename else ""
-            print(f"{parser.prog}: {path}{error.strerror or error}", file=sys.stderr)
+            _report_failure(parser, f"{path}{error.strerror or error}")
             return FAILED
         except (KeyboardInterrupt, EOFError):
-            advice = chosen.interrupted or self.interrupted
+            advice = "; ".join(changes.describe()) or chosen.interrupted or self.interrupted
             if advice:
                 print(f"{parser.prog}: interrupted; {advice}", file=sys.stderr)
             return INTERRUPTED
@@ -169,6 +179,12 @@ class Command:
             add("--cluster", metavar="NAME", default=unset, help=text)
         if self.project or (parent is not None and parent.project):
             _add_project_options(parser, "" if parent is None else "later_")
+
+
+def _report_failure(parser: Parser, error: str) -> None:
+    """Print what has changed and what has not, if anything has, and then the cause."""
+    for line in [*(changes.describe() if changes.any_made() else ()), error]:
+        print(f"{parser.prog}: {line}", file=sys.stderr)
 
 
 def _add_habits(parser: Parser, command: str) -> None:

@@ -11,13 +11,12 @@ from urllib.parse import urlencode
 
 from manor.client import wait as waiting
 from manor.client.snapshot import ClusterView, Snapshot
-from manor.client.wait import EVERY_S, QUIET_S, Outcome, Say, Unknown, now, poll, retry, to_stderr
+from manor.client.wait import EVERY_S, QUICK_S, QUIET_S, Done, Outcome, Say, Unknown, now, poll, retry, to_stderr
 from manor.delivery.retry import RESTART_WITHIN_S, is_unconfirmed
 from manor.http.client import Client, ClientError, NoAnswer, NoConnection, Refused
 from manor.model.responses import CurrentSchedule
 
 MAX_AGE_S: Final = 2.0  # of a response that is used again: someone else may deploy during a build
-QUICK_S: Final = 5.0  # timeout of a request that only shows whether a node responds
 
 T = TypeVar("T")
 
@@ -40,7 +39,10 @@ class Connection:
             self._responses[path, into] = now() + MAX_AGE_S, response
         return response
 
-    def view(self) -> ClusterView:
+    def view(self, *, needs_leader: bool = False) -> ClusterView:
+        """Return the cluster. A command that changes it needs a leader's view, which has all reports."""
+        if needs_leader:
+            return self.wait(lambda snapshot: Done(snapshot.view), within_s=0)
         return ClusterView.fetch(self.agent)
 
     def send(self, method: str, path: str, body: Any = None) -> Any:

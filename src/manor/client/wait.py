@@ -16,11 +16,12 @@ from dataclasses import dataclass
 from typing import Final, Generic, TypeAlias, TypeVar
 
 from manor.config.errors import ManorError, visible
-from manor.delivery.retry import RESTART_WITHIN_S, _is_temporary
+from manor.delivery.retry import RESTART_WITHIN_S, is_temporary
 from manor.http.client import ClientError, Refused
 
 EVERY_S: Final = 0.5
 QUIET_S: Final = 3.0  # a shorter wait is not worth a line
+QUICK_S: Final = 5.0  # timeout of a request that only shows whether a node responds
 _BLOCKED_S: Final = 6.0  # a check that takes this long is announced while it runs
 _NODES_NAMED: Final = 5
 
@@ -114,7 +115,7 @@ def to_stderr(text: str) -> None:
 
 def is_unavailable(error: Exception) -> bool:
     """Return whether a request has failed because a node is down or restarts, or the leader changes."""
-    return isinstance(error, ClientError) and _is_temporary(error)
+    return isinstance(error, ClientError) and is_temporary(error)
 
 
 def poll(
@@ -159,10 +160,11 @@ def poll(
                 return outcome.value
             if isinstance(outcome, Failed):
                 raise (error or WaitFailed)(outcome.why)
-            if outcome.progress not in stages:
+            limit_s = within_s if outcome.within_s is None else outcome.within_s
+            if outcome.progress not in stages or limit_s == math.inf:  # time without a limit does not count later
                 stages.add(outcome.progress)
                 progressed_at = now()
-            if now() - progressed_at >= (within_s if outcome.within_s is None else outcome.within_s):
+            if now() - progressed_at >= limit_s:
                 text = f"gave up after {now() - began_at:.0f} s waiting for {outcome}"
                 text += f"; {outcome.remedy}" if outcome.remedy else ""
                 raise DeadlineExceeded(text, outcome) if error is None else error(text)

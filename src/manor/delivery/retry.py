@@ -1,4 +1,4 @@
-"""Retry idempotent API requests while a verwalter restarts."""
+"""Retry the idempotent requests of a delivery while its node's verwalter restarts. Commands use `client/`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def retrying(request: Callable[[], T], *, extra_s: float = 0.0) -> T:
             return request()
         except ClientError as error:
             deadline = deadline or time.monotonic() + RESTART_WITHIN_S + extra_s
-            if not _is_temporary(error) or time.monotonic() > deadline:
+            if not is_temporary(error) or time.monotonic() > deadline:
                 raise
         time.sleep(RETRY_EVERY_S)
 
@@ -32,7 +32,7 @@ def is_unconfirmed(error: ClientError) -> bool:
     return isinstance(error, Refused) and error.document.get("code") == "unconfirmed"
 
 
-def _is_temporary(error: ClientError) -> bool:
+def is_temporary(error: ClientError) -> bool:
     if is_unconfirmed(error):  # the other nodes are slow, or have elected another leader
         return True
     if isinstance(error, Refused):  # a node without a cluster key never forwards: it names the address to use

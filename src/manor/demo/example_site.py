@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from manor.cli.clusters import CANTAL_PORT, SSH_VARIABLE, VERWALTER_PORT, act, home
+from manor.cli.clusters import CANTAL_PORT, SSH_VARIABLE, VERWALTER_PORT, home
+from manor.client.connection import act
 from manor.config.errors import ManorError
 from manor.demo import load_generator
 from manor.demo.cluster import Cluster

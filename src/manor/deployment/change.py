@@ -13,10 +13,10 @@ from typing import Any
 
 import msgspec
 
+from manor.client.connection import Connection
 from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_row, show_step
 from manor.delivery.project_section import PROJECT_KEY
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan import Action, Plan, Wanted
 from manor.deployment.project_state import ProjectState, fetch_metadata, fetch_state, read_state
@@ -56,7 +56,7 @@ class Change:
 
 
 def deployment_of(
-    reads: CachedReads, release: Release, role: Mapping[str, Any], orphans: Collection[str], *, dry_run: bool = False
+    reads: Connection, release: Release, role: Mapping[str, Any], orphans: Collection[str], *, dry_run: bool = False
 ) -> Change:
     """Return the change that deploys a built release."""
     if release.has_new_needs or differs(reads.agent, release, role):
@@ -70,7 +70,7 @@ def deployment_of(
     return Change(state, wanted, role, release)
 
 
-def rollback_of(reads: CachedReads, project: str, version: str | None, *, dry_run: bool = False) -> Change:
+def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run: bool = False) -> Change:
     """Return the change that rolls back to a version, by default the one that served before. Raises DeployFailed."""
     role = reads.get("/v1/roles").get(project) or {}
     target = rollback_target(project, role, version)
@@ -138,7 +138,7 @@ def describe_restore(agent: Client, keys: Collection[str]) -> list[str]:
     return lines
 
 
-def _with_restarted_release(reads: CachedReads, change: Change) -> Change:
+def _with_restarted_release(reads: Connection, change: Change) -> Change:
     """Add the running release to a restart, whose order depends on which mounts are read-only."""
     state = change.state
     if not change.wanted.restarted or state.slot is None:

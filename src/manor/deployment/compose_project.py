@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.client.connection import Connection
 from manor.compose.build_access import build_credentials
 from manor.compose.compiler import NativeProject, compile_project, explain_finding
 from manor.compose.current_tags import CurrentTags
@@ -31,7 +32,6 @@ from manor.delivery.origin import origin_of
 from manor.delivery.progress import Display
 from manor.delivery.project_section import MountRecord, ProjectSection
 from manor.deployment import architectures
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.databases import record_databases, review_databases, review_dumps
 from manor.deployment.directory_lock import make_directories
 from manor.deployment.external_volumes import external_volumes_after
@@ -191,7 +191,7 @@ class ComposeDeployment:
         )
 
     def prepare(
-        self, agent: Client | CachedReads, present: Mapping[str, Any], version: str | None, display: Display
+        self, agent: Client | Connection, present: Mapping[str, Any], version: str | None, display: Display
     ) -> ProjectRole:
         """Compile for this cluster and write the files to build from. `present` is the role, running `version`."""
         self._fetch_facts(agent, present, version)
@@ -294,7 +294,7 @@ class ComposeDeployment:
             self._pins.apply()
         write_whole(self.vagga_file, dump({"containers": self.native.containers}).encode(), mode=0o600)
 
-    def _removed_release(self, agent: Client | CachedReads, present: Mapping[str, Any]) -> dict[str, Any]:
+    def _removed_release(self, agent: Client | Connection, present: Mapping[str, Any]) -> dict[str, Any]:
         """Return the newest release of a project that does not run, whose volumes may have outlived it."""
         return fetch_release_file(agent, self.name, next(iter(present.get("versions") or ()), None))
 
@@ -336,7 +336,7 @@ class ComposeDeployment:
     def _hostname_notices(self, release: Mapping[str, Any]) -> list[str]:
         return [f"{self.name}: {notice}" for notice in describe_kept_hostnames(release, self._facts.current)]
 
-    def _fetch_facts(self, agent: Client | CachedReads, present: Mapping[str, Any], version: str | None) -> None:
+    def _fetch_facts(self, agent: Client | Connection, present: Mapping[str, Any], version: str | None) -> None:
         default = fetch_default_sandbox(agent)
         if default.public_key is None or not (default.roles_from_releases or present):
             self.compile()  # errors in the file come first

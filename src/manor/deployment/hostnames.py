@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.client.connection import Connection
 from manor.compose.process import HOSTNAME
 from manor.compose.spec import ProjectSpec
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.stored_release import fetch_release
 from manor.http.client import Client
 from manor.model.responses import InstanceInfo
@@ -23,7 +23,7 @@ HOSTNAME_KEY: Final = "hostname"  # of a daemon in a release
 
 
 def find_kept_hostnames(
-    agent: Client | CachedReads, name: str, project: ProjectSpec, role: Mapping[str, Any], running: Mapping[str, Any]
+    agent: Client | Connection, name: str, project: ProjectSpec, role: Mapping[str, Any], running: Mapping[str, Any]
 ) -> dict[str, str]:
     """Return the name that each service keeps. `role` is the project in `/v1/roles`, and `running` its release."""
     volumes = role.get("volumes") or {}
@@ -64,12 +64,12 @@ def describe_kept_hostnames(release: Mapping[str, Any], running: Mapping[str, An
             yield f"`{name}` keeps the host name `{kept}`, which its data may depend on; change `hostname` to rename it"
 
 
-def _nodes_of(agent: Client | CachedReads, role: str, daemon: str) -> set[str]:
+def _nodes_of(agent: Client | Connection, role: str, daemon: str) -> set[str]:
     instances = agent.get("/v1/instances", list[InstanceInfo])
     return {instance.node for instance in instances if (instance.role, instance.daemon) == (role, daemon)}
 
 
-def _removed_daemons(agent: Client | CachedReads, name: str, role: Mapping[str, Any]) -> dict[str, ServiceRecord]:
+def _removed_daemons(agent: Client | Connection, name: str, role: Mapping[str, Any]) -> dict[str, ServiceRecord]:
     """Return the daemons of a project that was removed and has left volumes."""
     if not role.get("volumes") or not role.get("versions"):
         return {}

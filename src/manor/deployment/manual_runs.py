@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 
+from manor.client.connection import act
 from manor.config.errors import ManorError
 from manor.deployment.scaling import POLL_S
 from manor.deployment.services import ClusterView, role_state, schedule_of
 from manor.features import Feature, has_feature
 from manor.http.client import Client
-from manor.provision.clusters import act
 
 
 class JobBusy(ManorError):

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from manor.client.connection import Connection
 from manor.compose.parser.model import Project
 from manor.delivery.project_section import PROJECT_KEY, MountRecord, read_project_section
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.services import schedule_of
 from manor.http.client import Client
 from manor.volumes.pin import VolumePin, read_pins
 
 
-def fetch_pins(agent: Client | CachedReads, project: Project) -> dict[str, VolumePin]:
+def fetch_pins(agent: Client | Connection, project: Project) -> dict[str, VolumePin]:
     """Return the project's volumes by name, mounted or not. One that mounts no path does without the request."""
     if not any(mount.type == "bind" for service in project.spec.services.values() for mount in service.volumes):
         return {}

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from manor.client.connection import Connection
 from manor.config.errors import ManorError
-from manor.deployment.cached_reads import CachedReads
 from manor.features import Feature, has_feature
 from manor.http.client import Client
 from manor.model.responses import NodeInfo
 
 
-def nodes_without(agent: Client | CachedReads, feature: Feature) -> list[str]:
+def nodes_without(agent: Client | Connection, feature: Feature) -> list[str]:
     """Return the live nodes whose reports lack a feature. Nodes without a report are left out."""
     nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
     reports = {name: node.report for name, node in nodes.items() if node.state != "dead" and node.report}

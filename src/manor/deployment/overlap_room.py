@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from manor.deployment.cached_reads import CachedReads
+from manor.client.connection import Connection
 from manor.deployment.preflight import find_obstacles
 from manor.deployment.release import Release
 
 
-def stop_first_without_room(reads: CachedReads, release: Release, role: Mapping[str, Any]) -> list[str]:
+def stop_first_without_room(reads: Connection, release: Release, role: Mapping[str, Any]) -> list[str]:
     """Change the update order of such services in a Compose project's release, and return a warning for each.
 
     `role` is the project in `/v1/roles`.
@@ -38,7 +38,7 @@ def stop_first_without_room(reads: CachedReads, release: Release, role: Mapping[
     return warnings
 
 
-def _overlapping_services(reads: CachedReads, release: Release, role: Mapping[str, Any]) -> set[str]:
+def _overlapping_services(reads: Connection, release: Release, role: Mapping[str, Any]) -> set[str]:
     from manor.deployment.guarantees import facts_of
     from manor.deployment.project_state import fetch_state
     from manor.model.views.guarantees import Effect, find_guarantees

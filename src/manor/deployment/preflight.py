@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from manor.client.connection import MAX_AGE_S, Connection
 from manor.compose.compiler import NativeProject, explain_finding
 from manor.compose.parser.model import Project
 from manor.delivery.releases import read_release
-from manor.deployment.cached_reads import MAX_AGE_S, CachedReads
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.placement_check import Obstacle, find_obstacle
 from manor.deployment.published_routes import check_routes, is_in_roles_file
@@ -42,7 +42,7 @@ _PEERS_FOUND_WITHIN_S: Final = 15.0  # a verwalter that has just started has hea
 _COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("deploy", "resources", "reservations")}
 
 
-def check_project(reads: CachedReads, project: Project, native: NativeProject) -> list[str]:
+def check_project(reads: Connection, project: Project, native: NativeProject) -> list[str]:
     """Check a Compose project against the cluster, and return a line for each service that cannot be placed."""
     require_majority(reads)
     require_known_options(reads, native.release["role"])
@@ -64,7 +64,7 @@ def check_project(reads: CachedReads, project: Project, native: NativeProject) -
     ]
 
 
-def check_native_roles(reads: CachedReads, directory: Path, roles: Mapping[str, ProjectRole]) -> list[str]:
+def check_native_roles(reads: Connection, directory: Path, roles: Mapping[str, ProjectRole]) -> list[str]:
     """Check native roles against the cluster, and return a line for each daemon that cannot be placed."""
     require_majority(reads)
     present = reads.get("/v1/roles")
@@ -80,7 +80,7 @@ def check_native_roles(reads: CachedReads, directory: Path, roles: Mapping[str, 
     return lines
 
 
-def require_majority(reads: CachedReads) -> None:
+def require_majority(reads: Connection) -> None:
     """Raise DeployFailed, naming the missing nodes, if too few are left to elect a leader."""
     deadline = time.monotonic() + _PEERS_FOUND_WITHIN_S
     while True:
@@ -95,7 +95,7 @@ def require_majority(reads: CachedReads) -> None:
     raise DeployFailed(f"nothing was deployed: {describe_lost_majority(missing)}")
 
 
-def require_right_to_deploy(reads: CachedReads, role: str) -> None:
+def require_right_to_deploy(reads: Connection, role: str) -> None:
     """Raise NotAuthorised unless the token may deploy the role. It requests a route that only deployers may read."""
     with contextlib.suppress(Refused):  # an older node lacks the route
         reads.get(f"/v1/delivery/base/{role}")
@@ -111,7 +111,7 @@ def _draft(directory: Path, name: str, role: ProjectRole) -> Release:
     return draft
 
 
-def _check_default_sandbox(reads: CachedReads, project: Project, native: NativeProject) -> None:
+def _check_default_sandbox(reads: Connection, project: Project, native: NativeProject) -> None:
     default = fetch_default_sandbox(reads)
     if native.name in default.own_sandboxes or (sandbox := default.parse_config()) is None:
         return
@@ -124,7 +124,7 @@ def _check_default_sandbox(reads: CachedReads, project: Project, native: NativeP
 
 
 def find_obstacles(
-    reads: CachedReads, role: str, declaration: Any, volume_hosts: Mapping[str, Collection[str]], *, spare: int = 0
+    reads: Connection, role: str, declaration: Any, volume_hosts: Mapping[str, Collection[str]], *, spare: int = 0
 ) -> Iterator[tuple[str, Obstacle]]:
     """Yield each daemon whose instances can never all be placed, with the reason.
 

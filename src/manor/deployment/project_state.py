@@ -7,8 +7,8 @@ from typing import Any
 
 from msgspec import Struct
 
+from manor.client.connection import Connection
 from manor.delivery.project_section import PROJECT_KEY, read_project_section
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.services import ClusterView, role_state, schedule_of
 from manor.deployment.stored_release import fetch_release_file
 from manor.deployment.updates import destination
@@ -62,7 +62,7 @@ def read_state(
     )
 
 
-def fetch_state(reads: CachedReads, project: str, role: Mapping[str, Any], wanted: Mapping[str, Any]) -> ProjectState:
+def fetch_state(reads: Connection, project: str, role: Mapping[str, Any], wanted: Mapping[str, Any]) -> ProjectState:
     """Return the state to compare the release `wanted` with. `role` is the project in `/v1/roles`."""
     try:
         schedule = schedule_of(reads.get("/v1/schedule"))
@@ -80,7 +80,7 @@ def fetch_state(reads: CachedReads, project: str, role: Mapping[str, Any], wante
     return read_state(ClusterView(schedule, nodes), project, version, release)
 
 
-def fetch_metadata(reads: CachedReads, project: str, version: str | None) -> Mapping[str, Any]:
+def fetch_metadata(reads: Connection, project: str, version: str | None) -> Mapping[str, Any]:
     """Return a stored release, or an empty one if the node does not show it, as to a token that may not deploy."""
     try:
         return fetch_release_file(reads, project, version)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.deployment.cached_reads import CachedReads
+from manor.client.connection import Connection
 from manor.deployment.release import DeployFailed, Release, fetch_default_sandbox
 from manor.deployment.services import schedule_of
 from manor.http.client import Client, ClientError, Refused
@@ -25,7 +25,7 @@ COMPRESS_FORMAT: Final = 3
 PORTS_PER_CLUSTER_MAX: Final = len(NODE_PORTS) - 1  # the overlay network's tunnel takes one
 
 
-def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
+def check_routes(agent: Client | Connection, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
     """Return the releases' domains. Raises DeployFailed with every conflict and everything the sandbox forbids."""
     declaring = [release for release in releases if not is_in_roles_file(roles.get(release.name) or {})]
     wanted = [route for release in declaring for route in routes_of(release)]
@@ -36,7 +36,7 @@ def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles
     return list(dict.fromkeys(route.domain for route in wanted if route.domain and "*" not in route.domain))
 
 
-def _check_cluster_ports(agent: Client | CachedReads, counts: Mapping[str, int]) -> None:
+def _check_cluster_ports(agent: Client | Connection, counts: Mapping[str, int]) -> None:
     """Raise DeployFailed unless the other roles leave enough node ports for these roles' port counts."""
     needed = sum(counts.values())
     if not needed:
@@ -69,7 +69,7 @@ def _count_ports(release: Release) -> int:
     return len(ports)
 
 
-def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: Sequence[Route]) -> dict[Route, str]:
+def route_problems(agent: Client | Connection, names: Collection[str], wanted: Sequence[Route]) -> dict[Route, str]:
     """Return why the cluster would refuse routes, if they replaced those of the roles in `names`."""
     if not wanted:
         return {}
@@ -92,7 +92,7 @@ def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: 
     return problems
 
 
-def old_ingress_nodes(agent: Client | CachedReads, needed: int = LONG_ROUTES_FORMAT) -> list[str]:
+def old_ingress_nodes(agent: Client | Connection, needed: int = LONG_ROUTES_FORMAT) -> list[str]:
     """Return the live nodes below an ingress format: by default, that of long routes and maintenance pages."""
     nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
     reports = {name: node.report for name, node in nodes.items() if node.state != "dead" and node.report}

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.client.connection import Connection
 from manor.config import nodes
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError, ManorError
@@ -20,7 +21,6 @@ from manor.config.plain_data import core_value
 from manor.delivery.progress import Display
 from manor.delivery.releases import MOUNTS_KEY, read_release
 from manor.delivery.source import Source, find_source, shared_layers
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.file_times import image_times
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.http.client import Client, Refused
@@ -222,7 +222,7 @@ def read_declaration(file: Path, contents: Version | None = None) -> Any:
     return core_value(document.root, [], typed=False)
 
 
-def fetch_default_sandbox(agent: Client | CachedReads) -> DefaultSandbox:
+def fetch_default_sandbox(agent: Client | Connection) -> DefaultSandbox:
     try:
         sandbox: DefaultSandbox = agent.get("/v1/default-sandbox", DefaultSandbox)
     except Refused as error:
@@ -232,7 +232,7 @@ def fetch_default_sandbox(agent: Client | CachedReads) -> DefaultSandbox:
     return sandbox
 
 
-def declare_role(agent: Client | CachedReads, release: Release, present: Mapping[str, Any], display: Display) -> None:
+def declare_role(agent: Client | Connection, release: Release, present: Mapping[str, Any], display: Display) -> None:
     """Let the release declare its role, unless the cluster's own scheduler does. Raises DeployFailed."""
     if not require_declarable(agent, release, present, display.say):
         return
@@ -244,7 +244,7 @@ def declare_role(agent: Client | CachedReads, release: Release, present: Mapping
 
 
 def require_declarable(
-    agent: Client | CachedReads,
+    agent: Client | Connection,
     release: Release,
     present: Mapping[str, Any],
     say: Callable[[str], None] = lambda _: None,

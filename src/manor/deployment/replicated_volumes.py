@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
+from manor.client.connection import Connection
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.node_features import nodes_without
 from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView, schedule_of
@@ -28,7 +28,7 @@ _ERROR_LASTS_S: Final = 30.0
 _TAKEOVER_WITHIN_S: Final = 360.0  # the previous node may take that long to stop the services
 
 
-def check_replication(reads: CachedReads, role: str, declaration: Mapping[str, Any], at: Callable[[str], str]) -> None:
+def check_replication(reads: Connection, role: str, declaration: Mapping[str, Any], at: Callable[[str], str]) -> None:
     """Check that the cluster can provide a role's replicated volumes.
 
     `at` gives the place where a volume is declared. Raises DeployFailed.
@@ -72,7 +72,7 @@ def fetch_storage(agent: Client) -> StorageOverview:
     return describe_storage(_fetch_schedule(agent), retrying(lambda: agent.get(_NODES, dict[str, NodeInfo])))
 
 
-def _fetch_schedule(agent: Client | CachedReads) -> ScheduleData:
+def _fetch_schedule(agent: Client | Connection) -> ScheduleData:
     """Return the schedule, waiting for one if necessary.
 
     A node has none for a moment after its setup, and during an election.

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from manor.client.connection import Connection
 from manor.delivery.progress import Display, show_row
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.ingress_changes import POLL_S
 from manor.deployment.node_features import nodes_without
 from manor.deployment.release import DeployFailed
@@ -27,7 +27,7 @@ def is_current(role: Mapping[str, Any], version: str) -> bool:
     return version == role["version"] and not role.get("update")
 
 
-def leader_checks_volumes(reads: CachedReads, role: Mapping[str, Any]) -> bool:
+def leader_checks_volumes(reads: Connection, role: Mapping[str, Any]) -> bool:
     """Return whether the leader will name the hazards of a rollback. That came with ONE_WRITER."""
     return "rollback_to" in role and not nodes_without(reads, Feature.ONE_WRITER)
 

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from manor.client.connection import Connection
 from manor.config.prompt import is_attended, is_confirmed
 from manor.delivery.origin import ORIGIN, Origin, VariableSource
 from manor.delivery.progress import Display
 from manor.deployment import hazards
-from manor.deployment.cached_reads import CachedReads
 from manor.deployment.checkout import commits_apart, read_origin
 from manor.deployment.node_features import nodes_without
 from manor.deployment.release import DeployFailed, Release
@@ -59,7 +59,7 @@ def confirm_hazards(found: list[str], reaction: OnHazard, say: Callable[[str], N
     raise DeployFailed(refusal)
 
 
-def fetch_origins(agent: Client | CachedReads, role: str) -> dict[str, Origin | None] | None:
+def fetch_origins(agent: Client | Connection, role: str) -> dict[str, Origin | None] | None:
     """Version -> where it came from. None if the node is too old to record origins."""
     try:
         origins: dict[str, Origin | None] = agent.get(f"/v1/releases/{role}", dict[str, Origin | None])
@@ -74,7 +74,7 @@ class Safeguard:
     """The checks of one deployment of the project in `directory`. Methods raise DeployFailed to stop it."""
 
     def __init__(
-        self, reads: CachedReads, directory: Path, reaction: OnHazard, display: Display, env_files: Iterable[Path] = ()
+        self, reads: Connection, directory: Path, reaction: OnHazard, display: Display, env_files: Iterable[Path] = ()
     ) -> None:
         self._env_files = [os.path.relpath(file, directory) for file in env_files]
         self._reads, self._directory, self._reaction, self._display = reads, directory, reaction, display
@@ -171,7 +171,7 @@ class Safeguard:
         confirm_hazards(found, self._reaction, self._display.say, is_deployment=True)
 
 
-def require_known_options(reads: CachedReads, declared: object) -> None:
+def require_known_options(reads: Connection, declared: object) -> None:
     """Raise DeployFailed if a live node is too old for an option of this `role:` section."""
     if not isinstance(declared, dict):
         return

@@ -1,33 +1,16 @@
-"""Fetch the services of deployed projects. `model/views/services.py` derives their states."""
+"""Select services of a deployed project by name."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
+from manor.client.snapshot import ClusterView as ClusterView
+from manor.client.snapshot import schedule_of as schedule_of
 from manor.config.errors import ManorError
-from manor.delivery.retry import retrying
-from manor.http.client import Client
-from manor.model.responses import NodeInfo
-from manor.model.views.services import ClusterServices
 from manor.model.views.services import NotDeployed as NotDeployed
 from manor.model.views.services import ServiceStatus as ServiceStatus
 from manor.model.views.services import manual_counts as manual_counts
 from manor.model.views.services import role_state as role_state
-
-
-def schedule_of(envelope: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the schedule in a response of `/v1/schedule`."""
-    return envelope.get("schedule") or envelope.get("data") or {}
-
-
-class ClusterView(ClusterServices):
-    """The cluster as a client reads it, from routes that older nodes have too."""
-
-    @classmethod
-    def fetch(cls, agent: Client) -> ClusterView:
-        schedule = schedule_of(retrying(lambda: agent.get("/v1/schedule")))
-        return cls(schedule, retrying(lambda: agent.get("/v1/nodes", dict[str, NodeInfo])))
 
 
 def pick_services(services: Mapping[str, ServiceStatus], names: list[str], project: str) -> list[ServiceStatus]:

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 
+from manor.client.connection import Connection
 from manor.delivery.progress import Display, LinesDisplay
-from manor.deployment.cached_reads import CachedReads
 from manor.http.client import Client
 from manor.provision.clusters import Cluster
 
@@ -22,8 +22,12 @@ class Session:
     to_stderr: Callable[[str], None] | None = None  # set if the display is only for results
 
     @cached_property
-    def reads(self) -> CachedReads:
-        return CachedReads(self.agent)
+    def connection(self) -> Connection:
+        return Connection(self.agent, self.note)
+
+    @property
+    def reads(self) -> Connection:
+        return self.connection
 
     def warn(self, text: str) -> None:
         if self.to_stderr is None:

@@ -8,13 +8,14 @@ from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import urlencode
 
+from manor.client.connection import act
 from manor.delivery.progress import Display, show_row
 from manor.delivery.retry import retrying
 from manor.deployment.release import DeployFailed, Release
 from manor.http.client import Client, ClientError, NoAnswer
 from manor.model.responses import CurrentSchedule, RoleInfo
 from manor.model.versions import version_key
-from manor.provision.clusters import QUICK_S, act
+from manor.provision.clusters import QUICK_S
 
 POLL_S: Final = 0.25
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word

@@ -12,9 +12,7 @@ from __future__ import annotations
 
 import os
 import re
-import secrets
 import shlex
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -22,9 +20,11 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.client.wait import QUICK_S as QUICK_S
+from manor.client.wait import Done, announce_if_slow, poll
 from manor.config.errors import ManorError
-from manor.delivery.retry import RESTART_WITHIN_S, is_unconfirmed, retrying
-from manor.http.client import Client, ClientError, Failover, NoConnection, Refused
+from manor.delivery.retry import RESTART_WITHIN_S
+from manor.http.client import Client, ClientError, Failover, NoConnection
 from manor.kernel.files import write_whole
 from manor.ports import CANTAL_PORT as CANTAL_PORT
 from manor.ports import VERWALTER_PORT as VERWALTER_PORT
@@ -39,7 +39,6 @@ DEFAULT: Final = "default"
 SSH_VARIABLE: Final = "MANOR_SSH_COMMAND"
 LED_AGAIN_WITHIN_S: Final = RESTART_WITHIN_S
 ASK_AGAIN_S: Final = 0.5
-QUICK_S: Final = 5.0  # timeout of the first attempt, so that a dead node causes little delay
 LEADERLESS_MAX: Final = 3
 BACK_WITHIN_S: Final = 60.0
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")  # valid for both daemons, and safe as a directory name
@@ -146,7 +145,8 @@ class Cluster:
 
     def any_agent(self, port: int = VERWALTER_PORT) -> Client:
         """Return a client for a node that responds. If it loses that node, its later requests go to another one."""
-        host = self._responding_host(port)
+        with announce_if_slow():
+            host = self._responding_host(port)
         client = self.agent(host, port)
         logins = {other.login for other in self.file.hosts}
         if len(logins) == 1 or THIS_MACHINE in logins:
@@ -183,14 +183,7 @@ class Cluster:
 
     def another_agent(self) -> Client:
         """Fail over after losing a node. Waits up to a minute, because all may be restarting."""
-        deadline = time.monotonic() + BACK_WITHIN_S
-        while True:
-            try:
-                return self.any_agent()
-            except NoConnection:
-                if time.monotonic() > deadline:
-                    raise
-            time.sleep(ASK_AGAIN_S)
+        return poll(lambda _: Done(self.any_agent()), within_s=0, every_s=ASK_AGAIN_S, unknown_within_s=BACK_WITHIN_S)
 
 
 def home() -> Path:
@@ -201,36 +194,3 @@ def kept() -> Iterator[str]:
     """List the names of the saved clusters."""
     for path in sorted((home() / "clusters").glob("*/cluster.yaml")):
         yield path.parent.name
-
-
-def act(agent: Client, **action: Any) -> dict[str, Any]:
-    """Send an action to the scheduler, and return its response once a majority of the nodes has stored it.
-
-    It is sent again while the leader changes or a node restarts. The id tells the scheduler that it is the same one.
-    Raises ClientError. Once the action may have lasted, a failure says so: an older scheduler may be refusing its
-    repetition.
-    """
-    request = {**action, "request_id": secrets.token_hex(8)}
-    unconfirmed: list[Refused] = []
-
-    def send() -> dict[str, Any]:
-        try:
-            return agent.send_action(request) or {}
-        except Refused as error:
-            if is_unconfirmed(error):
-                unconfirmed.append(error)
-            raise
-
-    try:
-        response = retrying(send)
-    except ClientError as error:
-        if unconfirmed and not is_unconfirmed(error):
-            raise _with_later_failure(unconfirmed[-1], str(error)) from error
-        raise
-    if unconfirmed and response.get("ok") is False:
-        raise _with_later_failure(unconfirmed[-1], str(response.get("error")))
-    return response
-
-
-def _with_later_failure(unconfirmed: Refused, failure: str) -> Refused:
-    return Refused(f"{unconfirmed} (sent again: {failure})", unconfirmed.status, unconfirmed.document)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from manor.client.connection import act
 from manor.delivery.progress import Display
 from manor.http.client import Client
 from manor.model.responses import NodeInfo, Status
-from manor.provision.clusters import Cluster, Host, act
+from manor.provision.clusters import Cluster, Host
 from manor.provision.joining import has_leader, in_parallel, wait_for
 
 ADMITTED_WITHIN_S: Final = 180.0

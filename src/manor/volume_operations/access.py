@@ -12,13 +12,14 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import IO, Any, Final
 
+from manor.client.connection import act
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.deployment.replicated_volumes import require_attached
 from manor.features import Feature
 from manor.http.client import Client
 from manor.provision.calls import Call
-from manor.provision.clusters import Cluster, act
+from manor.provision.clusters import Cluster
 from manor.provision.new_members import learn_logins
 from manor.provision.remote import Remote
 from manor.volume_operations.node_streams import Watch, run_on

@@ -11,13 +11,13 @@ from typing import Final
 import msgspec
 
 from manor.backup.model import STORED
+from manor.client.connection import act
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.features import Feature
 from manor.http.client import Client, ClientError
 from manor.model.responses import NodeInfo
 from manor.provision.calls import Call
-from manor.provision.clusters import act
 from manor.provision.remote import Remote
 from manor.transfer.order import Content, Order, Peer
 from manor.trust.keys import KEY_BYTES
