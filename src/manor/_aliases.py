@@ -631,6 +631,7 @@ NAMES: Final[dict[str, str]] = {
     "model.network.service_map:standby_path": "lithos.formats.service_map_file:standby_path",
     "model.schedule:descent": "ancestors_of",
     "model.schedule:take_apart": "parse_result",
+    "model.views.listings:S": "model.documents:S",
     "verwalter.scheduler.roles.jobs:GAP_MINUTES_MAX": "model.cron:GAP_MINUTES_MAX",
     "verwalter.scheduler.roles.operator_actions:Refused": "ActionRefused",
     "verwalter.scheduler.roles.placement:Room": "model.rules.node_usage:NodeUsage",

@@ -235,6 +235,18 @@ def test_a_rollback_across_a_rename_stops_first(project):
     assert not project.cluster.has_overlapped
 
 
+@pytest.mark.parametrize(("host", "order"), [("node1", Order.STOP_FIRST), ("node2", None)])
+def test_a_shipped_directory_is_handed_over_only_where_the_scheduler_binds_it(host, order):
+    def release(name):
+        return {"daemons": {name: {"image": "i", "named_volumes": [name], "shipped_volumes": ["files"]}}}
+
+    pins = {f"shop/{name}": VolumePin(host="node1", ts=1) for name in ("old", "new")}
+    pins["shop/files"] = VolumePin(host=host, ts=1)
+    state = ProjectState(name="shop", version="v1", release=release("old"), volumes=frozenset({"files"}), pins=pins)
+    plan = planner.make_plan(state, Wanted(release=release("new")))
+    assert [step.order for step in plan.services] == [order, order]
+
+
 @pytest.mark.parametrize(("reply", "status"), [("y\n", 0), ("\n", 1), ("", 1)])
 def test_a_terminal_shows_the_plan_and_asks_about_a_hazard(project, monkeypatch, reply, status):
     project.build(volume="other")

@@ -1,6 +1,6 @@
 """Make the plan that leads from a project's state to the wanted one. No I/O.
 
-The scheduler carries out the steps, and enforces their order itself. The plan predicts it.
+The scheduler carries out the steps. The plan gets their order from its rules, in `model/rules/`.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from manor.deployment.plan import (
 from manor.deployment.project_state import ProjectState
 from manor.deployment.release import DeployFailed
 from manor.model.declaration import PerNode, Role
-from manor.model.role_state import RoleState, Setup, Slot
-from manor.model.rules.forecast import role_without_nodes
-from manor.model.rules.one_writer import scaling_refusal
+from manor.model.role_state import Setup, Slot
+from manor.model.rules.forecast import forecast_update
+from manor.model.rules.one_writer import hands_over, must_stop_first, scaling_refusal
 from manor.model.rules.pacing import stops_first
 from manor.model.rules.releases import declared_role
-from manor.model.rules.role import daemon_setup
+from manor.model.rules.role import RoleRound, daemon_setup
 from manor.model.versions import Process, Version, read_versions, version_key
 from manor.model.views.guarantees import find_guarantees
 from manor.vagga.steps.image_config import is_image_volume
@@ -147,16 +147,13 @@ def _mounted_by(process: Process) -> set[str]:
 
 
 def _daemon_steps(state: ProjectState, old: _Contents, new: _Contents) -> Iterator[ServiceStep]:
-    handing_over = _services_handing_over(state, old, new)
+    update = _forecast(state, old, new)
     for name in sorted({*old.daemons, *new.daemons}):
-        forced_order = Order.STOP_FIRST if name in handing_over else None
-        if name not in old.daemons:
-            yield ServiceStep(Action.ADD, name, forced_order)
-        elif name not in new.daemons:
-            yield ServiceStep(Action.REMOVE, name, forced_order)
+        if name in old.daemons and name in new.daemons:
+            yield from _update_steps(state, old, new, name, _update_order(state, update, name))
         else:
-            order = forced_order or _update_order(state, name, old, new)
-            yield from _update_steps(state, old, new, name, order)
+            action = Action.ADD if name in new.daemons else Action.REMOVE
+            yield ServiceStep(action, name, Order.STOP_FIRST if hands_over(update, name) else None)
 
 
 def _update_steps(
@@ -200,35 +197,23 @@ def _changed_options(old: msgspec.Struct, new: msgspec.Struct, *ignored: str) ->
     return tuple(name.strip("_").replace("_", "-") for name in names)
 
 
-def _data_volumes(state: ProjectState, setup: Setup | None) -> set[str]:
-    """Return a service's volumes. A shipped directory is one only after its first write."""
-    if setup is None:
-        return set()
-    return {*setup.volumes, *state.volumes.intersection(setup.shipped_volumes)}
+def _forecast(state: ProjectState, old: _Contents, new: _Contents) -> RoleRound:
+    """Return the project as the scheduler will see it during the update."""
+    return forecast_update(
+        state.sandbox or state.name,
+        msgspec.structs.replace(new.role, daemons=old.role.daemons | new.role.daemons),
+        Slot(version="old", daemons=dict(old.daemons)),
+        Slot(version="new", daemons=dict(new.daemons)),
+        {"old": old.release, "new": new.release},
+        state.pins,
+        state.databases,
+    )
 
 
-def _services_handing_over(state: ProjectState, old: _Contents, new: _Contents) -> set[str]:
-    """Return the services on either side of a volume that one loses and another gains."""
-    lost = {}
-    gained = {}
-    for name in {*old.daemons, *new.daemons}:
-        before = _data_volumes(state, old.daemons.get(name))
-        after = _data_volumes(state, new.daemons.get(name))
-        lost[name] = before - after
-        gained[name] = after - before
-    pairs = [(giver, taker) for giver in lost for taker in gained if lost[giver] & gained[taker]]
-    return {name for pair in pairs for name in pair}
-
-
-def _update_order(state: ProjectState, service: str, old: _Contents, new: _Contents) -> Order | None:
-    if service in state.databases:
-        return Order.STOP_FIRST
+def _update_order(state: ProjectState, update: RoleRound, service: str) -> Order | None:
     if not state.declares_itself:
-        return None
-    slots = {"a": Slot(version="old", daemons=dict(old.daemons)), "b": Slot(version="new", daemons=dict(new.daemons))}
-    scheduled = RoleState(version="old", version_ts=0, slots=slots)
-    role = role_without_nodes(state.name, new.role, scheduled, {"old": old.release, "new": new.release}, state.pins)
-    return Order.STOP_FIRST if stops_first(role, service) else Order.OVERLAP
+        return Order.STOP_FIRST if must_stop_first(update, service) else None
+    return Order.STOP_FIRST if stops_first(update, service) else Order.OVERLAP
 
 
 def _count_steps(state: ProjectState, counts: Mapping[str, int | None]) -> Iterator[ServiceStep]:
@@ -261,7 +246,7 @@ def _restart_step(state: ProjectState, service: str) -> ServiceStep:
         return ServiceStep(Action.RESTART, service)
     role = _read_role(state.slot.declaration, state.slot)
     running = _Contents(role, state.slot.daemons, _read_contents(state.release).release)
-    return ServiceStep(Action.RESTART, service, _update_order(state, service, running, running))
+    return ServiceStep(Action.RESTART, service, _update_order(state, _forecast(state, running, running), service))
 
 
 def _pause_steps(state: ProjectState, restored: tuple[str, ...]) -> Iterator[ServiceStep]:

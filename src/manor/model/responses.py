@@ -308,6 +308,37 @@ class RoleInfo(Struct, kw_only=True):
     with_: list[str] = field(name="with", default_factory=list)
     volumes: dict[str, str] = {}
 
+    @property
+    def update_target(self) -> str | None:
+        """The version that an update is moving forward to."""
+        if self.update is None or self.update.direction != "forward":
+            return None
+        return self.update.to or None
+
+    @property
+    def destination(self) -> str | None:
+        """The version that runs, or is being rolled out."""
+        return self.update_target or self.version
+
+    @property
+    def newest_version(self) -> str | None:
+        """The newest version that the nodes keep, also of a role that was removed."""
+        return next(iter(self.versions), None)
+
+    @property
+    def unsettled_version(self) -> str | None:
+        """The version that an unchanged deployment must still follow, or repeating a failed one would succeed."""
+        is_first = self.rollback_to is None
+        is_starting = self.ready < self.wanted or self.waits_for or self.unproven
+        is_changing_or_failing = self.update or self.cutover or self.crash_loops or self.given_up
+        is_unsettled = (is_first and is_starting) or is_changing_or_failing
+        return self.destination if is_unsettled else None
+
+    @property
+    def is_in_roles_file(self) -> bool:
+        """Whether roles.yaml or a custom scheduler declares the role, rather than its releases."""
+        return bool(self.version) and self.declared_by != "release"
+
 
 InstanceState = Literal["ready", "starting", "stopping", "failing", "pending", "unknown"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from manor.model.declaration import PerNode, Role, Scaled
-from manor.model.role_state import RoleState
+from manor.model.role_state import RoleState, Slot, Update
 from manor.model.rules.role import RoleRound
 from manor.model.versions import Version, Versions
 from manor.volumes.pin import VolumePin
@@ -48,3 +48,23 @@ def forecast_role(
             case count:
                 role.wanted[daemon] = count
     return role
+
+
+def forecast_update(
+    name: str,
+    declaration: Role,
+    source: Slot,
+    target: Slot,
+    releases: Mapping[str, Version],
+    pins: Mapping[str, VolumePin],
+    databases: Mapping[str, str],
+) -> RoleRound:
+    """Return the role as it will be during an update. `declaration` has the daemons of both slots."""
+    state = RoleState(
+        version=source.version,
+        version_ts=0,
+        slots={"a": source, "b": target},
+        update=Update(id="forecast", source="a", target="b", started_ts=0),
+        databases=dict(databases),
+    )
+    return role_without_nodes(name, declaration, state, releases, pins)

@@ -52,6 +52,11 @@ def must_stop_first(role: RoleRound, daemon: str) -> bool:
         return True
     if role.state.update is None:
         return _has_removed_neighbor(role, daemon)
+    return hands_over(role, daemon)
+
+
+def hands_over(role: RoleRound, daemon: str) -> bool:
+    """Return whether a volume passes between this daemon and another in the update."""
     return bool(_predecessors(role, daemon) or successors(role, daemon))
 
 

@@ -8,8 +8,8 @@ from typing import Any, Final
 import msgspec
 
 from manor.delivery.project_section import PROJECT_KEY, ProjectSection, read_project_section
+from manor.model.documents import convert_leniently
 from manor.model.schedule import found_at
-from manor.model.views.listings import convert_leniently
 
 SERVICE_CONFIG: Final = "/config/service.yaml"  # in the image of every Compose service
 SOURCE_KEY: Final = "source"  # of a daemon or command in a release

@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
+from manor.model.documents import convert_leniently
 from manor.model.reports import Instance, cannot_start
 from manor.model.responses import CrashLoop, InstanceInfo, InstanceState, JobInfo, JobRun, NodeInfo, NodeMode, RoleInfo
 from manor.model.schedule import count_of, entries, found_at
 from manor.model.views.cutover import find_cutovers
 
-S = TypeVar("S", bound=msgspec.Struct)
 ScheduleData = Mapping[str, Any]
 
 _JOB_ID: Final = re.compile(r"(.+?)\.([0-9]{9,12})(?:\..+)?")  # ROLE.COMMAND.SECONDS[.HOST]
@@ -201,17 +201,3 @@ def _add_job_runs(roles: Mapping[str, RoleInfo], nodes: Mapping[str, NodeInfo]) 
                     id=id, node=host, status=run.status, exit=run.exit, last_line=run.last_line,
                     started=run.started, ended=run.ended,
                 )  # fmt: skip
-
-
-def convert_leniently(document: Mapping[str, Any], into: type[S]) -> S:
-    """Convert to a struct whose fields all have defaults, leaving out values of the wrong type."""
-
-    def fits(part: Mapping[str, Any]) -> bool:
-        try:
-            msgspec.convert(part, into)
-        except msgspec.ValidationError:
-            return False
-        return True
-
-    valid = document if fits(document) else {key: value for key, value in document.items() if fits({key: value})}
-    return msgspec.convert(valid, into)

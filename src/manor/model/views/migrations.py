@@ -9,8 +9,9 @@ from collections.abc import Collection, Iterable, Mapping
 
 from msgspec import Struct
 
+from manor.model.documents import convert_leniently
 from manor.model.schedule import found_at
-from manor.model.views.listings import ScheduleData, convert_leniently
+from manor.model.views.listings import ScheduleData
 from manor.volumes.pin import read_pins
 
 

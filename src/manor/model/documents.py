@@ -1,0 +1,24 @@
+"""Convert between structs and free-form documents, which may hold more than the structs know."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+import msgspec
+
+S = TypeVar("S", bound=msgspec.Struct)
+
+
+def convert_leniently(document: Mapping[str, Any], into: type[S]) -> S:
+    """Convert to a struct whose fields all have defaults, leaving out values of the wrong type."""
+
+    def fits(part: Mapping[str, Any]) -> bool:
+        try:
+            msgspec.convert(part, into)
+        except msgspec.ValidationError:
+            return False
+        return True
+
+    valid = document if fits(document) else {key: value for key, value in document.items() if fits({key: value})}
+    return msgspec.convert(valid, into)
