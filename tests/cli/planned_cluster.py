@@ -8,8 +8,8 @@ from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release
 from manor.deployment.services import ClusterView
 from manor.http.client import Refused
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import NodeInfo, NodeOffer
-from manor.verwalter.default_sandbox import DefaultSandbox
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, simulate
 
 

@@ -13,7 +13,7 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import Release
 from manor.deployment.safeguard import OnHazard, Safeguard
-from manor.verwalter.default_sandbox import DefaultSandbox
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from tests.cli.test_safeguard import Cluster
 
 DEFAULTED = "environment: {DATABASE: '${DB:-/srv/dev.db}'}"

@@ -7,8 +7,8 @@ import pytest
 from manor.cli import deploy
 from manor.deployment.release import DeployFailed
 from manor.http.client import NotAuthorised
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import NodeInfo, NodeOffer, Partition, Status
-from manor.verwalter.default_sandbox import DefaultSandbox
 from tests.cli.test_safeguard import Cluster
 
 BUILDS = "the build has started"

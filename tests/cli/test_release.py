@@ -10,10 +10,10 @@ from manor.config.loader import load_data
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import encode_release
 from manor.deployment.release import DeployFailed, declare_role, release_of
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
 from manor.model.rules.releases import declared_role
 from manor.vagga.steps.image_config import GENERATED_MARK
-from manor.verwalter.default_sandbox import DefaultSandbox
 
 RUN = "executable: /bin/true\n"
 GENERATED = f"{GENERATED_MARK}\n{RUN}"

@@ -17,12 +17,12 @@ from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request
 from manor.http.routes import RouteTable, Suffixes
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import Status
 from manor.provision.clusters import Cluster
 from manor.trust.tokens import Identity
 from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.routes import routes
-from manor.verwalter.default_sandbox import DefaultSandbox
 from manor.verwalter.images.routes import DeliveryApi
 from tests.cli.test_plan import kind, project  # noqa: F401  fixtures
 

@@ -8,7 +8,7 @@ import pytest
 
 from manor.cli import deploy
 from manor.deployment.release import DeployFailed
-from manor.verwalter.default_sandbox import DefaultSandbox
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from tests.cli.test_safeguard import Cluster
 from tests.verwalter.cluster import until
 

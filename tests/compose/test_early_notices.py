@@ -13,9 +13,9 @@ from manor.deployment.release import DeployFailed, Release
 from manor.deployment.release_diff import differs
 from manor.deployment.safeguard import OnHazard, Safeguard
 from manor.http.client import Refused
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.views.compose import ImageSource, ProjectRelease
 from manor.vagga.steps.image_config import image_volume_name
-from manor.verwalter.default_sandbox import DefaultSandbox
 from tests.cli.test_safeguard import Cluster
 from tests.vagga.oci_images import layer, write_layout
 

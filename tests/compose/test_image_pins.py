@@ -14,7 +14,7 @@ from manor.deployment.build_images import build as build_images
 from manor.deployment.build_images import build_roles
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.release import DeployFailed
-from manor.verwalter.default_sandbox import DefaultSandbox
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from tests.cli.test_safeguard import Cluster
 from tests.vagga.conftest import project  # noqa: F401 (fixtures)
 from tests.vagga.moving_registry import moving_registry

@@ -11,9 +11,9 @@ from manor.compose.service import NOT_ENCRYPTED_YET
 from manor.compose.traefik.rules import Match, parse_rule
 from manor.config.errors import ConfigError
 from manor.deployment.published_routes import route_problems, routes_of
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.ingress.routes import declared_routes, scheduled_routes
 from manor.model.reports import INGRESS_FORMAT
-from manor.verwalter.default_sandbox import DefaultSandbox
 from tests.cli.planned_cluster import PlannedCluster
 from tests.compose.test_compiler import Compiled
 from tests.compose.unbuilt_release import unbuilt_release

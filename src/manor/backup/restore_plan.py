@@ -10,10 +10,10 @@ from manor.backup import history
 from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time, short_id
 from manor.backup.model import STORED, PublishedPoint, Snapshot
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
+from manor.client.tables import span_ms
 from manor.config.errors import ManorError
 from manor.delivery.project_section import MountRecord
 from manor.model.views.volumes import Inventory
-from manor.verwalter.ctl.tables import span_ms
 from manor.volumes.pin import RestorePoint, State, VolumePin
 from manor.volumes.space import Space, format_size
 

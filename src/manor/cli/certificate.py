@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
+from manor.client.tables import span_ms
 from manor.config.errors import ManorError
 from manor.deployment.ingress_changes import wait_for_certificates
 from manor.deployment.node_features import require_feature
 from manor.features import Feature
 from manor.http.client import Refused
 from manor.model.responses import CertificateInfo
-from manor.verwalter.ctl.tables import span_ms
 
 FILE_BYTES_MAX: Final = 30_000
 

@@ -8,8 +8,8 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from manor.client.tables import plain
 from manor.config.errors import visible
-from manor.verwalter.ctl.tables import plain
 
 GAP: Final = "  "
 INDENT: Final = "    "

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.token import token_name
+from manor.client.options import read_token
 from manor.provision import administration
 from manor.provision.clusters import DEFAULT, Cluster
-from manor.verwalter.ctl.session import read_token
 
 
 def _arguments(parser: Parser) -> None:

@@ -10,12 +10,12 @@ from manor.deployment.drain import Resident, residents
 from manor.deployment.services import ClusterView
 from manor.deployment.verifier import SETTLED_STATES
 from manor.http.client import Client
+from manor.model.role_state import STABLE_MS
 from manor.model.schedule import found_at
 from manor.model.views.storage import describe_storage
 from manor.model.views.volumes import users_of
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import wait_for
-from manor.verwalter.scheduler.roles.rebalancing import STABLE_MS
 from manor.volumes.pin import read_pins
 
 DRAINED_WITHIN_S: Final = 600.0

@@ -7,13 +7,13 @@ from typing import Final, get_args
 
 from manor.cli.local import add_local_option, local_run, local_services, print_services
 from manor.cli.runner import Command, Context, Parser
+from manor.client.tables import ago, span_ms
 from manor.deployment.services import ClusterView, ServiceStatus, pick_services
 from manor.http.client import ClientError
 from manor.model.cron import next_due
 from manor.model.responses import InstanceInfo, JobInfo, Kind, Problems
 from manor.model.views.runs import RunInfo
 from manor.model.views.services import ServiceState
-from manor.verwalter.ctl.tables import ago, span_ms
 
 _DOCKER_STATES: Final = {"exited": ["stopped", "completed"], "restarting": ["failing"]}
 

@@ -13,6 +13,7 @@ from manor.cli.clusters import NoCluster
 from manor.cli.project import choose_cluster
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
+from manor.client.options import URL, read_token
 from manor.config.units import parse_duration, parse_size
 from manor.delivery.push import Options, push
 from manor.delivery.rsync import RsyncTransport
@@ -20,7 +21,6 @@ from manor.delivery.source import find_source, shared_layers
 from manor.deployment.file_times import image_times
 from manor.deployment.upload import COMMIT_WITHIN_S, open_upload_channel
 from manor.http.client import Client
-from manor.verwalter.ctl.session import URL, read_token
 
 EPILOG: Final = """exit status: 0 delivered; 1 some nodes failed; 2 usage; 3 no connection; 5 not authorised;
 7 the image is malformed; 8 the name exists with other contents"""

@@ -85,7 +85,7 @@ class Context:
     def print_listing(self, document: object, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         """Print `document` with `--json`, and otherwise a table."""
         from manor.cli.listing import print_rows
-        from manor.verwalter.ctl.session import print_json
+        from manor.client.tables import print_json
 
         if self.options.json:
             print_json(document)

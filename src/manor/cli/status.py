@@ -14,6 +14,8 @@ import msgspec
 
 from manor.cli.clusters import Cluster
 from manor.cli.runner import Command, Context, Parser
+from manor.client.problems import fetch_problems, fetch_usage, format_remedy
+from manor.client.tables import plain
 from manor.config.errors import visible
 from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.model.health import usage
@@ -21,8 +23,6 @@ from manor.model.health.problems import find_problems
 from manor.model.health.snapshot import Snapshot
 from manor.model.responses import Kind, NodeInfo, Problem, RoleInfo, Status
 from manor.provision.clusters import QUICK_S, Host
-from manor.verwalter.ctl.tables import plain
-from manor.verwalter.health.client import fetch_problems, fetch_usage, format_remedy
 
 REFRESH_S: Final = 2.0
 QUERIES: Final = {"load": "node_load1", "memory": usage.QUERIES["memory"]}

@@ -11,6 +11,7 @@ from manor.cli import storage_enable
 from manor.cli.confirmation import confirm
 from manor.cli.listing import print_rows
 from manor.cli.runner import FAILED, Command, Context, Parser
+from manor.client.tables import print_json
 from manor.config.errors import ManorError
 from manor.deployment.replicated_volumes import fetch_storage, wait_for_attachment_error, wait_until_unlisted
 from manor.http.client import Client
@@ -18,7 +19,6 @@ from manor.model.responses import Status
 from manor.model.views.storage import ReplicatedVolume, StorageOverview
 from manor.provision.storage_nodes import open_storage_nodes
 from manor.provision.storage_plan import current_config, obsolete_nodes, without_obsolete
-from manor.verwalter.ctl.session import print_json
 from manor.volume_operations.access import VolumeAccess
 from manor.volumes.replication import PoolHealth, format_capacity
 

@@ -7,10 +7,10 @@ import re
 from typing import get_args
 
 from manor.cli.runner import Command, Context, Parser
+from manor.client.options import duration
+from manor.client.tables import print_json
 from manor.provision import administration
 from manor.trust.tokens import DELETE_VOLUMES, Role, make_token
-from manor.verwalter.ctl.command import duration
-from manor.verwalter.ctl.session import print_json
 
 
 def token_name(text: str) -> str:

@@ -16,12 +16,12 @@ from manor.cli.fencing import confirm_and_fence
 from manor.cli.listing import print_rows
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
+from manor.client.tables import ago
 from manor.config.errors import ManorError
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.views.migrations import migration_warnings
 from manor.model.views.volumes import Inventory
 from manor.model.views.volumes import VolumeInfo as VolumeInfo
-from manor.verwalter.ctl.tables import ago
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.load import LoadRequest, prepare_load, run_load
 from manor.volume_operations.lookup import fetch_inventory, find_volume, last_operations, live_node, measure_volumes

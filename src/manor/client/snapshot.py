@@ -90,7 +90,7 @@ class Snapshot:
 
     @cached_property
     def problems(self) -> list[Problem]:
-        from manor.verwalter.health.client import fetch_problems
+        from manor.client.problems import fetch_problems
 
         problems = fetch_problems(self._agent).problems
         self._is_led |= not any(problem.kind == Kind.NO_LEADER or problem.subject == "leader" for problem in problems)

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
+from manor.client.problems import fetch_problems
 from manor.config.errors import ManorError
 from manor.demo import load_generator
 from manor.demo.example_site import DATABASE_NODE, GuestBook, NotYet, StepFailed
@@ -19,7 +20,6 @@ from manor.demo.wait import wait_until
 from manor.deployment.services import role_state, schedule_of
 from manor.model.responses import Kind
 from manor.provision.packages import find_packages
-from manor.verwalter.health.client import fetch_problems
 
 LOAD_RATE = 20.0  # requests a second, all balancers together
 LOAD_SECONDS_MAX = 600.0

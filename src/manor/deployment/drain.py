@@ -15,11 +15,10 @@ import msgspec
 from manor.deployment.one_off import declared_daemons
 from manor.deployment.services import ClusterView, role_state
 from manor.model.declaration import Daemon, PerNode, holds
-from manor.model.reports import NodeReport
+from manor.model.reports import ENDED, NodeReport
 from manor.model.role_state import Setup
 from manor.model.rules.nodes import machine_labels
 from manor.model.schedule import found_at
-from manor.verwalter.scheduler.roles.jobs import ENDED
 
 
 class Tie(StrEnum):

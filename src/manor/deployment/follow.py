@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.client.problems import fetch_problems
 from manor.config.errors import visible
 from manor.delivery.progress import Display, JsonDisplay, end_rows, show_results, show_row
 from manor.delivery.retry import retrying
@@ -27,7 +28,6 @@ from manor.deployment.updates import POLL_S, ScheduleWatch
 from manor.http.client import Client, NoConnection, Refused
 from manor.model.responses import InstanceInfo, Problem, RoleInfo
 from manor.provision.clusters import Cluster
-from manor.verwalter.health.client import fetch_problems
 
 STARTED_WITHIN_S: Final = 5.0  # before it is followed, a rollout may have run its first processes
 _PAUSE_MAX_S: Final = 3.0

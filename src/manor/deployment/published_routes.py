@@ -14,11 +14,11 @@ from manor.deployment.services import schedule_of
 from manor.http.client import Client, ClientError, Refused
 from manor.model.allowed_domains import read_allowed_domains
 from manor.model.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
+from manor.model.network.allocation import PORTS_PER_ROLE_MAX
 from manor.model.network.service_map import NODE_PORTS
 from manor.model.responses import CertificateInfo, NodeInfo
 from manor.model.rules.releases import declared_role
 from manor.model.schedule import found_at
-from manor.verwalter.scheduler.services import PORTS_PER_ROLE_MAX
 
 LONG_ROUTES_FORMAT: Final = 2
 COMPRESS_FORMAT: Final = 3

@@ -25,16 +25,16 @@ from manor.deployment.file_times import image_times
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.http.client import Client, Refused
 from manor.lithos.formats.container import DataVolume, ImagePath, SecretFile, Secrets
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig, read_container
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import Finding, SourceFile
 from manor.model.declaration import Role
 from manor.model.rules.releases import declaration_problems, declared_role
+from manor.model.schedule import resolve_text
 from manor.model.versions import Version, read_versions
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
-from manor.verwalter.default_sandbox import DefaultSandbox
-from manor.verwalter.render.protocol import resolve_text
-from manor.verwalter.scheduler.roles.query_check import promql_problems
+from manor.verwalter.query_check import promql_problems
 from manor.volumes.mounts import VolumeMount
 
 ENABLE: Final = "manor setup --default-sandbox"

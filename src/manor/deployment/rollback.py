@@ -122,7 +122,7 @@ def dismiss_rollback(agent: Client, name: str, role: Mapping[str, Any], display:
     """
     if all(failure.get("manual") for failure in (role.get("failed_versions") or {}).values()):
         return
-    from manor.verwalter.health.client import fetch_problems
+    from manor.client.problems import fetch_problems
 
     for problem in fetch_problems(agent).problems:
         if (problem.kind, problem.role) == (Kind.UPDATE_ROLLED_BACK, name) and problem.subject:

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from manor.client.problems import fetch_problems
 from manor.config.errors import visible
 from manor.delivery.progress import Display
 from manor.deployment.release import DeployFailed, Release
@@ -18,7 +19,6 @@ from manor.model.verdict import Verdict
 from manor.model.versions import UpdateWatch
 from manor.model.views.releases import ReleaseInfo
 from manor.provision.clusters import Cluster
-from manor.verwalter.health.client import fetch_problems
 
 _POLL_S: Final = 1.0
 

@@ -30,6 +30,7 @@ from manor.kernel.rooted_paths import read_inside
 from manor.lithos.formats.applied_schedule import APPLIED_SCHEDULE_FILE, AppliedSchedule, read_applied_schedule
 from manor.lithos.formats.bound_secrets import bind_secret, encrypt_secret
 from manor.lithos.formats.container import ContainerConfig, SecretEnviron
+from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.formats.field_types import InstanceName, is_process_name
 from manor.lithos.formats.ingress_ports import INGRESS_PORTS_FILE, IngressPort
 from manor.lithos.formats.job_results import read_job_result
@@ -90,6 +91,7 @@ __all__ = [
     "ClusterNode",
     "ConfigError",
     "ContainerConfig",
+    "DefaultSandbox",
     "IngressPort",
     "InstanceName",
     "InstanceStatus",

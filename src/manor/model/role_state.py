@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 
@@ -31,6 +31,7 @@ Ports = dict[
     str, dict[str, dict[str, dict[str, dict[str, int]]]]
 ]  # daemon -> slot -> host -> index -> variable -> port
 T = TypeVar("T")
+STABLE_MS: Final = 120_000  # how long a node must have been usable before an instance moves to it
 
 
 class _State(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -11,7 +11,7 @@ import hashlib
 import json
 import re
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Annotated, Any, Final, Literal
@@ -31,6 +31,7 @@ OPTIONAL_QUERY: Final = "~"  # begins the name of a query whose failure is no er
 COUNT_MAX: Final = 100_000  # instances of one entry
 LITHOS: Final = "lithos"  # the template of roles that name none
 ADDRESS_OF: Final = re.compile(r"@\{([^/{}]+/[^/{}]+)\}")  # `@{ROLE/DAEMON}` in variables
+UNKNOWN_ADDRESS: Final = "127.0.0.1"  # of a daemon that has never run
 
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
 _EXPONENT: Final = re.compile(rb"e[-+0-9][0-9]{1,3}[,\]}]")
@@ -452,3 +453,8 @@ def found_at(data: object, *path: str) -> object:
 def texts(value: object) -> Sequence[str]:
     """Return the strings in a list, or an empty list for any other value."""
     return [item for item in value if isinstance(item, str)] if isinstance(value, list) else []
+
+
+def resolve_text(text: str, address_of: Callable[[str], str | None]) -> str:
+    """Replace `@{ROLE/DAEMON}` by its address, and `@{@}` by `@`."""
+    return ADDRESS_OF.sub(lambda found: address_of(found[1]) or UNKNOWN_ADDRESS, text).replace("@{@}", "@")

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.client.options import read_token
 from manor.client.wait import QUICK_S as QUICK_S
 from manor.client.wait import Done, announce_if_slow, poll
 from manor.config.errors import ManorError
@@ -33,7 +34,6 @@ from manor.provision.remote import THIS_MACHINE as THIS_MACHINE
 from manor.provision.remote import Remote as Remote
 from manor.provision.remote import RemoteFailed as RemoteFailed
 from manor.trust.requests import sign_as_this_machine
-from manor.verwalter.ctl.session import read_token
 
 DEFAULT: Final = "default"
 SSH_VARIABLE: Final = "MANOR_SSH_COMMAND"

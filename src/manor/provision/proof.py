@@ -23,6 +23,7 @@ from manor.delivery.progress import Display
 from manor.http.client import ClientError
 from manor.lithos.self_test.protocol import Check, Describe, Finding, Outcome, Probe, Request, Result, Start, View
 from manor.model.health.snapshot import name_nodes
+from manor.model.network.allocation import routable_ipv4
 from manor.model.responses import NodeInfo
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
@@ -30,7 +31,6 @@ from manor.provision.joining import has_leader
 from manor.provision.proof_plan import agreeing_nodes, plan_services, split_into_groups
 from manor.provision.remote import TOO_OLD
 from manor.shell import shell_script
-from manor.verwalter.scheduler.services import routable_ipv4
 
 T = TypeVar("T")
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from manor.lithos.self_test.protocol import DECLARED_PORT, ENTRY, NETWORKS, SANDBOX, View
+from manor.model.network.allocation import TUNNEL, allocate
 from manor.model.network.service_map import (
     NODE_PORTS,
     SERVICE_NUMBERS,
@@ -16,7 +17,6 @@ from manor.model.network.service_map import (
     Service,
     ServiceMap,
 )
-from manor.verwalter.scheduler.services import TUNNEL, allocate
 
 GROUP_MAX: Final = 5
 _PORTS: Final = (f"{DECLARED_PORT}/tcp", f"{DECLARED_PORT}/udp")

@@ -12,10 +12,10 @@ from typing import IO
 
 from manor.backup.model import Snapshot
 from manor.http.client import CONNECT_WITHIN_S, Client, NoConnection
+from manor.ports import with_port
 from manor.transfer.order import Order
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
-from manor.verwalter.settings import with_port
 from manor.volumes.operation import OperationView, Progress
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
 

@@ -13,10 +13,10 @@ from manor.config.errors import ManorError
 from manor.config.loader import ConfigError, load_file
 from manor.model.declaration import Declaration
 from manor.verwalter.metadata import read_tree
+from manor.verwalter.query_check import promql_problems
 from manor.verwalter.render.limits import read_limits
 from manor.verwalter.render.pipeline import template_problems
 from manor.verwalter.scheduler.engines import SchedulerLoadFailed, engine_of, read_sources
-from manor.verwalter.scheduler.roles.query_check import promql_problems
 from manor.verwalter.scheduler.runner import Runner
 from manor.verwalter.settings import Settings, read_settings
 

@@ -16,7 +16,7 @@ from manor.config.dialect import VERWALTER
 from manor.config.errors import ManorError
 from manor.config.loader import load_file
 from manor.config.units import AbsolutePath, Check, Duration, Length, Pattern, Range, Size
-from manor.ports import VERWALTER_PORT
+from manor.ports import VERWALTER_PORT, with_port
 from manor.trust.keys import CLUSTER_KEY_FILE, ClusterKeys
 from manor.trust.tokens import TOKENS_FILE, Tokens
 
@@ -233,10 +233,6 @@ class Identity:
     @property
     def address(self) -> str:
         return with_port(self.host, self.port)
-
-
-def with_port(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,13 +7,13 @@ import msgspec
 import pytest
 
 from manor import cli
+from manor.client.problems import fetch_problems
 from manor.deployment.image_sources import record_image_sources
 from manor.http.client import Client
 from manor.model.responses import CertificateInfo
 from manor.model.views.compose import ImageSource, image_sources, is_compose_project
 from manor.model.views.overview import Project, list_projects
 from manor.provision.clusters import Cluster, ClusterFile
-from manor.verwalter.health.client import fetch_problems
 from tests.compose.test_compiler import Compiled
 from tests.verwalter.cluster import ALONE, SITE, running_cluster, until
 

@@ -8,12 +8,12 @@ from prometheus_client.multiprocess import MultiProcessCollector
 
 from manor.cli import clusters, status
 from manor.cli.doctor.problems import check_problems
+from manor.client.problems import fetch_problems, fetch_usage
 from manor.http.client import Client, ClientError
 from manor.model.health.usage import QUERIES
 from manor.model.responses import Decisions
 from manor.trust.keys import generate_key
 from manor.verwalter import ctl
-from manor.verwalter.health.client import fetch_problems, fetch_usage
 from tests.lithos.conftest import guest, machine  # noqa: F401
 from tests.lithos.machine import BIN, shell
 from tests.verwalter.cluster import ALONE, SITE, running_cluster, until

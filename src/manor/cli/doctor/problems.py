@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Outage, Verdict
+from manor.client.problems import fetch_problems, format_remedy
 from manor.config.errors import ManorError, visible
 from manor.http.client import NoConnection
-from manor.verwalter.health.client import fetch_problems, format_remedy
 
 
 def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:

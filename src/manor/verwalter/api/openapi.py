@@ -11,14 +11,13 @@ import msgspec
 from manor import VERSION
 from manor.delivery.origin import Origin
 from manor.http.routes import Route
-from manor.lithos.process_config import ShippedUpdate
+from manor.lithos.process_config import DefaultSandbox, ShippedUpdate
 from manor.model import responses as models
 from manor.model.output_page import OutputPage
 from manor.model.schedule import Envelope
 from manor.model.views.announcements import Announcement
 from manor.model.views.overview import Project, ProjectSummary
 from manor.model.views.releases import ReleaseInfo
-from manor.verwalter.default_sandbox import DefaultSandbox
 from manor.verwalter.scheduler.history import Round
 
 

@@ -14,12 +14,13 @@ from manor.config.errors import ConfigError
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request, Response
+from manor.lithos.process_config import DefaultSandbox
 from manor.model import responses
 from manor.model.schedule import Envelope, as_patch, encode, texts
 from manor.model.views.listings import ScheduleData, describe_nodes, describe_roles, list_instances
 from manor.verwalter.api.history import parse_count
 from manor.verwalter.api.response_cache import CompressedResponses
-from manor.verwalter.default_sandbox import DefaultSandbox, describe_default_sandbox
+from manor.verwalter.default_sandbox import describe_default_sandbox
 from manor.verwalter.election.leader_election import Electing
 from manor.verwalter.election.node import Node
 from manor.verwalter.render.deployer import Deployer

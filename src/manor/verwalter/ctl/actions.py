@@ -10,10 +10,12 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
+from manor.client.options import BadUsage
+from manor.client.tables import print_json
 from manor.config.errors import ManorError, visible
 from manor.config.prompt import is_attended, is_confirmed
 from manor.model.responses import NodeInfo, RoleInfo
-from manor.verwalter.ctl.session import BadUsage, Session, print_json
+from manor.verwalter.ctl.session import Session
 
 Options = argparse.Namespace
 UPDATES: Final = {"start": "start_update", "force": "force_version", "pause": "pause", "resume": "resume",

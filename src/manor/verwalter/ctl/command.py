@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor import VERSION
+from manor.client.options import URL, duration, read_token
 from manor.config.errors import ManorError
-from manor.config.units import parse_duration
 from manor.http.client import ACTION_WITHIN_S, ANSWER_WITHIN_S, Client, NoConnection
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.trust.requests import sign_as_this_machine
-from manor.verwalter.ctl.session import URL, Session, exit_status, read_token
+from manor.verwalter.ctl.session import Session, exit_status
 
 WATCH_EVERY_S: Final = 2.0
 CLEAR: Final = "\x1b[H\x1b[2J"
@@ -204,19 +204,6 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
         state=option("FILE", "YAML that maps peers to states and queries to results", Path))
     # fmt: on
     return parser
-
-
-def _checked(parse: Callable[[str], float]) -> Callable[[str], float]:
-    def checked(text: str) -> float:
-        try:
-            return parse(text)
-        except ValueError as error:
-            raise argparse.ArgumentTypeError(str(error)) from error
-
-    return checked
-
-
-duration = _checked(parse_duration)
 
 
 def _seconds(text: str) -> float:

@@ -8,6 +8,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from manor.client.options import BadUsage
+from manor.client.tables import joined, print_json, print_table
 from manor.config.dialect import VERWALTER
 from manor.config.loader import Document, load
 from manor.kernel.files import write_whole
@@ -15,8 +17,7 @@ from manor.trust.errors import TokensFileError
 from manor.trust.keys import generate_key
 from manor.trust.private_file import read_private_file
 from manor.trust.tokens import TOKENS_FILE, TokenEntry, make_token
-from manor.verwalter.ctl.session import BadUsage, Session, print_json
-from manor.verwalter.ctl.tables import joined, print_table
+from manor.verwalter.ctl.session import Session
 
 FILE_BYTES_MAX: Final = 1024 * 1024
 SAME_EVERYWHERE: Final = "copy this file to every node"

@@ -10,7 +10,9 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from manor.verwalter.ctl.session import BadUsage, ProblemsFound, Session, print_json
+from manor.client.options import BadUsage
+from manor.client.tables import print_json
+from manor.verwalter.ctl.session import ProblemsFound, Session
 
 Options = argparse.Namespace
 NODES_MAX: Final = 1_000

@@ -13,12 +13,13 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.client.options import BadUsage
+from manor.client.problems import fetch_problems
+from manor.client.tables import ago, joined, print_json, print_pairs, print_table, short
 from manor.http.client import Refused
 from manor.model import responses
 from manor.model.schedule import Difference
-from manor.verwalter.ctl.session import BadUsage, ProblemsFound, Session, print_json
-from manor.verwalter.ctl.tables import ago, joined, print_pairs, print_table, short
-from manor.verwalter.health.client import fetch_problems
+from manor.verwalter.ctl.session import ProblemsFound, Session
 
 FOLLOW_EVERY_S: Final = 1.0
 Options = argparse.Namespace

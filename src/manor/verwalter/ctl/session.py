@@ -1,31 +1,18 @@
-"""What all subcommands share: the API client, the output format, the token and the error types."""
+"""What all subcommands share: the API client, the output format and the exit statuses."""
 
 from __future__ import annotations
 
-import json
-import os
 import shlex
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
 
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, NoAnswer, Refused
-from manor.ports import VERWALTER_PORT
 
 T = TypeVar("T")
-
-URL: Final = f"http://127.0.0.1:{VERWALTER_PORT}"
-TOKEN_BYTES_MAX: Final = 256
-
-
-class BadUsage(ManorError):
-    """The command line is invalid."""
-
-    exit_status = 2
 
 
 class ProblemsFound(ManorError):
@@ -66,31 +53,3 @@ def exit_status(error: ManorError) -> int:
     if isinstance(error, NoAnswer) or (isinstance(error, Refused) and error.status in (503, 504)):
         return 4
     return error.exit_status
-
-
-def print_json(document: Any) -> None:
-    print(json.dumps(msgspec.to_builtins(document), indent=2, ensure_ascii=False))
-
-
-def read_token(file: Path | None) -> str | None:
-    """Read the token from `file`, $VERWALTER_TOKEN (a token or a path) or ~/.config/manor/token. Raises BadUsage."""
-    from_environment = os.environ.get("VERWALTER_TOKEN")
-    if file is None and from_environment and "/" not in from_environment:
-        return _checked(from_environment, "$VERWALTER_TOKEN")
-    path = file or (Path(from_environment) if from_environment else None)
-    default = Path.home() / ".config/manor/token"
-    try:
-        content = (path or default).read_bytes()[: 2 * TOKEN_BYTES_MAX]
-    except FileNotFoundError:
-        if path is None:
-            return None
-        raise BadUsage(f"{path}: token file not found") from None
-    except OSError as error:
-        raise BadUsage(f"{path or default}: {error.strerror}") from error
-    return _checked(content.decode(errors="replace").strip(), str(path or default))
-
-
-def _checked(token: str, source: str) -> str:
-    if not token or len(token) > TOKEN_BYTES_MAX or any(not 0x21 <= ord(letter) <= 0x7E for letter in token):
-        raise BadUsage(f"{source}: not a token; expected one line as `verwalter-ctl token create` prints it")
-    return token

@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from manor.model.limits import NODES_MAX, TOO_MANY_NODES
 from manor.model.schedule import Envelope, found_at
+from manor.ports import with_port
 from manor.trust.keys import ClusterKeys, PurposeKeys
 from manor.verwalter.election.leader_election import Election, Follower, Leader, View
 from manor.verwalter.election.membership import Eligibility, ListedPeer, Membership, shared_hostnames
@@ -39,7 +40,7 @@ from manor.verwalter.election.messages import (
 from manor.verwalter.election.replication import Action as TransportAction
 from manor.verwalter.election.replication import Adopt, Fetch, ParentsReady, Replicator
 from manor.verwalter.errors import Errors
-from manor.verwalter.settings import Identity, Settings, with_port
+from manor.verwalter.settings import Identity, Settings
 from manor.verwalter.storage import ElectionState, StorageError
 
 log = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from manor import VERSION
-from manor.model.schedule import ADDRESS_OF, LITHOS, BackupJob
+from manor.model.schedule import LITHOS, BackupJob, resolve_text
 
 RENDER_SUFFIX: Final = ".render.yaml"
 REMOVE_SUFFIX: Final = ".remove.yaml"
@@ -18,7 +18,6 @@ PENDING: Final = "pending"  # a baseline that equals no signature, so the `!Cond
 OTHERS: Final = "*"  # key of the baseline for conditions that have none of their own
 ROLE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 TEMPLATE_DEPTH_MAX: Final = 4
-UNKNOWN_ADDRESS: Final = "127.0.0.1"  # of a daemon that has never run
 BUILT_IN: Final = Path(__file__).with_name("built_in")
 
 
@@ -106,8 +105,3 @@ def resolve_addresses(variables: Mapping[str, Any], address_of: Callable[[str], 
         if isinstance(resolved.get(kind), dict):
             resolved[kind] = {name: resolve_entry(entry) for name, entry in resolved[kind].items()}
     return resolved
-
-
-def resolve_text(text: str, address_of: Callable[[str], str | None]) -> str:
-    """Replace `@{ROLE/DAEMON}` by its address, and `@{@}` by `@`."""
-    return ADDRESS_OF.sub(lambda found: address_of(found[1]) or UNKNOWN_ADDRESS, text).replace("@{@}", "@")

@@ -10,9 +10,7 @@ sides of a network partition almost always choose alike, and a released value is
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import re
-import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
@@ -22,6 +20,7 @@ import msgspec
 from manor.lithos import process_config as lithos
 from manor.model.allowed_domains import read_allowed_domains
 from manor.model.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
+from manor.model.network.allocation import PORTS_PER_ROLE_MAX, TUNNEL, allocate, routable_ipv4
 from manor.model.network.expected_ports import ExpectedPorts
 from manor.model.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.generations import number_map
@@ -29,10 +28,8 @@ from manor.verwalter.scheduler.pauses import with_pause
 
 T = TypeVar("T")
 
-PORTS_PER_ROLE_MAX: Final = 256  # so that one role cannot use up the node ports
 DRAINING_MS: Final = 60_000  # how long a removed entry stays a backend of last resort
 MOVED_PORT_MS: Final = 15_000  # how long both ports work after the update, while each ingress reloads
-TUNNEL: Final = "tunnel"  # its name among the node ports
 
 
 class _Declared(msgspec.Struct, frozen=True):
@@ -236,14 +233,6 @@ def _host_names(value: object) -> tuple[str, ...]:
     return names
 
 
-def routable_ipv4(address: object) -> str | None:
-    try:
-        parsed = ipaddress.IPv4Address(str(address))
-    except ValueError:
-        return None
-    return None if parsed.is_loopback or parsed.is_unspecified else str(parsed)
-
-
 def _previous_maps(parents: Sequence[Any]) -> list[lithos.ServiceMap]:
     found = []
     for parent in parents:
@@ -257,21 +246,6 @@ def _first_wins(mappings: Iterable[Mapping[str, T]]) -> dict[str, T]:
     for mapping in mappings:
         for name, value in mapping.items():
             found.setdefault(name, value)
-    return found
-
-
-def allocate(names: Iterable[str], previous: Mapping[str, int], pool: range) -> dict[str, int]:
-    """Give each name its own value of the pool, its previous one if possible. Omits names once the pool is empty."""
-    owners = {value: name for name, value in reversed(list(previous.items()))}
-    found = {}
-    for name in names:
-        if name in previous and owners[previous[name]] == name:
-            found[name] = previous[name]
-        elif len(owners) < len(pool):
-            index = zlib.crc32(name.encode())
-            while (value := pool[index % len(pool)]) in owners:
-                index += 1
-            found[name], owners[value] = value, name
     return found
 
 

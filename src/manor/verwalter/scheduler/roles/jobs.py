@@ -16,6 +16,7 @@ import msgspec
 
 from manor.model import cron
 from manor.model.declaration import Command
+from manor.model.reports import ENDED
 from manor.model.role_state import Cron, Run
 from manor.model.rules.node_usage import tie_value
 from manor.model.rules.nodes import Node
@@ -24,7 +25,6 @@ from manor.verwalter.scheduler.roles.migrations import finished_fills
 from manor.verwalter.scheduler.roles.volumes import locate
 
 _UNPLACED_GRACE_MS: Final = 60_000  # a move or an image delivery may delay a run
-ENDED: Final = ("done", "failed", "unknown")
 DEADLINE_GRACE_MS: Final = 60_000  # for the kill timeout and for clock skew
 CONFIRM_EVERY_MS: Final = 500
 

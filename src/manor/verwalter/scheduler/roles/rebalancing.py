@@ -10,14 +10,13 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from manor.model.role_state import ClusterState, Move, Rebalancing
+from manor.model.role_state import STABLE_MS, ClusterState, Move, Rebalancing
 from manor.model.rules import pacing
 from manor.model.rules.node_usage import NodeUsage
 from manor.model.rules.nodes import READY, Node
 from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.placement import Placed, Request, find_move
 
-STABLE_MS: Final = 120_000  # how long a node must have been usable before an instance moves to it
 _RETRY_MS: Final = 3_600_000  # after an instance did not become ready on it
 
 

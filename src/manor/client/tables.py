@@ -1,10 +1,14 @@
-"""Table output: drawn by rich on a terminal, plain aligned columns in a pipe."""
+"""Output: tables, drawn by rich on a terminal and as aligned columns in a pipe, and JSON."""
 
 from __future__ import annotations
 
+import json
 import sys
 import time
 from collections.abc import Sequence
+from typing import Any
+
+import msgspec
 
 from manor.config.errors import visible
 
@@ -68,3 +72,7 @@ def joined(names: Sequence[object]) -> str:
 def short(hash: str | None) -> str:
     """Abbreviate a hash or id."""
     return hash[:8] if hash else "-"
+
+
+def print_json(document: Any) -> None:
+    print(json.dumps(msgspec.to_builtins(document), indent=2, ensure_ascii=False))
