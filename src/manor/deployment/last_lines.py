@@ -5,20 +5,26 @@ from __future__ import annotations
 import contextlib
 import itertools
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from urllib.parse import quote, urlencode
 
+from manor.deployment.crash_excerpt import choose_lines
 from manor.http.client import Client, ClientError
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.output_page import OutputLine, OutputPage
 
 NODES_AT_ONCE: Final = 16
 LAST_LINES: Final = 10
+_SEARCHED_LINES: Final = 500  # a stack trace may follow the cause
+_SERVICES_MAX: Final = 3
 _PAGES_MAX: Final = 20  # a busy node returns empty pages until its search is done
 _START_MARKER: Final = re.compile(r'(\S+ )?----- Starting ".* -----')  # as lithos writes them to a log
 _END_MARKER: Final = re.compile(r'(\S+ )?----- Process ".* -----')
+_NUMBER: Final = re.compile(r"((?<=-[ab])-[0-9]+)?\.[0-9]+$")  # of an instance
+
+_NodeLine: TypeAlias = tuple[str, OutputLine]
 
 
 def read_output(agent: Client, role: str, node: str, **question: object) -> OutputPage:
@@ -61,12 +67,12 @@ def _has_ended(run: Sequence[OutputLine]) -> bool:
 def process_log_lines(
     agent: Client, name: str, nodes: Iterable[str], processes: Iterable[str], since_ms: int = 0
 ) -> str:
-    """Return the last output of some of a role's processes, as indented lines. `""` stands for all processes."""
+    """Return the output that explains why a role's processes have failed, as indented lines. `""` stands for all."""
 
     def ask(place: tuple[str, str]) -> tuple[str, list[OutputLine]]:
         node, entry = place
         process = {"process": entry} if entry else {}
-        position: dict[str, object] = {"last": 3 * LAST_LINES}
+        position: dict[str, object] = {"last": _SEARCHED_LINES}
         lines: list[OutputLine] = []
         with contextlib.suppress(ClientError):
             for _ in range(_PAGES_MAX):
@@ -84,4 +90,26 @@ def process_log_lines(
         since_ms = 0  # the failure came earlier, or this machine's clock is ahead
     node_lines = [(node, line) for node, lines in logs for line in without_repeated_runs(lines, since_ms)]
     node_lines.sort(key=lambda node_line: node_line[1].at)
-    return "".join(f"\n    {node} {line.instance}: {line.shown}" for node, line in node_lines[-LAST_LINES:])
+    excerpts = [node_lines] if len(node_lines) <= LAST_LINES else _one_instance_of_each_service(node_lines)
+    return "".join(f"\n    {text}" for excerpt in excerpts for text in _shorten(excerpt))
+
+
+def _one_instance_of_each_service(node_lines: Sequence[_NodeLine]) -> list[list[_NodeLine]]:
+    """Return the lines of the instances that wrote last; if any have exited, only of those. Replicas fail alike."""
+    instances: dict[tuple[str, str], list[_NodeLine]] = {}
+    for node, line in node_lines:
+        instances.setdefault((node, line.instance), []).append((node, line))
+    ended = [lines for lines in instances.values() if _has_ended([line for _, line in lines])]
+    oldest_first = sorted(ended or instances.values(), key=lambda lines: lines[-1][1].at)
+    by_service = {_NUMBER.sub("", lines[0][1].instance): lines for lines in oldest_first}
+    return list(by_service.values())[-_SERVICES_MAX:]
+
+
+def _shorten(node_lines: Sequence[_NodeLine]) -> Iterator[str]:
+    texts = [line.shown for _, line in node_lines]
+    chosen = choose_lines(texts, LAST_LINES)
+    for previous, index in zip([None, *chosen], chosen, strict=False):
+        if previous is not None and any(map(str.strip, texts[previous + 1 : index])):
+            yield "…"
+        node, line = node_lines[index]
+        yield f"{node} {line.instance}: {texts[index]}"
