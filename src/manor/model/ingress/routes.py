@@ -92,6 +92,17 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.port == 80 and not self.udp and not self.loopback
 
 
+def required_ports(routes: Sequence[Route]) -> list[tuple[int, ...]]:
+    """Return groups of TCP ports, of each of which a service with these routes must open one.
+
+    A whole domain needs its own. Otherwise any one is enough, because images often publish optional ports.
+    """
+    groups: list[tuple[int, ...]] = [(route.target,) for route in routes if route.address == route.domain]
+    if routes and not any(route.udp for route in routes):
+        groups.append(tuple(sorted({route.target for route in routes})))
+    return groups
+
+
 def parse_domain(text: str, service: str = "") -> Route:
     """Parse `HOST:TARGET_PORT`. Raises ValueError."""
     host, _, target = text.lower().partition(":")

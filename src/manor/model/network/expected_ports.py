@@ -1,7 +1,8 @@
-"""The TCP ports that an instance has open, and those that it must open. lithos and the scheduler share this rule."""
+"""The TCP ports that an instance has open, and those that it must open. Nodes, scheduler and client share this rule."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -49,6 +50,21 @@ class ExpectedPorts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         """Return whether the instance has opened the ports of its predecessor."""
         return bool(self.inherited) and set(self.inherited) <= set(ports.reachable)
 
+    def describe_fault(self, ports: ListeningPorts) -> str:
+        """Return where an instance listens instead of the missing ports, and the remedy."""
+        missing = self.missing(ports)
+        local = [port for port in missing if port in ports.loopback]
+        if local:
+            return f"listens on port {_listed(local)} only at localhost; make it listen on 0.0.0.0"
+        fault = f"listens on port {_listed(ports.reachable)}, not on {_listed(missing)}"
+        if set(missing).isdisjoint(self.inherited):
+            return f"{fault}; correct the port in its `ports`, domains or settings"
+        return f"{fault} as before; if that is intended, name only the new port in its `expose`, `ports` and domains"
+
     def _has_moved(self, closed: set[int], ports: ListeningPorts) -> bool:
         has_unknown = any(port not in self.known and port not in EPHEMERAL_PORTS for port in ports.reachable)
         return has_unknown or not closed.isdisjoint(ports.loopback)
+
+
+def _listed(ports: Iterable[int]) -> str:
+    return ", ".join(map(str, ports))

@@ -5,12 +5,12 @@ lithos keeps an instance from being ready while an expected port is closed. Only
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
 
-from manor.model.ingress.routes import long_route, parse_domain, parse_published
+from manor.model.ingress.routes import long_route, parse_domain, parse_published, required_ports
 from manor.model.network.expected_ports import EPHEMERAL_PORTS, ExpectedPorts, ListeningPorts
 from manor.model.role_state import Predecessor, Update
 from manor.model.rules.nodes import READY
@@ -87,16 +87,13 @@ def _predecessor(role: RoleRound, daemon: str) -> Predecessor:
     return Predecessor() if update is None else update.predecessors.get(daemon, Predecessor())
 
 
-def _route_targets(role: RoleRound, daemon: str, slot: str) -> Iterator[tuple[int, ...]]:
-    """Yield the port of each whole domain, and one group for all routes: images often publish optional ports."""
+def _route_targets(role: RoleRound, daemon: str, slot: str) -> list[tuple[int, ...]]:
     declared = role.role_of(role.state.slots[slot]).daemons.get(daemon)
     if declared is None:
-        return
+        return []
     routes = [*map(parse_domain, declared.domains), *map(parse_published, declared.publish)]
     routes += [long_route(daemon, route) for route in declared.routes if route.port and not route.redirect]
-    yield from ((route.target,) for route in routes if route.address == route.domain)
-    if routes and not any(route.udp for route in routes):
-        yield tuple(sorted({route.target for route in routes}))
+    return required_ports(routes)
 
 
 def _find_fault(role: RoleRound, daemon: str) -> str | None:
@@ -110,19 +107,8 @@ def _find_fault(role: RoleRound, daemon: str) -> str | None:
     for _, instance in reported_instances(role, daemon, role.slot_on_trial):
         ports = _ports_of(instance)
         if instance["state"] == "starting" and expected.listens_elsewhere(ports):
-            return _describe_fault(expected, ports)
+            return expected.describe_fault(ports)
     return None
-
-
-def _describe_fault(expected: ExpectedPorts, ports: ListeningPorts) -> str:
-    missing = expected.missing(ports)
-    local = [port for port in missing if port in ports.loopback]
-    if local:
-        return f"listens on port {_listed(local)} only at localhost; make it listen on 0.0.0.0"
-    fault = f"listens on port {_listed(ports.reachable)}, not on {_listed(missing)}"
-    if set(missing).isdisjoint(expected.inherited):
-        return f"{fault}; correct the port in its `ports`, domains or settings"
-    return f"{fault} as before; if that is intended, name only the new port in its `expose`, `ports` and domains"
 
 
 def _ports_of(instance: Mapping[str, Any]) -> ListeningPorts:
@@ -132,7 +118,3 @@ def _ports_of(instance: Mapping[str, Any]) -> ListeningPorts:
 def _tcp_ports(ports: Iterable[str]) -> list[int]:
     numbers = (port.removesuffix("/tcp") for port in ports)
     return [int(number) for number in numbers if number.isdecimal()]
-
-
-def _listed(ports: Iterable[int]) -> str:
-    return ", ".join(map(str, ports))
