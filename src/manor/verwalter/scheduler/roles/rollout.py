@@ -13,11 +13,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from manor.model.declaration import Step
+from manor.model.health.snapshot import name_nodes
 from manor.model.role_state import Update
 from manor.model.rules.handover import awaits_ingress
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import describe_patience, final_failure, initializing_daemon
+from manor.model.rules.volume_groups import pinned_hosts
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
 from manor.verwalter.scheduler.roles.migrations import migrations_of
@@ -143,7 +145,8 @@ def _dependencies_ready(this: RoleRound, update: Update, command: str) -> bool:
             continue
         if this.is_unchanged(daemon):
             this.waits_for = f"{daemon}, which {command} needs"
-            _check_timeout(this, update, this.waits_for)
+            if not _awaits_unmanaged(this, update, [daemon], this.state.slot):
+                _check_timeout(this, update, this.waits_for)
             return False
         starting.append(daemon)
     return not starting or _reached(this, update.target, 100.0, starting)
@@ -193,10 +196,10 @@ def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str]
     assert update is not None
     if not update.backward and _waits_for_images(this, update, growing):
         return False
-    reached = True
+    unreached = []
     for daemon in itertools.filterfalse(this.is_unchanged, daemons or this.role.daemons):
         if awaits_preparation(this, daemon):
-            reached = False
+            unreached.append(daemon)
             continue
         at_once = update_order(this, daemon) in (Order.STOP_ALL_FIRST, Order.SIDE_BY_SIDE)
         limit = 0 if at_once and share < 100 else part(units(this, daemon), share)
@@ -215,14 +218,43 @@ def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str]
                 break
             update.goals[daemon], update.goal_ts = following, this.now
         if not _daemon_reached(this, update, daemon, growing, limit):
-            reached = False
+            unreached.append(daemon)
             this.waits_for = this.waits_for or _describe_wait(this, daemon, growing)
-    if not reached:
-        _check_timeout(this, update, this.waits_for or "", only_forward=True)
-    elif share >= 100 and not daemons and awaits_ingress(this):
+    if unreached:
+        if not _awaits_unmanaged(this, update, unreached, growing):
+            _check_timeout(this, update, this.waits_for or "", only_forward=True)
+        return False
+    if share >= 100 and not daemons and awaits_ingress(this):
         this.waits_for = "the ingress to move domains and ports"
         return False
-    return reached
+    return True
+
+
+def _awaits_unmanaged(role: RoleRound, update: Update, daemons: Sequence[str], slot: str) -> bool:
+    """Return whether a daemon lacks only a node whose verwalter is stopped. That says nothing against the release."""
+    for daemon in daemons:
+        unmanaged = _unmanaged_hosts(role, daemon)
+        elsewhere = {host: count for host, count in role.placed(daemon, slot).items() if host not in unmanaged}
+        if unmanaged and role.ready(daemon, slot, elsewhere, any_age=True) == sum(elsewhere.values()):
+            role.waits_for = f"verwalter on {name_nodes(unmanaged)}, where {daemon} runs; it does not respond"
+            _suspend_timeout(role, update)
+            return True
+    return False
+
+
+def _unmanaged_hosts(role: RoleRound, daemon: str) -> set[str]:
+    """Return the nodes with a stopped verwalter on which the daemon runs, or has to."""
+    stopped = {host for host, node in role.nodes.items() if node.state == "unmanaged" and node.mode != "maintenance"}
+    if not stopped:
+        return stopped
+    hosts = set(role.hosts.get(daemon, ()))
+    pinned = pinned_hosts(role)
+    for name, slot in role.state.slots.items():
+        hosts.update(role.placed(daemon, name))
+        if daemon in slot.daemons:
+            hosts.update(host for host in stopped if role.lingering(daemon, name, host))
+            hosts.update(pinned[volume] for volume in slot.daemons[daemon].volumes if volume in pinned)
+    return hosts & stopped
 
 
 def _describe_wait(role: RoleRound, daemon: str, slot: str) -> str:
