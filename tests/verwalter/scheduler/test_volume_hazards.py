@@ -62,10 +62,26 @@ def test_a_failed_update_is_paused_once_a_service_has_served_on_another_volume(s
 
 def test_a_fix_can_follow_on_the_new_mounts(shop):
     deploy(shop, {"db": mounting("old", path="/moved"), "web": {"image": "broken"}})
-    assert "`verwalter-ctl update shop force v2`" in shop.state.update.reason
-    shop.act("force_version", version="v2", accepted_hazards=[])
-    shop.deploy("v3", "web")
+    assert "`manor rollback -p shop` rolls back anyway; or deploy a fix" in shop.state.update.reason
+    shop.deploy("v3", "web", daemons=copy.deepcopy(shop.play.runtime["shop"]["v2"]["daemons"]))
     assert (shop.run(60), databases(shop)) == ("v3", ["db.v2"])
+
+
+def test_an_update_that_an_operator_has_paused_is_not_replaced(shop):
+    shop.deploy("v2", daemons=FIRST["daemons"] | {"db": mounting("new"), "web": {"image": "broken"}})
+    shop.run(25)
+    shop.act("pause")
+    shop.play.runtime["shop"]["v3"] = shop.play.runtime["shop"]["v2"]
+    assert (
+        "an update to v2 is running" in answer_to(shop.play, role="shop", action="start_update", version="v3")["error"]
+    )
+
+
+def test_a_rollback_is_undone_by_naming_the_version_that_it_leaves(shop):
+    deploy(shop, {"web": {"image": "web.v2"}})
+    shop.act("rollback")
+    shop.act("rollback", version="v2", exact=True)
+    assert (shop.run(60), shop.state.update, shop.state.failed) == ("v2", None, {})
 
 
 def test_a_service_that_has_served_and_then_failed_keeps_its_volume(shop):

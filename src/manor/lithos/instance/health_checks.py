@@ -235,7 +235,7 @@ async def _connect(hosts: tuple[str, ...], port: int) -> tuple[str, asyncio.Stre
         try:
             return host, *await asyncio.open_connection(host, port)
         except OSError as error:
-            errors.append(OSError(error.errno, f"{Address(host, port)}: {os.strerror(error.errno or 0)}"))
+            errors.append(OSError(error.errno, os.strerror(error.errno or 0)))
     raise errors[0]
 
 

@@ -36,9 +36,9 @@ def check_cluster(snapshot: Snapshot) -> Iterator[Problem]:
         yield snapshot.problem(
             Kind.NO_LEADER,
             "critical",
-            "the cluster has no leader, so nothing is scheduled and the state of roles is unknown",
-            remedy="Instances keep running. An election needs verwalter and cantal on more than half of the nodes.",
-            command=("verwalter-ctl", "election"),
+            "the cluster has no leader, so nothing is scheduled and the state of services is unknown",
+            remedy="Instances keep running. An election needs manor to run on more than half of the nodes.",
+            command=("manor", "doctor"),
         )
     elif not snapshot.from_leader:
         yield snapshot.problem(
@@ -54,7 +54,7 @@ def check_cluster(snapshot: Snapshot) -> Iterator[Problem]:
             "critical",
             f"{status.hostname} is in a minority: it reaches {partition.responsive} of {partition.total} nodes",
             remedy="Repair the network or start the missing nodes. If they are gone for good, use `manor node forget`.",
-            command=("cantal", "peers"),
+            command=("manor", "doctor"),
         )
     if dead := _in_state(snapshot, "dead"):
         died = filter(None, (snapshot.state_time("_cluster", "died", host) for host in dead))
@@ -149,7 +149,7 @@ def _liveness(snapshot: Snapshot) -> Iterator[Problem]:
             nodes=hosts,
             since=silent_since(hosts),
             remedy="Check the machine and its network. Its instances move once it is declared dead.",
-            command=("cantal", "peers"),
+            command=("manor", "doctor"),
         )
     if hosts := _in_state(snapshot, "unmanaged"):
         yield snapshot.problem(
@@ -171,7 +171,7 @@ def _missing_data(snapshot: Snapshot) -> Iterator[Problem]:
         yield snapshot.problem(
             Kind.DATA_MISSING,
             "warning",
-            "there is no schedule yet, so the state of roles is unknown",
+            "there is no schedule yet, so the state of services is unknown",
             subject="schedule",
             remedy="The first one follows the election within seconds, unless the scheduler fails.",
         )

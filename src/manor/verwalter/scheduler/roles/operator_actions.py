@@ -73,6 +73,8 @@ def _start_update(this: RoleRound, action: Action) -> str:
         slots.finish(this, state.update.target)  # the old side of a blue-green update has had its time
     if state.update is not None and state.update.backward and slots.is_lost(this):
         slots.finish(this, state.update.source)
+    if version not in (state.version, this.incoming_version) and _can_only_go_forward(this):
+        _force_version(this, {"version": this.incoming_version})
     if state.update is not None and slots.has_served(this):
         source, target = (state.slots[slot].version for slot in (state.update.source, state.update.target))
         if state.update.backward:
@@ -85,6 +87,14 @@ def _start_update(this: RoleRound, action: Action) -> str:
     text = f"update {state.version} -> {version}"
     slots.begin(this, version)
     return text
+
+
+def _can_only_go_forward(role: RoleRound) -> bool:
+    """Return whether an update has failed, and is paused because a rollback would take data away from a service."""
+    update = role.state.update
+    if update is None or update.paused_ts is None or update.reason is None or role.incoming_version is None:
+        return False
+    return rollback.volume_obstacle(role, role.state.version) is not None
 
 
 def _force_version(this: RoleRound, action: Action) -> str:
@@ -163,6 +173,8 @@ def _dismiss(this: RoleRound, _action: Action) -> str:
 
 
 def _rollback_to(this: RoleRound, version: str) -> str:
+    if this.state.update is not None and this.state.update.rollback and version == this.state.version:
+        return _revert(this, {})
     if this.state.update is not None:
         raise ActionRefused("an update is running; wait until it ends")
     _require_images(this, version)

@@ -108,9 +108,8 @@ def revert_update(this: RoleRound, why: str | None, entries: Sequence[str] = ())
 def _describe_choices(this: RoleRound) -> str:
     update = this.state.update
     assert update is not None
-    undo = f"verwalter-ctl update {this.name} revert" if update.rollback else f"manor rollback -p {this.name}"
-    keep = f"verwalter-ctl update {this.name} force {this.incoming_version}"
-    return f"`{undo}` rolls back anyway; to deploy a fix instead, first run `{keep}`"
+    version = f" {this.state.slots[update.source].version}" if update.rollback else ""
+    return f"`manor rollback -p {this.name}{version}` rolls back anyway; or deploy a fix, which keeps the new data"
 
 
 def volume_obstacle(this: RoleRound, version: str) -> str | None:
