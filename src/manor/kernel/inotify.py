@@ -36,17 +36,22 @@ class Watches:
 
     def read(self) -> set[int]:
         """Return the watch descriptors that have fired, without blocking. -1 means that the queue overflowed."""
+        return set(self.read_in_order())
+
+    def read_in_order(self) -> list[int]:
+        """Return them like `read`, in the order in which they first fired."""
         try:
             block = os.read(self.fd, _BUFFER_BYTES)
         except BlockingIOError:
-            return set()
-        found, at = set(), 0
+            return []
+        found = []
+        at = 0
         while at < len(block):
             number, mask, _, length = _EVENT.unpack_from(block, at)
             at += _EVENT.size + length
             if not mask & _IGNORED:
-                found.add(number)
-        return found
+                found.append(number)
+        return list(dict.fromkeys(found))
 
     def close(self) -> None:
         os.close(self.fd)

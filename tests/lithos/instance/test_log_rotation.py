@@ -20,9 +20,11 @@ from manor.kernel import cgroups
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import OutputReader, log_of, output_files, part, times_of
 from manor.lithos.formats.state import Record
-from manor.lithos.instance.log_rotation import note_time, open_log, rotate_open, write_line
+from manor.lithos.instance.log_rotation import TIMES_BYTES_MAX, is_large, note_time, open_log, rotate_open, write_line
 from manor.lithos.master.file_watcher import LIFE_EVERY_S, FileWatcher
 from manor.lithos.process_config import Line
+from manor.model.output_page import OutputQuery
+from manor.verwalter.api.log_search import LogSearch
 from tests.lithos.desired_state import limits
 from tests.lithos.machine import BIN, PATIENCE_S, Machine, shell, wait_until
 
@@ -181,6 +183,61 @@ def test_processes_that_end_without_pause_are_looked_at_now_and_then(tmp_path: P
 
     took_s = asyncio.run(asyncio.wait_for(story(), PATIENCE_S))
     assert len(seen) <= 2 * (took_s / LIFE_EVERY_S + 2)
+
+
+def watch_logs(directory, names, story):
+    """Run `story` with the logs of some containers, while a FileWatcher timestamps them. Return those logs."""
+    logs = [Path(log_of(InstanceName("shop", name, 0), "files", directory)) for name in names]
+
+    async def run():
+        watcher = FileWatcher(cgroups.Layout(()), lambda *_: None)
+        for name, log in zip(names, logs, strict=True):
+            os.close(open_log(str(log), name, SMALL, (1, 1)))
+            record = Record(
+                name=name, owner="master", config="{}", id=name, boot_id="", state="running", output=str(log)
+            )
+            watcher.begin(record, limits(), directory / "life", lambda: None)
+        await story(*logs)
+        watcher.close()
+
+    asyncio.run(asyncio.wait_for(run(), PATIENCE_S))
+    return logs
+
+
+def test_the_lines_of_several_logs_are_in_the_order_of_their_writing(tmp_path: Path) -> None:
+    async def converse(answers, questions):
+        for number in range(0, 40, 2):
+            write(questions, [number])
+            write(answers, [number + 1])  # before the watcher has seen the question
+            await asyncio.sleep(0.01)
+            await asyncio.sleep(0.01)  # it may have been late
+
+    watch_logs(tmp_path, ("a", "b"), converse)
+    page = LogSearch(tmp_path, "shop", OutputQuery(last=None), rotations_kept=None).page()
+    assert [int(line.text) for line in page.lines] == list(range(40))
+
+
+def test_a_busy_log_gets_a_limited_number_of_timestamps(tmp_path: Path) -> None:
+    async def flood(log):
+        for number in range(3000):
+            write(log, [number])
+            await asyncio.sleep(0)
+
+    began = time.monotonic()
+    (log,) = watch_logs(tmp_path, ("web",), flood)
+    assert 200 <= len(times_of(log).read_text().splitlines()) <= 205 + 20 * (time.monotonic() - began)
+
+
+def test_a_timestamp_for_each_line_is_found_and_causes_no_early_rotation(log: Path) -> None:
+    count = 60_000
+    log.write_text("".join(f"{number:05}\n" for number in range(count)))
+    entries = [f"{6 * (number + 1)} {10**12 + number}\n" for number in range(count)]
+    entries[count // 2 - 1] += "\0" * 9000 + "\n"  # as after a power loss
+    times_of(log).write_text("".join(entries))
+    assert [line.at - 10**12 for line in all_of(OutputReader(log))] == list(range(count))
+    assert numbers(all_of(OutputReader(log, since=10**12 + count - 2))) == [count - 2, count - 1]
+    assert times_of(log).stat().st_size > TIMES_BYTES_MAX
+    assert not is_large(log, limits().output_size)
 
 
 def test_nobody_waits_for_a_process_that_keeps_a_lease_of_its_log(log: Path) -> None:

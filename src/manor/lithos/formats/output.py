@@ -32,6 +32,8 @@ BLOCK_BYTES: Final = 2**20
 SEARCH_LINES: Final = 64  # a search tests this many lines at once
 NOTHING_THERE: Final = (FileNotFoundError, BlockingIOError)
 TRIES_MAX: Final = 10  # a rotation takes milliseconds
+_WINDOW_ENTRIES: Final = 512
+_TIMES_BLOCK_BYTES: Final = 4096
 
 
 class Written(NamedTuple):
@@ -215,15 +217,18 @@ class OutputReader:
         return Piece(self._rest_at, text, True)
 
 
+class _Entry(NamedTuple):
+    length: int
+    at: int
+
+
 class _Times:
-    """One `.times` file, kept open: (BYTES, MS) in order."""
+    """One `.times` file, kept open. It can have an entry for each line, so only a window of it is in memory."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
-        self._read = 0
-        self._bytes: list[int] = []
-        self._ms: list[int] = []
         self.inode = os.fstat(fd).st_ino
+        self._size = -1
         self.update()
 
     @classmethod
@@ -237,31 +242,54 @@ class _Times:
         os.close(self._fd)
 
     def update(self) -> None:
-        """Read the entries appended since the last call."""
-        while block := os.pread(self._fd, BLOCK_BYTES, self._read):
-            whole = block[: block.rfind(b"\n") + 1]
-            if not whole:
-                return
-            self._read += len(whole)
-            for line in whole.splitlines():
-                length, _, at = line.partition(b" ")
-                if length.isdigit() and at.isdigit():
-                    self._bytes.append(int(length))
-                    self._ms.append(int(at))
+        """Take in the entries appended since the last call."""
+        size = os.fstat(self._fd).st_size
+        if size != self._size:
+            self._size = size
+            self._window = self._read_window(lambda _: True)
+            self._last = self._window[-1]
 
     @property
     def end(self) -> int:
-        return self._ms[-1] if self._ms else 0
+        return self._last.at
 
     def at(self, length: int) -> int | None:
         """Return when the log first reached this size."""
-        index = bisect.bisect_left(self._bytes, length)
-        return self._ms[index] if index < len(self._ms) else None
+        if length > self._last.length:
+            return None
+        if not self._window[0].length < length <= self._window[-1].length:
+            self._window = self._read_window(lambda entry: entry.length < length)
+        index = bisect.bisect_left(self._window, (length,))
+        return self._window[index].at if index < len(self._window) else None
 
     def before(self, at: int) -> int:
         """Return the last recorded size before this time."""
-        index = bisect.bisect_left(self._ms, at)
-        return self._bytes[index - 1] if index else 0
+        window = self._read_window(lambda entry: entry.at < at)
+        return max([0, *(entry.length for entry in window if entry.at < at)])
+
+    def _read_window(self, is_early: Callable[[_Entry], bool]) -> list[_Entry]:
+        """Search the file for the last early entry, and return it with its neighbours."""
+        low, high = 0, self._size
+        while high - low > _WINDOW_ENTRIES:  # in bytes, so that the window reaches past `high`
+            middle = (low + high) // 2
+            entry = next(self._entries(middle), None)
+            if entry is not None and is_early(entry):
+                low = middle
+            else:
+                high = middle
+        window = list(itertools.islice(self._entries(low), _WINDOW_ENTRIES))
+        return window if low else [_Entry(length=-1, at=0), *window]
+
+    def _entries(self, offset: int) -> Iterator[_Entry]:
+        """Yield the whole entries from an offset on."""
+        rest = b"-" if offset else b""  # spoils a line that may be cut
+        while block := os.pread(self._fd, _TIMES_BLOCK_BYTES, offset):
+            offset += len(block)
+            *lines, rest = (rest + block).split(b"\n")
+            for line in lines:
+                length, _, at = line.partition(b" ")
+                if length.isdigit() and at.isdigit():
+                    yield _Entry(int(length), int(at))
 
 
 def _candidates(

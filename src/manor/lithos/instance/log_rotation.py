@@ -24,7 +24,7 @@ from manor.lithos.instance.host import log_readers, make_log_directory
 JOURNAL_SOCKET: Final = "/run/systemd/journal/stdout"
 JOURNAL_PRIORITY: Final = 6  # info, of syslog(3)
 
-TIMES_BYTES_MAX: Final = 2**20
+TIMES_BYTES_MAX: Final = 2**20  # or `output-size`, if that is more
 COPY_BYTES: Final = 2**20
 LAST_BYTES: Final = 2**18  # the most that is left to copy when the cgroup is frozen
 FAR_TOO_LARGE: Final = 4  # times `output-size`: then only the end is copied
@@ -98,12 +98,12 @@ def _ends_with_newline(log: str) -> bool:
     return True
 
 
-def note_time(log: Path) -> int:
-    """Append the log's length and the time to its `.times` file. Returns the length. Raises OSError."""
+def note_time(log: Path, at_ms: int | None = None) -> int:
+    """Append the log's length and the time (default: now) to its `.times` file. Returns the length. Raises OSError."""
     length = log.stat().st_size
     fd = os.open(times_of(log), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
-        append_whole(fd, f"{length} {time.time_ns() // 1_000_000}\n".encode())
+        append_whole(fd, f"{length} {at_ms or time.time_ns() // 1_000_000}\n".encode())
     finally:
         os.close(fd)
     return length
@@ -114,7 +114,7 @@ def note_time(log: Path) -> int:
 
 def is_large(log: Path, size_max: int) -> bool:
     with contextlib.suppress(OSError):
-        return log.stat().st_size > size_max or times_of(log).stat().st_size > TIMES_BYTES_MAX
+        return log.stat().st_size > size_max or times_of(log).stat().st_size > max(size_max, TIMES_BYTES_MAX)
     return False
 
 

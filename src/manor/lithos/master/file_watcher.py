@@ -1,12 +1,15 @@
 """Watch container logs, to timestamp and rotate them, and `life` files, to notice restarts in place.
 
-A log's inotify watch fires once and is rearmed after 2 s, so a quiet container costs nothing and a busy one a check
-every 2 s. When inotify's limits are exhausted, files are polled at that rate.
+Readers merge logs by these timestamps, so each write gets one at once, later than that of any earlier write. A log
+that exceeds its share of the node's rate gets fewer, and the lines between two share the second. A quiet container
+costs nothing. When inotify's limits are exhausted, files are polled every 2 s.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +27,10 @@ from manor.lithos.master.threads import in_thread
 
 LOOK_EVERY_S: Final = 2.0
 LIFE_EVERY_S: Final = 0.1
+_LOG_STAMPS_PER_S: Final = 20
+_NODE_STAMPS_PER_S: Final = 200
+_BURST_S: Final = 10.0  # a log may use the timestamps of so many quiet seconds at once
+_AHEAD_MAX_MS: Final = 10  # of the clock, to keep the writes of one millisecond in order
 
 
 @dataclass(slots=True)
@@ -35,7 +42,8 @@ class _WatchedLog:
     cgroup: str
     watch: int | None = None
     noted: int = -1  # its length at the last check
-    timer: asyncio.TimerHandle | None = None
+    timer: asyncio.TimerHandle | None = None  # of the next check, while there is no watch
+    next_stamp_at: float = -math.inf  # by its rate; in the past while it has some saved up
 
 
 class FileWatcher:
@@ -49,6 +57,8 @@ class FileWatcher:
         self._by_watch: dict[int, Callable[[], None]] = {}
         self._logs: dict[str, _WatchedLog] = {}
         self._lives: dict[str, int | asyncio.TimerHandle] = {}
+        self._size_checks: dict[str, asyncio.TimerHandle] = {}  # of the logs that have grown lately
+        self._stamped_ms = 0
 
     def begin(self, record: Record, limits: SandboxConfig, life: Path, life_changed: Callable[[], None]) -> None:
         """Start watching a container. `life_changed` is called when its main process exits or restarts."""
@@ -80,11 +90,10 @@ class FileWatcher:
             watch.cancel()
         elif watch is not None:
             self._forget(watch)
+        if (size_check := self._size_checks.pop(container_id, None)) is not None:
+            size_check.cancel()
         if (kept := self._logs.pop(container_id, None)) is not None:
-            if kept.watch is not None:
-                self._forget(kept.watch)
-            if kept.timer is not None:
-                kept.timer.cancel()
+            self._look_away(kept)
             self._note(kept)
 
     def close(self) -> None:
@@ -117,7 +126,7 @@ class FileWatcher:
 
     def _changed(self) -> None:
         assert self._watches is not None
-        for number in self._watches.read():
+        for number in self._watches.read_in_order():
             if (then := self._by_watch.get(number)) is not None:
                 then()
 
@@ -138,28 +147,44 @@ class FileWatcher:
         self._lives[container_id] = watch or loop.call_later(LOOK_EVERY_S, again)
 
     def _look(self, container_id: str, watched: _WatchedLog) -> None:
-        """Timestamp the log and schedule another check if it has grown; otherwise wait for it to change."""
-        if watched.watch is not None:
-            self._by_watch.pop(watched.watch, None)  # it has fired, and is gone
-            watched.watch = None
+        """Timestamp the log if it has grown, and wait for its next write or until it may have another timestamp."""
+        self._look_away(watched)
+        look_again = partial(self._look, container_id, watched)
+        delay_s = 0.0
         if self._note(watched):
-            watched.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, watched)
-            return
-        watched.watch = self._watch(
-            watched.log, inotify.MODIFY | inotify.ONESHOT, partial(self._look, container_id, watched)
-        )
-        if watched.watch is None:
-            watched.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, watched)
-        elif self._length(watched) != watched.noted:  # just before we watched
-            self._forget(watched.watch)
-            self._look(container_id, watched)
+            self._check_size_later(container_id, watched)
+            delay_s = self._count_stamp(watched)
+        if delay_s <= 0:
+            watched.watch = self._watch(watched.log, inotify.MODIFY | inotify.ONESHOT, look_again)
+            if watched.watch is None:
+                delay_s = LOOK_EVERY_S
+            elif self._length(watched) == watched.noted:  # otherwise it has grown just before the watch
+                return
+        watched.timer = asyncio.get_running_loop().call_later(delay_s, look_again)
 
-    def _look_again(self, container_id: str, kept: _WatchedLog) -> None:
-        kept.timer = None
-        if is_large(kept.log, kept.limits.output_size):
-            self._spawn(container_id, self._rotate(container_id, kept))
-        else:
-            self._look(container_id, kept)
+    def _look_away(self, watched: _WatchedLog) -> None:
+        if watched.watch is not None:
+            self._forget(watched.watch)
+        if watched.timer is not None:
+            watched.timer.cancel()
+        watched.watch = watched.timer = None
+
+    def _count_stamp(self, watched: _WatchedLog) -> float:
+        """Count a timestamp against the log's rate, and return the seconds until it may have the next."""
+        now = asyncio.get_running_loop().time()
+        interval_s = max(1 / _LOG_STAMPS_PER_S, len(self._size_checks) / _NODE_STAMPS_PER_S)
+        watched.next_stamp_at = max(watched.next_stamp_at, now - _BURST_S) + interval_s
+        return watched.next_stamp_at - now
+
+    def _check_size_later(self, container_id: str, watched: _WatchedLog) -> None:
+        def check() -> None:
+            del self._size_checks[container_id]
+            if is_large(watched.log, watched.limits.output_size):
+                self._look_away(watched)  # the rotation writes to the `.times` file
+                self._spawn(container_id, self._rotate(container_id, watched))
+
+        if container_id not in self._size_checks:
+            self._size_checks[container_id] = asyncio.get_running_loop().call_later(LOOK_EVERY_S, check)
 
     async def _rotate(self, container_id: str, kept: _WatchedLog) -> None:
         stop = partial(cgroups.freeze, kept.cgroup, at=self._layout)
@@ -172,14 +197,17 @@ class FileWatcher:
         except OSError as error:
             log.error("cannot rotate %s: %s", kept.log, error.strerror)
         if self._logs.get(container_id) is kept:
-            kept.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, kept)
+            self._check_size_later(container_id, kept)
+            self._look(container_id, kept)
 
     def _note(self, watched: _WatchedLog) -> bool:
         """Timestamp the log if its length has changed, and return whether it has."""
         if self._length(watched) == watched.noted:
             return False
+        now_ms = time.time_ns() // 1_000_000
+        self._stamped_ms = max(now_ms, min(self._stamped_ms + 1, now_ms + _AHEAD_MAX_MS))
         try:
-            watched.noted = note_time(watched.log)
+            watched.noted = note_time(watched.log, self._stamped_ms)
         except OSError as error:
             watched.noted = self._length(watched)  # on a full disk, only timestamps are lost
             log.error("cannot write the times of %s: %s", watched.log, error.strerror)
