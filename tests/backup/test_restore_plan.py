@@ -62,7 +62,7 @@ def test_after_the_death_of_a_node_only_its_volumes_are_restored_and_only_once()
     snapshots = [taken(2, pin("b")), taken(2, pin("dead"), volume=CACHE)]
     cluster = facts(snapshots, {DATA: pin("b"), CACHE: pin("dead")})
     assert steps(cluster, node="b") == {CACHE: ("dead2", "b")}
-    assert steps(cluster, scope="lost") == {CACHE: ("dead2", "a")}
+    assert steps(cluster, scope="lost") == {CACHE: ("dead2", "b")}
     assert steps(cluster, scope="all").keys() == {DATA, CACHE}
     with pytest.raises(UnclearChoice, match=r"lost: shop/cache; intact: shop/data; add --lost"):
         plan(cluster)
@@ -70,6 +70,21 @@ def test_after_the_death_of_a_node_only_its_volumes_are_restored_and_only_once()
     for options in ({"node": "b"}, {"scope": "lost"}, {"name": CACHE, "node": "b"}):
         with pytest.raises(UnclearChoice, match="is lost, so nothing was changed; if b has just failed, repeat"):
             plan(recovered, **options)
+
+
+def test_a_restored_volume_joins_the_projects_others_if_its_services_can_run_there():
+    lost = facts([taken(2, pin("dead"), volume=CACHE)], {DATA: pin(), CACHE: pin("dead")}, unsuitable={CACHE: ["a"]})
+    assert steps(lost, CACHE) == {CACHE: ("dead2", "b")}
+    deleted = facts([taken(2, pin("a"), volume=CACHE)], {DATA: pin("b")})
+    assert steps(deleted, CACHE) == {CACHE: ("a2", "b")}
+
+
+@pytest.mark.parametrize(("origins", "nodes"), [("xy", "aa"), ("xb", "bb"), ("ab", "ab")])
+def test_a_new_cluster_gets_a_projects_volumes_on_one_node_unless_it_has_their_old_ones(origins, nodes):
+    snapshots = [
+        taken(2, pin(host), volume=key, cluster="old") for key, host in zip((CACHE, DATA), origins, strict=True)
+    ]
+    assert "".join(node for _, node in steps(facts(snapshots, {})).values()) == nodes
 
 
 def test_a_lost_volume_starts_empty_only_if_it_is_excluded_or_that_is_allowed():

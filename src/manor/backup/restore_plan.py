@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
@@ -53,6 +54,9 @@ class ClusterFacts:
     move_sources: Mapping[str, str] = field(default_factory=dict)  # volume -> the source of its unfinished move
     mounts: Sequence[MountRecord] = ()  # of the running release of the project that is restored into
     restore_points: Sequence[PublishedPoint] = ()
+    unsuitable: Mapping[str, Collection[str]] = field(
+        default_factory=dict
+    )  # lost volume -> nodes its services rule out
 
     def restore_point(self, key: str, snapshot: Snapshot) -> RestorePoint | None:
         """Return the latest restore point of a volume, in this cluster or the one that took `snapshot`."""
@@ -65,6 +69,11 @@ class ClusterFacts:
         if pin is not None and pin.restore_point is not None:
             points.append(pin.restore_point)
         return max(points, key=lambda point: (point.generation, point.is_replaced), default=None)
+
+    def hosts_of(self, project: str) -> list[str]:
+        """Return the node of each local volume of a project that is not lost."""
+        pins = {key: pin for key, pin in self.pins.items() if is_selected(key, project)}
+        return [pin.host for key, pin in sorted(pins.items()) if self.condition(key) != "lost" and not pin.is_movable]
 
     def condition(self, key: str) -> _Condition:
         if key not in self.pins:
@@ -320,7 +329,8 @@ def _starts_empty(
 def _place(chosen: Mapping[str, Snapshot | None], request: RestoreRequest, facts: ClusterFacts) -> dict[str, str]:
     """Return the node for each volume.
 
-    A live volume stays on its node. The others join those that they shared a node with.
+    A live volume stays on its node. The others join those that they shared a node with, or else the project's others.
+    Volumes that were apart return to their nodes if those exist, because constraints may have put them there.
     """
     live_nodes = facts.inventory.live_nodes
     usable = live_nodes - set(facts.draining) or live_nodes
@@ -331,12 +341,21 @@ def _place(chosen: Mapping[str, Snapshot | None], request: RestoreRequest, facts
             nodes[key] = min(hosts)
     origins = {key: snapshot.node for key, snapshot in chosen.items() if snapshot is not None}
     successors = {origins[key]: node for key, node in nodes.items() if key in origins}
-    for key in chosen:
-        if key not in nodes:
-            origin = facts.pins[key].host if key in facts.pins else origins[key]
-            default = successors.get(origin, origin if origin in usable else min(usable))
-            nodes[key] = request.node or _node_of_siblings(key, facts) or default
+    homeless = {key: facts.pins[key].host if key in facts.pins else origins[key] for key in chosen if key not in nodes}
+    homes = Counter(facts.hosts_of(request.target_of(request.name).partition("/")[0]))
+    restored_homes: Counter[str] = Counter()
+    for key, origin in sorted(homeless.items(), key=lambda item: item[1] not in usable):
+        suitable = usable - set(facts.unsuitable.get(key, ())) or usable
+        own = [origin] if key in facts.pins else []
+        candidates = [*own, *_fullest_first(homes), origin, *_fullest_first(restored_homes), min(suitable)]
+        default = successors.get(origin) or next(host for host in candidates if host in suitable)
+        nodes[key] = request.node or _node_of_siblings(key, facts) or default
+        restored_homes[nodes[key]] += 1
     return nodes
+
+
+def _fullest_first(volume_counts: Counter[str]) -> list[str]:
+    return [host for host, _ in volume_counts.most_common()]
 
 
 def _node_of_siblings(key: str, facts: ClusterFacts) -> str | None:
