@@ -50,7 +50,8 @@ def _digest(state: ProjectState, guarantees: Sequence[Guarantee]) -> str:
         for service in guarantee.services
     ]
     size = min(len(state.nodes), NODES_TO_FAIL_OVER)  # whoever adds nodes must learn what still does not fail over
-    return hashlib.sha256(msgspec.json.encode([size, sorted(facts)])).hexdigest()[:16]
+    spread = {guarantee.node_count for guarantee in guarantees if guarantee.node_count > 1}
+    return hashlib.sha256(msgspec.json.encode([size, sorted(facts), *spread])).hexdigest()[:16]
 
 
 def describe_guarantees(project: str, guarantees: Sequence[Guarantee]) -> Iterator[str]:
@@ -67,8 +68,8 @@ def describe_guarantees(project: str, guarantees: Sequence[Guarantee]) -> Iterat
             services = f"all {len(all_services)} services"
         detail = f" ({guarantee.detail})" if guarantee.detail else ""
         yield f"  {label:{width}}  {services}: {guarantee.effect}{detail}"
-        if guarantee.remedy:
-            yield f"  {'':{width}}    {guarantee.remedy}"
+        for remedy in guarantee.remedy.splitlines():
+            yield f"  {'':{width}}    {remedy}"
 
 
 def advise_on_overlap(state: ProjectState, release: Mapping[str, Any], failure: FailedVersion) -> Iterator[str]:

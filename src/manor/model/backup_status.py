@@ -81,6 +81,7 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     expected_since: int = 0
     newest: dict[str, OffSiteBackup] = {}
     repository_since: int = 0  # earlier backups went to another repository
+    due: dict[str, int | None] | None = None  # as in `NodeBackups`; None from an older node
 
 
 def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupReport:
@@ -95,4 +96,4 @@ def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupRepo
         if status.last_good is not None and key in volumes
     }
     since = 0 if backups.repository is None else backups.repository.since
-    return BackupReport(expected_since=backups.expected_since, newest=newest, repository_since=since)
+    return BackupReport(expected_since=backups.expected_since, newest=newest, repository_since=since, due=backups.due)

@@ -190,11 +190,73 @@ def test_what_depends_on_the_number_of_nodes(tmp_path, project, nodes, effect, d
     assert (guarantee.effect, guarantee.detail) == (effect, detail)
 
 
+def stateful_project(tmp_path, web="{}", db="{}", worker="{}"):
+    text = f"""
+services:
+  web: {{image: app, volumes: ["uploads:/uploads"], deploy: {web}}}
+  db: {{image: postgres, volumes: ["data:/data"], deploy: {db}}}
+  queue: {{image: redis, volumes: ["messages:/data"]}}
+  worker: {{image: app, deploy: {worker}}}
+volumes: {{uploads: {{}}, data: {{}}, messages: {{}}}}
+"""
+    return unbuilt_release(tmp_path, text).metadata
+
+
+def constrained(rule):
+    return f"{{placement: {{constraints: [node.hostname {rule}]}}}}"
+
+
+@pytest.mark.parametrize(
+    ("options", "count"),
+    [
+        ({}, 1),
+        ({"web": constrained("!= n1"), "db": constrained("!= n2")}, 1),
+        ({"worker": constrained("== n2")}, 1),
+        ({"web": constrained("!= n1"), "db": constrained("== n1")}, 2),
+        ({"worker": constrained("== n2"), "db": constrained("!= n2")}, 2),
+    ],
+)
+def test_a_new_project_depends_on_as_many_nodes_as_predicted(tmp_path, options, count):
+    release = stateful_project(tmp_path, **options)
+    guarantee = promised(release, Topic.NODE_FAILURE, "queue")
+    assert guarantee.detail.startswith(f"the project depends on {count} node")
+    assert "volumes move" not in guarantee.remedy
+    is_held = {"worker": "worker" in options}
+    instances = running(deployed(release).play)
+    assert len({host for host, name in instances if is_held.get(re.split("[/-]", name)[1], True)}) == count
+
+
+@pytest.mark.parametrize(
+    ("options", "dead", "moves"),
+    [
+        ({}, None, ["shop/messages n2", "shop/uploads n2"]),  # the database stays
+        ({"web": constrained("!= n2")}, None, ["shop/data n1", "shop/messages n1"]),
+        ({"web": constrained("== n1"), "db": constrained("== n2")}, None, []),
+        ({}, "n3", []),
+    ],
+)
+def test_scattered_volumes_get_the_command_that_gathers_them(tmp_path, options, dead, moves):
+    hosts = {"shop/uploads": "n1", "shop/data": "n2", "shop/messages": "n3"}
+    facts = cluster(pins={key: VolumePin(host=host, ts=1, exists=True) for key, host in hosts.items()})
+    facts = msgspec.structs.replace(facts, databases={"db": "data"})
+    if dead:
+        facts.nodes[dead].state = "dead"
+    found = find_guarantees(stateful_project(tmp_path, **options), facts)
+    (guarantee,) = (one for one in found if one.topic is Topic.NODE_FAILURE and "queue" in one.services)
+    assert guarantee.detail == "the project depends on 3 nodes: volumes keep web on n1; db on n2; queue on n3"
+    *gathering, restore, ceph = guarantee.remedy.splitlines()
+    command = " && ".join(f"manor volumes move {move}" for move in moves)
+    assert gathering == ([f"to bring them together: `{command}`"] if moves else [])
+    assert "`manor backup restore shop --lost`" in restore and "Ceph (experimental)" in ceph
+
+
 def test_an_ordinary_project_gets_the_lines_that_the_manual_shows(tmp_path):
     release = unbuilt_release(tmp_path, DJANGO).metadata
     release["daemons"]["db"]["volume_mounts"]["/data"]["databases"] = ["/data"]
     first = promised(release, Topic.NODE_FAILURE)
-    assert first.detail == "volumes keep nginx and web on the same node; db on one node"
-    pins = dict.fromkeys(("shop/data", "shop/uploads"), VolumePin(host="node1", ts=1, exists=True))
-    text = "\n".join(describe_guarantees("shop", find_guarantees(release, cluster(pins=pins))))
+    assert first.detail == "the project depends on 1 node: volumes keep db, nginx and web on one node"
+    hosts = {"shop/data": "node1", "shop/uploads": "node2"}
+    pins = {key: VolumePin(host=host, ts=1, exists=True) for key, host in hosts.items()}
+    facts = ClusterFacts(nodes={f"node{number}": NodeInfo() for number in (1, 2, 3)}, pins=pins)
+    text = "\n".join(describe_guarantees("shop", find_guarantees(release, facts)))
     assert text in (DOCS / "reference/guarantees.md").read_text(), text

@@ -109,6 +109,7 @@ export type BackupReport = {
   expected_since?: number
   newest?: Record<string, OffSiteBackup>
   repository_since?: number
+  due?: Record<string, number | null> | null
 }
 
 export type Caller = {
@@ -321,6 +322,7 @@ export type Guarantee = {
   remedy?: string
   uses_host?: boolean
   max_wait_s?: number
+  node_count?: number
 }
 
 export type HeldVolume = {

@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final
 
 from manor.model.rules.nodes import Node
@@ -33,6 +34,20 @@ class NodeUsage:
         for key, amount in need.items():
             self._used[host][key] += amount * count
             self._shares.pop(host, None)
+
+    @contextmanager
+    def reserving(self, reservations: Iterable[tuple[str, Needs]]) -> Iterator[None]:
+        """Hold back room on some nodes for the duration of the block. A reservation that does not fit is ignored."""
+        held = []
+        for host, need in reservations:
+            if self.lacks(host, need) is None:
+                self.take(host, need)
+                held.append((host, need))
+        try:
+            yield
+        finally:
+            for host, need in held:
+                self.take(host, need, -1)
 
     def share(self, host: str) -> float:
         """Return the used share of the scarcest resource; 0.0 if nothing is limited."""

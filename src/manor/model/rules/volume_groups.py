@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from manor.model.declaration import PerNode
@@ -18,6 +19,22 @@ def pinned_hosts(this: RoleRound) -> dict[str, str]:
     """Return the node of each volume that the role uses."""
     pins = {name: this.pins.get(f"{this.sandbox}/{name}") for group in volume_groups(this) for name in group}
     return {name: pin.host for name, pin in pins.items() if pin is not None and pin.state is not State.CHOSEN}
+
+
+def local_hosts(role: RoleRound) -> Counter[str]:
+    """Return how many of the role's volumes each node has or is about to get, apart from those that can fail over."""
+    groups = (group for group in volume_groups(role) if not all(is_replicated(role, name) for name in group))
+    pins = (role.pins.get(f"{role.sandbox}/{name}") for group in groups for name in group)
+    return Counter(pin.host for pin in pins if pin is not None)
+
+
+def is_replicated(role: RoleRound, volume: str) -> bool:
+    """Return whether a volume is declared as replicated, or stays so because nothing is declared."""
+    declared = role.role.volumes.get(volume)
+    if declared is not None:
+        return declared.replicated
+    pin = role.pins.get(f"{role.sandbox}/{volume}")
+    return pin is not None and pin.is_movable
 
 
 def volume_groups(this: RoleRound) -> list[list[str]]:

@@ -20,10 +20,11 @@ from manor.model.declaration import holds
 from manor.model.responses import NodeInfo
 from manor.model.rules import pacing, watch_policy
 from manor.model.rules.forecast import forecast_role
+from manor.model.rules.node_dependence import gathering_moves, host_of, with_new_volumes
 from manor.model.rules.nodes import machine_labels
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.model.rules.volume_groups import pinned_hosts, volume_groups
+from manor.model.rules.volume_groups import is_replicated, local_hosts, volume_groups
 from manor.model.versions import read_versions
 from manor.volumes.mounts import ServiceMounts, read_mounts
 from manor.volumes.pin import VolumePin
@@ -60,9 +61,10 @@ class Guarantee(Struct, frozen=True):
     services: tuple[str, ...]
     effect: Effect
     detail: str = ""  # the reason, or a consequence
-    remedy: str = ""  # what changes the effect
+    remedy: str = ""  # what changes the effect, one way on each line
     uses_host: bool = False  # the services depend on their node, yet nothing keeps them on it
     max_wait_s: int = 0  # of a new connection during a pause
+    node_count: int = 0  # of the nodes that the project depends on, if constraints or volumes hold these services
 
 
 class ClusterFacts(Struct, frozen=True, kw_only=True):
@@ -80,6 +82,7 @@ class _Outcome(NamedTuple):
     remedy: str = ""
     uses_host: bool = False
     max_wait_s: int = 0
+    node_count: int = 0
 
 
 def find_guarantees(release: Mapping[str, Any], facts: ClusterFacts) -> list[Guarantee]:
@@ -209,7 +212,10 @@ class _Project:
         if len(nodes) <= 1:
             return _Outcome(Effect.DOWN, "the cluster has one node", "failover needs three: `manor setup HOST...`")
         if len(eligible) == 1:
-            return _Outcome(Effect.DOWN, f"`deploy.placement` allows only {eligible[0]}")
+            detail = f"`deploy.placement` allows only {eligible[0]}"
+            if self._node_count > 1:
+                detail += f"; {self._dependence}"
+            return _Outcome(Effect.DOWN, detail, node_count=self._node_count)
         group = self._volume_group(service)
         if self._is_anchored(service):
             return _Outcome(Effect.DOWN, "services that share a network by `network_mode` stay on their node")
@@ -239,23 +245,71 @@ class _Project:
     @cached_property
     def _pinned_outcome(self) -> _Outcome:
         """The common outcome of all services that volumes keep on a node, which says where they are."""
-        hosts = pinned_hosts(self.role)
-        on_host = defaultdict[str, list[str]](list)
-        unplaced = defaultdict[str, list[str]](list)
-        pinned = list(filter(self._is_pinned, self.services))
-        for service in pinned:
-            group = self._volume_group(service)
-            host = next((hosts[volume] for volume in group if volume in hosts), None)
-            if host is None:
-                unplaced[group[0]].append(service)
-            else:
-                on_host[host].append(service)
-        places = [f"{_listed(services)} on {host}" for host, services in sorted(on_host.items())]
-        places += [f"{_listed(services)} on the same node" for services in unplaced.values() if len(services) > 1]
-        alone = [services[0] for services in unplaced.values() if len(services) == 1]
-        if alone:
-            places.append(f"{_listed(alone)} on one node{' each' if len(alone) > 1 else ''}")
-        return _Outcome(Effect.DOWN, f"volumes keep {'; '.join(places)}", self._advise_replication())
+        services_on = defaultdict[str, list[str]](list)
+        for service in filter(self._is_pinned, self.services):
+            services_on[self._place_of(service)].append(service)
+        known = sorted(services_on.keys() & self._certain_hosts)
+        places = [f"{_listed(services_on.pop(host))} on {host}" for host in known]
+        for services in services_on.values():
+            places.append(f"{_listed(services)} on {'another' if places else 'one'} node")
+        remedies = [self._advise_moves(), self._advise_restore(), self._advise_replication()]
+        detail = f"{self._dependence}: volumes keep {'; '.join(places)}"
+        return _Outcome(Effect.DOWN, detail, "\n".join(filter(None, remedies)), node_count=self._node_count)
+
+    @cached_property
+    def _forecast(self) -> RoleRound:
+        return with_new_volumes(self.role, self.facts.nodes)
+
+    @cached_property
+    def _certain_hosts(self) -> set[str]:
+        """The nodes that have local volumes already, or that constraints leave no choice about."""
+        return {*local_hosts(self.role), *self._required_hosts}
+
+    @cached_property
+    def _required_hosts(self) -> set[str]:
+        eligible = (self._eligible_nodes(service) for service in self.services if self._count(service))
+        return {hosts[0] for hosts in eligible if len(hosts) == 1}
+
+    @cached_property
+    def _held_services(self) -> list[str]:
+        """The services with instances that a volume or a shared network keeps on a node."""
+        running = filter(self._count, self.services)
+        return [service for service in running if self._is_pinned(service) or self._is_anchored(service)]
+
+    def _place_of(self, service: str) -> str:
+        """Return the node of a service's volumes, or a stand-in if none can take them."""
+        group = self._volume_group(service)
+        return host_of(self._forecast, group) or f"/{group[0]}"
+
+    @cached_property
+    def _node_count(self) -> int:
+        """How many nodes there are whose failure takes a service down."""
+        return len(self._required_hosts.union(map(self._place_of, self._held_services)))
+
+    @property
+    def _dependence(self) -> str:
+        return f"the project depends on {self._node_count} node{'s' * (self._node_count != 1)}"
+
+    def _advise_moves(self) -> str:
+        """Return the command that gathers the volumes. It avoids moving a database."""
+        groups = sorted({tuple(self._volume_group(service)) for service in self._held_services})
+        databases = {self._place_of(name) for name in self._held_services if name in self.role.state.databases}
+        volume_counts = local_hosts(self.role)
+        targets = sorted(
+            volume_counts,
+            key=lambda host: (host not in self._required_hosts, host not in databases, -volume_counts[host], host),
+        )
+        moves = gathering_moves(self._forecast, groups, targets)
+        command = " && ".join(f"manor volumes move {move.volume} {move.target}" for move in moves)
+        return command and f"to bring them together: `{command}`"
+
+    def _advise_restore(self) -> str:
+        nodes = self.facts.nodes.values()
+        steps = f"`manor backup restore {self.section.name} --lost`"
+        if len(nodes) < NODES_TO_FAIL_OVER:
+            steps = f"`manor node forget NODE`, then {steps}"
+        has_backups = any(node.report and node.report.backups and node.report.backups.due for node in nodes)
+        return f"if a node is lost: {steps}{'' if has_backups else '; it needs backups, see `manor backup enable`'}"
 
     def _advise_replication(self) -> str:
         nodes = self.facts.nodes.values()
@@ -264,7 +318,7 @@ class _Project:
             steps.append("a third node")
         if not any(node.report and node.report.storage for node in nodes):
             steps.append("`manor storage enable`")
-        return f"to fail over: {_listed([*steps, f'named volumes with {_REPLICATE}'])}"
+        return f"to fail over with Ceph (experimental): {_listed([*steps, f'named volumes with {_REPLICATE}'])}"
 
     def _count(self, service: str) -> int:
         """Return the instances, or the nodes of a global service."""
@@ -299,14 +353,8 @@ class _Project:
         return any(self._network_anchors(name).intersection(group) for name in self.services)
 
     def _is_pinned(self, service: str) -> bool:
-        return not all(map(self._is_replicated, self._volume_group(service))) and not self._is_anchored(service)
-
-    def _is_replicated(self, volume: str) -> bool:
-        declared = self.role.role.volumes.get(volume)
-        if declared is not None:
-            return declared.replicated
-        pin = self.role.pins.get(f"{self.role.sandbox}/{volume}")
-        return pin is not None and pin.is_movable
+        is_local = not all(is_replicated(self.role, volume) for volume in self._volume_group(service))
+        return is_local and not self._is_anchored(service)
 
 
 def _meets(host: str, node: NodeInfo, rules: Iterable[str]) -> bool:

@@ -33,8 +33,7 @@ class Placement:
 
     def pin_group(self, group: Sequence[str], choose: Callable[[], tuple[str | None, str]], *, majority: bool) -> None:
         """Pin volumes that must share a node. `choose` returns the best node for their services, or why none fits."""
-        for name in group:
-            self._find_unpinned(name)
+        self.find_existing(group)
         new = [name for name in group if self._key(name) not in self.pins]
         if not new or self.unpinned.keys() & group:
             return
@@ -56,6 +55,11 @@ class Placement:
             else:
                 self.pins[self._key(name)] = self._create(name, host)
                 self.say(f"volume {name} will be on {host}")
+
+    def find_existing(self, names: Iterable[str]) -> None:
+        """Pin those that have no node yet, but are on a disk."""
+        for name in names:
+            self._find_unpinned(name)
 
     def pin_if_written(self, name: str, preferred: set[str]) -> None:
         """Pin a shipped directory that a node reports. If several do, one wins, and the other copies are stale."""

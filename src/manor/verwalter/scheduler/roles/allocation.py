@@ -12,8 +12,10 @@ from manor.model.role_state import Override, Scaling
 from manor.model.rules import pacing
 from manor.model.rules.node_usage import Needs, NodeUsage
 from manor.model.rules.nodes import Node, amounts
+from manor.model.rules.residents import avoid_each_other, expected_residents
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import has_waited_for_start
+from manor.model.rules.volume_groups import local_hosts
 from manor.verwalter.scheduler.roles import completion, rollout, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
 from manor.verwalter.scheduler.roles.placement import Budget, Counts, Placed, Request, place, place_on
@@ -210,6 +212,11 @@ class Allocator:
 
     def _request(self, this: RoleRound, key: str, daemon: Daemon, wanted: Mapping[str, int]) -> Request:
         setups = {slot: this.state.slots[slot].daemons.get(key) for slot in wanted}
+        locations = {slot: volumes.locate(this, setup, is_daemon=True) for slot, setup in setups.items()}
+        movable = [setup for slot, setup in setups.items() if setup is not None and locations[slot] is None]
+        may_write = any(setup.shipped_volumes for setup in movable)  # its first write pins the volume where it runs
+        needs_room = any(setup.cpu or setup.memory for setup in movable)
+        expected = expected_residents(this) if needs_room else ()
         return Request(
             role=this.name,
             daemon=key,
@@ -222,28 +229,26 @@ class Allocator:
             },
             most=self.ports.room(this, key, daemon) if daemon.ports else {},
             avoid=self._avoided(this.name, key),
-            locations={slot: volumes.locate(this, setup, is_daemon=True) for slot, setup in setups.items()},
+            locations=locations,
             outgoing=this.state.update.shrinking if this.from_release and this.state.update is not None else None,
             in_place=pacing.stops_first(this, key),
             container_formats={slot: this.container_format(slot) for slot in wanted},
             architectures=this.versions.architectures,
             completed=completion.completed_slots(this, key),
+            preferred=[host for host, _ in local_hosts(this).most_common()] if may_write else (),
+            reserved=[(resident.host, resident.needs) for resident in expected if resident.daemon != key],
         )
 
     def _avoided(self, role: str, key: str) -> dict[str, str]:
         """Return the conflicting daemon on each host, whichever of the two declares the anti-affinity."""
         found: dict[str, str] = {}
-        mine = {role, f"{role}/{key}"}
         rules = self.rounds[role].role.daemons[key].placement.not_with
         for other in self.rounds if rules else filter(self.rounds.__contains__, self._with_rules):
             this = self.rounds[other]
             for name, slots in this.state.place.items():
                 if (other, name) == (role, key) or name not in this.role.daemons:
                     continue
-                theirs = this.role.daemons[name].placement.not_with
-                if this.from_release and other != role:  # a release's rules do not bind other roles
-                    theirs = ()
-                if {other, f"{other}/{name}"} & set(rules) or mine & set(theirs):
+                if avoid_each_other(self.rounds[role], key, this, name):
                     found |= {host: f"{other}/{name}" for counts in slots.values() for host in counts}
         return found
 

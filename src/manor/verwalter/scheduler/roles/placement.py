@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -67,6 +67,8 @@ class Request:
     container_formats: Mapping[str, int] = field(default_factory=dict)  # by slot
     architectures: Mapping[str, str] = field(default_factory=dict)  # by image
     completed: Collection[str] = ()  # the slots whose instances have done their work: `place` adds none
+    preferred: Sequence[str] = ()  # the nodes that a slot's first instance tries before the others
+    reserved: Sequence[tuple[str, Needs]] = ()  # room that new instances leave to daemons that can run only there
 
 
 @dataclass(slots=True)
@@ -138,6 +140,27 @@ def place(
     def rank(host: str, tally: _Tally) -> tuple[int, int, int, int]:
         return -_worst(nodes[host]), -sum(tally.counts(host)[:1]), -total[host], -ties[host]
 
+    def add(slot: str, missing: int, eligible: list[str]) -> None:
+        def has_room(host: str) -> bool:
+            return full(host, slot) is None
+
+        first = next((host for host in request.preferred if host in eligible and has_room(host)), None)
+        if first is not None and not result.slots[slot] and budget.spend():
+            put(slot, first)
+            missing -= 1
+        queue = _Queue(eligible, tallies[slot], room, ties)
+        for done in range(missing):
+            chosen = queue.take_best(has_room)
+            if chosen is None or not budget.spend():
+                result.unplaced += missing - done
+                for host in eligible:
+                    result.excluded.setdefault(
+                        host, full(host, slot) or "rescheduling is throttled: many nodes died at once"
+                    )
+                break
+            put(slot, chosen)
+            queue.give_back(chosen)
+
     for slot in request.wanted:
         for host, count in sorted(before.get(slot, {}).items()):
             if host in nodes and may_keep(request, nodes[host], slot):
@@ -164,18 +187,8 @@ def place(
                 result.excluded.setdefault(host, why)
             else:
                 eligible.append(host)
-        queue = _Queue(eligible, tallies[slot], room, ties)
-        for done in range(missing):
-            chosen = queue.take_best(lambda host, slot=slot: full(host, slot) is None)  # type: ignore[misc]
-            if chosen is None or not budget.spend():
-                result.unplaced += missing - done
-                for host in eligible:
-                    result.excluded.setdefault(
-                        host, full(host, slot) or "rescheduling is throttled: many nodes died at once"
-                    )
-                break
-            put(slot, chosen)
-            queue.give_back(chosen)
+        with room.reserving(request.reserved):
+            add(slot, missing, eligible)
     return result
 
 
