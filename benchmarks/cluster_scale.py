@@ -27,6 +27,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
+
 from benchmarks import children
 from benchmarks.measure import Row, Size, cpu_s, seconds
 from benchmarks.simulated_nodes import CLUSTER, LEADER, LEADER_ID, Fleet, SimulatedNode
@@ -168,7 +170,7 @@ async def crash_instance(
         return one.envelope.data["network"]["services"][f"{role}/web"]["backends"][node.name].get("ready", 0)
 
     before, cpu_before_s, began = ready_as_seen_by(node), cpu_s(leader_pid), time.time()
-    node.instances[name].state = "waiting"
+    node.instances[name] = msgspec.structs.replace(node.instances[name], state="waiting")
     node.report_due.set()
     await until(lambda: all(ready_as_seen_by(one) < before for one in fleet.nodes.values()), "all know of the crash")
     assert node.envelope is not None

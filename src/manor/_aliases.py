@@ -3,7 +3,11 @@
 All paths are relative to `manor`.
 """
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from manor.model.reports import Instance
+    from manor.model.responses import InstanceInfo
 
 # Released constants that `provision/calls.py` has replaced. The commands still work.
 CONFIGURE_COMMAND: Final = "exec /usr/lib/manor/bin/python3 -Im manor.cli.on_node"
@@ -17,6 +21,16 @@ TUNNEL_WITHIN_S: Final = 120.0
 
 def volume_in_doubt(instance: object, host: object, waited_s: float) -> None:
     """A released function. No start waits for a single volume, because `lithos/boot_hold.py` holds back sandboxes."""
+
+
+def apply_report(instance: "InstanceInfo", reported: "Instance") -> None:
+    """A released function that changes `instance` in place. `with_report` returns a new one."""
+    from msgspec.structs import asdict, force_setattr
+
+    from manor.model.views.listings import with_report
+
+    for name, value in asdict(with_report(instance, reported)).items():
+        force_setattr(instance, name, value)
 
 
 # Old module or package -> current one. A package's entry covers those of its modules that have none of their own.
@@ -627,6 +641,7 @@ NAMES: Final[dict[str, str]] = {
     "verwalter.render.protocol:UNKNOWN_ADDRESS": "model.schedule:UNKNOWN_ADDRESS",
     "verwalter.render.templates:Asked": "ScheduleLookups",
     "verwalter.render.templates:Failed": "TemplateError",
+    "model.views.listings:apply_report": "_aliases:apply_report",
     "model.schedule:Shelf": "ScheduleCache",
     "model.backup_status:STATUS_FILE": "verwalter.backup_files:STATUS_FILE",
     "model.backup_status:read_backup_status": "verwalter.backup_files:read_backup_status",

@@ -87,7 +87,9 @@ def manor(tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize(("reported", "shown"), [("completed", "completed"), ("failed", "failing")])
 def test_a_service_that_stays_stopped(reported, shown):
     known = nodes("shop/web-a.0")
-    known["a"].state, known["a"].report.instances["shop/web-a.0"].state = "alive", reported
+    known["a"] = msgspec.structs.replace(known["a"], state="alive")
+    instances = known["a"].report.instances
+    instances["shop/web-a.0"] = msgspec.structs.replace(instances["shop/web-a.0"], state=reported)
     assert ClusterView(schedule(), known).services("shop")["web"].state == shown
 
 
@@ -117,11 +119,15 @@ def test_ps_shows_a_ready_service_that_fails_its_requests(manor, severity, state
 
 
 def test_ps_lists_jobs_and_one_off_containers(manor):
-    manor.responses["/v1/nodes"]["a"].report.commands = {
+    commands = {
         "shop/cmd.web-a.7": CommandContainer(since=1, label="web-run-1"),
         "shop/cmd.tool.8": CommandContainer(since=1, job="shop.tool.1"),
         "blog/cmd.web.9": CommandContainer(since=1),
     }
+    known = manor.responses["/v1/nodes"]
+    known["a"] = msgspec.structs.replace(
+        known["a"], report=msgspec.structs.replace(known["a"].report, commands=commands)
+    )
     runs = [line.split() for line in manor("ps")[1].splitlines() if "-run-" in line]
     assert [(row[0][:9], row[4], row[6]) for row in runs] == [
         ("web-run-1", "a", "one-off,"),

@@ -105,7 +105,8 @@ def test_wait_ends_when_every_instance_has_exited_once():
 
 def test_wait_exits_with_the_status_that_the_node_reports():
     known = nodes("shop/web-a.0")
-    known["a"].report.instances["shop/web-a.0"].exit_status = 3
+    reported = known["a"].report.instances
+    reported["shop/web-a.0"] = msgspec.structs.replace(reported["shop/web-a.0"], exit_status=3)
     failed = service("failing", instances=[instance(state="failing", exited=True)], wanted=1)
     assert ExitWatch().observe(failed, known) == Exit(3, "exited with status 3")
 

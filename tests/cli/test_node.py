@@ -76,9 +76,9 @@ def test_a_survivor_that_is_too_old_to_recover_names_a_way_that_setup_accepts(tm
 
 def test_the_last_active_node_is_not_drained_for_removal():
     cluster = view(a="alive", b="alive")
-    cluster.nodes["b"].instances = 1
+    cluster.nodes["b"] = msgspec.structs.replace(cluster.nodes["b"], instances=1)
     cluster.require_active_successor("b")
-    cluster.nodes["a"].mode = NodeMode(mode="drain")
+    cluster.nodes["a"] = msgspec.structs.replace(cluster.nodes["a"], mode=NodeMode(mode="drain"))
     with pytest.raises(SetupFailed, match="`manor node activate a`"):
         cluster.require_active_successor("b")
 

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from manor.cli import deploy
@@ -76,7 +77,8 @@ def test_a_placement_that_may_yet_work_is_built(cluster):
     cluster.role["unplaced"] = {"web": 1}
     assert BUILDS in cluster.error_of(on_disk("tape"))
     cluster.role["unplaced"] = {}
-    cluster.responses["/v1/placement"]["node2"].reported = False
+    offers = cluster.responses["/v1/placement"]
+    offers["node2"] = msgspec.structs.replace(offers["node2"], reported=False)
     assert BUILDS in cluster.error_of(on_disk("tape"))
 
 

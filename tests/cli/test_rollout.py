@@ -326,7 +326,7 @@ def test_a_rollback_is_not_awaited_if_the_old_release_cannot_start_either():
     role = {"version": "v1", "update": UPDATE | {"direction": "backward", "waits_for": "db of v1 to become ready"}}
     old = instance("db-a", "v1", "starting")
     assert quiet(observe(rollout, 1, role, [old])) == ["shop: rolling back to v1"]
-    old.cannot_start = True
+    old = msgspec.structs.replace(old, cannot_start=True)
     failure = observe(rollout, 2, role, [old])[-1]
     assert failure.is_final and "still waits for db of v1" in failure.remedy
     failure = observe(rollout, 3, role | {"ready": 0, "wanted": 1}, [old])[-1]

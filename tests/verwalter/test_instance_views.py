@@ -67,9 +67,9 @@ def test_a_crash_loop_is_failing_until_it_is_over(state, after_s, shown):
     for restarts in (1, 2, 3):
         web = Instance(state="starting", since=10_000 * restarts, restarts=restarts, error="exit status 1")
         history = mark_crash_loops(history, {"shop/web-b.0": web}, web.since)
-    web = Instance(state=state, since=30_000, restarts=3, error="exit status 1")
-    mark_crash_loops(history, {"shop/web-b.0": web}, web.since + 1000 * after_s)
-    cluster = view(msgspec.to_builtins(web))
+    reported = {"shop/web-b.0": Instance(state=state, since=30_000, restarts=3, error="exit status 1")}
+    mark_crash_loops(history, reported, 30_000 + 1000 * after_s)
+    cluster = view(msgspec.to_builtins(reported["shop/web-b.0"]))
     service = cluster.services("shop")["web"]
     assert service.state == shown
     assert cluster.projects["shop"].ready == service.ready == (shown in ("running", "completed"))

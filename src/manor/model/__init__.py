@@ -1,7 +1,7 @@
 """The typed model of a cluster, which nodes and clients share. Nothing here does I/O or reads a clock.
 
 responses.py    what the API returns
-schedule.py     the leader's decisions; `role_state.py` is what the built-in scheduler keeps in them
+schedule.py     the leader's decisions, as JSON; `schedule_parts.py` and `role_state.py` read it into structs
 reports.py      what a node tells the leader
 versions.py     a release as the scheduler reads it; `declaration.py` is its `role:` section
 ingress/        routes, and what a node's ingress serves

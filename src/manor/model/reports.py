@@ -29,14 +29,14 @@ class BadReport(ManorError):
     """A node report is malformed, or signed by another node."""
 
 
-class RoleReport(msgspec.Struct, kw_only=True):
+class RoleReport(msgspec.Struct, frozen=True, kw_only=True):
     ok: bool
     deployment: str
     at: int
     error: str | None = None
 
 
-class Sandbox(msgspec.Struct, kw_only=True):
+class Sandbox(msgspec.Struct, frozen=True, kw_only=True):
     images: dict[str, str | None] = {}  # name -> id of its manifest, where it has one
     incoming: dict[str, float] = {}
     volumes: list[str] | None = None  # named volumes stored on the node; None: unknown
@@ -45,7 +45,7 @@ class Sandbox(msgspec.Struct, kw_only=True):
     written_copies: list[str] = []  # volumes whose copy here was written to after it had become stale
 
 
-class Instance(msgspec.Struct, kw_only=True):
+class Instance(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     since: int
     restarts: int = 0
@@ -73,7 +73,7 @@ def cannot_start(state: str, failed_starts: int | msgspec.UnsetType | None) -> b
     return state == "broken" or (failed_starts or 0) >= _FAILED_STARTS_MAX
 
 
-class Job(msgspec.Struct, kw_only=True):
+class Job(msgspec.Struct, frozen=True, kw_only=True):
     status: str
     exit: int | None = None
     last_line: str = ""
@@ -81,7 +81,7 @@ class Job(msgspec.Struct, kw_only=True):
     ended: int | None = None
 
 
-class CommandContainer(msgspec.Struct, kw_only=True):
+class CommandContainer(msgspec.Struct, frozen=True, kw_only=True):
     """The container of a job or of `manor run`."""
 
     since: int
@@ -89,14 +89,14 @@ class CommandContainer(msgspec.Struct, kw_only=True):
     job: str | None = None
 
 
-class MachineFacts(msgspec.Struct, kw_only=True):
+class MachineFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The validated fields of the files in `machine/`. A node may report more."""
 
     labels: dict[str, Label] = {}
     capacity: dict[str, float] = {}
 
 
-class NodeReport(msgspec.Struct, kw_only=True):
+class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     """A node's report. Unknown fields are hidden from the scheduler.
 
     Exclude volatile fields, such as load, from both comparisons: `_essence` below, or each report triggers a round;
@@ -173,8 +173,8 @@ class Reports:
     def put(self, report: NodeReport, now_ms: int) -> bool:
         """Store a report and return whether it changed."""
         self.clock_offsets_ms[report.id] = report.at - now_ms
-        _move_times(report, now_ms - report.at)
         document: dict[str, Any] = msgspec.to_builtins(report)
+        _move_times(document, now_ms - report.at)
         before = self.by_id.get(report.id)
         self.by_id[report.id] = document
         if before is not None and _essence(before) == _essence(document):
@@ -189,17 +189,15 @@ class Reports:
         self.by_id = {id: report for id, report in self.by_id.items() if id == own_id}
 
 
-def _move_times(report: NodeReport, by_ms: int) -> None:
-    report.at += by_ms
-    for instance in (report.instances or {}).values():
-        instance.since += by_ms
-    for command in (report.commands or {}).values():
-        command.since += by_ms
-    for role in report.roles.values():
-        role.at += by_ms
-    for job in report.jobs.values():
-        job.started += by_ms
-        job.ended = None if job.ended is None else job.ended + by_ms
+def _move_times(report: dict[str, Any], by_ms: int) -> None:
+    report["at"] += by_ms
+    for container in (*(report["instances"] or {}).values(), *(report["commands"] or {}).values()):
+        container["since"] += by_ms
+    for role in report["roles"].values():
+        role["at"] += by_ms
+    for job in report["jobs"].values():
+        job["started"] += by_ms
+        job["ended"] = None if job["ended"] is None else job["ended"] + by_ms
 
 
 def _essence(report: dict[str, Any]) -> Any:

@@ -82,7 +82,7 @@ class Problem(Struct, frozen=True, kw_only=True):
     domains: list[str] = []  # of the daemon if it has any, or else of its role
 
 
-class Problems(Struct, kw_only=True):
+class Problems(Struct, frozen=True, kw_only=True):
     """Everything that is wrong, critical problems first. An empty list means that the cluster is healthy."""
 
     at: int
@@ -92,7 +92,7 @@ class Problems(Struct, kw_only=True):
 # The node and the election
 
 
-class Leader(Struct, kw_only=True):
+class Leader(Struct, frozen=True, kw_only=True):
     id: str = ""
     name: str = ""
     hostname: str
@@ -108,13 +108,13 @@ class Partition(Struct, frozen=True, kw_only=True):
     minority_allowed: bool = False
 
 
-class ShadowStatus(Struct, kw_only=True):
+class ShadowStatus(Struct, frozen=True, kw_only=True):
     ok: bool
     error: str | None
     last_ms: float
 
 
-class SchedulerStatus(Struct, kw_only=True):
+class SchedulerStatus(Struct, frozen=True, kw_only=True):
     engine: str | None = None
     directory: str | None = None
     hash: str | None = None
@@ -125,7 +125,7 @@ class SchedulerStatus(Struct, kw_only=True):
     shadows: dict[str, ShadowStatus] = {}
 
 
-class Status(Struct, kw_only=True):
+class Status(Struct, frozen=True, kw_only=True):
     """The state of one verwalter."""
 
     version: str = ""
@@ -148,7 +148,7 @@ class Status(Struct, kw_only=True):
     errors: dict[str, str] = {}
 
 
-class ElectionEvent(Struct, kw_only=True):
+class ElectionEvent(Struct, frozen=True, kw_only=True):
     at: int
     from_: str = field(name="from")
     to: str
@@ -156,7 +156,7 @@ class ElectionEvent(Struct, kw_only=True):
     reason: str
 
 
-class Election(Struct, kw_only=True):
+class Election(Struct, frozen=True, kw_only=True):
     state: str
     epoch: int
     leader: str | None
@@ -182,7 +182,7 @@ class NodeMode(Struct, frozen=True, kw_only=True):
     drained: bool = False
 
 
-class NodeInfo(Struct, kw_only=True):
+class NodeInfo(Struct, frozen=True, kw_only=True):
     """A node as the responding node sees it. Only the leader has the reports of all."""
 
     id: str = ""
@@ -203,7 +203,7 @@ class NodeInfo(Struct, kw_only=True):
         return self.state == "alive" and self.report is not None and self.report.reboot_pending
 
 
-class NodeOffer(Struct, kw_only=True):
+class NodeOffer(Struct, frozen=True, kw_only=True):
     """What placement rules are matched against: a node's own facts, with those of roles.yaml."""
 
     reported: bool  # otherwise its labels and capacity are not all known
@@ -211,7 +211,7 @@ class NodeOffer(Struct, kw_only=True):
     capacity: dict[str, float]  # without the reserved amounts; what is not listed is unlimited
 
 
-class Update(Struct, kw_only=True):
+class Update(Struct, frozen=True, kw_only=True):
     """A rollout in progress."""
 
     from_: str = field(name="from", default="")
@@ -226,7 +226,7 @@ class Update(Struct, kw_only=True):
     overdue: str | UnsetType = UNSET  # a daemon that is past `up-timeout`, and is awaited without a time limit
 
 
-class FailedVersion(Struct, kw_only=True):
+class FailedVersion(Struct, frozen=True, kw_only=True):
     """Why a version was rolled back. `manual`: an operator asked for it."""
 
     reason: str = ""
@@ -235,7 +235,7 @@ class FailedVersion(Struct, kw_only=True):
     cannot_start: bool | UnsetType = UNSET  # a program of it could not be run
 
 
-class JobRun(Struct, kw_only=True):
+class JobRun(Struct, frozen=True, kw_only=True):
     id: str
     node: str
     status: str
@@ -245,7 +245,7 @@ class JobRun(Struct, kw_only=True):
     ended: int | None
 
 
-class JobInfo(Struct, kw_only=True):
+class JobInfo(Struct, frozen=True, kw_only=True):
     """A command of a role. `last` is its latest finished run; of one on several nodes, a failed one if any."""
 
     schedule: str | None = None
@@ -256,7 +256,7 @@ class JobInfo(Struct, kw_only=True):
     unplaced_reason: str | UnsetType = UNSET  # why no node could start a due run, and still none can
 
 
-class CrashLoop(Struct, kw_only=True):
+class CrashLoop(Struct, frozen=True, kw_only=True):
     """The instances of one daemon that are in a crash loop. None of them counts as ready."""
 
     instances: int = 0
@@ -264,7 +264,7 @@ class CrashLoop(Struct, kw_only=True):
     restarts: int = 0
 
 
-class Cutover(Struct, kw_only=True):
+class Cutover(Struct, frozen=True, kw_only=True):
     """Why a new connection or task may still reach an instance that is no longer scheduled."""
 
     nodes: list[str] = []  # that have not applied the current service map
@@ -272,7 +272,7 @@ class Cutover(Struct, kw_only=True):
     workers: list[str] = []  # daemons whose old instances take work without connections, and have yet to exit
 
 
-class RoleInfo(Struct, kw_only=True):
+class RoleInfo(Struct, frozen=True, kw_only=True):
     """A role's versions and placement. `rollback_to` is absent if the scheduler has no `rollback` action."""
 
     nodes: list[str] = []
@@ -343,7 +343,7 @@ class RoleInfo(Struct, kw_only=True):
 InstanceState = Literal["ready", "starting", "stopping", "failing", "pending", "unknown"]
 
 
-class InstanceInfo(Struct, kw_only=True):
+class InstanceInfo(Struct, frozen=True, kw_only=True):
     """A scheduled instance. `pending`: lithos has not started it; `unknown`: its node does not report."""
 
     name: str  # SANDBOX/PROCESS.N
@@ -366,7 +366,7 @@ class InstanceInfo(Struct, kw_only=True):
         return self.state == "ready" or self.between_crashes
 
 
-class OpenPorts(Struct, kw_only=True):
+class OpenPorts(Struct, frozen=True, kw_only=True):
     """The TCP ports on which a ready instance listens. `loopback_ports` cannot be reached from outside of it."""
 
     ports: list[int] = []
@@ -374,7 +374,7 @@ class OpenPorts(Struct, kw_only=True):
     ready_for_ms: int = 0
 
 
-class CertificateInfo(Struct, kw_only=True):
+class CertificateInfo(Struct, frozen=True, kw_only=True):
     """A domain's TLS certificate. `due_since` is set while a new one is being ordered."""
 
     domain: str
@@ -391,24 +391,24 @@ class CertificateInfo(Struct, kw_only=True):
 # Schedules and decisions
 
 
-class StoredSchedule(Struct, kw_only=True):
+class StoredSchedule(Struct, frozen=True, kw_only=True):
     hash: str
     timestamp: int
 
 
-class Change(Struct, kw_only=True):
+class Change(Struct, frozen=True, kw_only=True):
     path: str
     op: Literal["add", "remove", "change"]
     old: Any
     new: Any
 
 
-class Diff(Struct, kw_only=True):
+class Diff(Struct, frozen=True, kw_only=True):
     summary: list[str]
     changes: list[Change]
 
 
-class RoundSummary(Struct, kw_only=True):
+class RoundSummary(Struct, frozen=True, kw_only=True):
     """One run of the scheduler."""
 
     id: str
@@ -419,7 +419,7 @@ class RoundSummary(Struct, kw_only=True):
     took_ms: float = 0.0
 
 
-class Decision(RoundSummary, kw_only=True):
+class Decision(RoundSummary, frozen=True, kw_only=True):
     """A round of any leader. Without `has_details` only its outcome is known, because that leader is unreachable."""
 
     leader: str = ""
@@ -427,7 +427,7 @@ class Decision(RoundSummary, kw_only=True):
     has_details: bool = True
 
 
-class Decisions(Struct, kw_only=True):
+class Decisions(Struct, frozen=True, kw_only=True):
     """Newest first. `unreachable` names nodes whose history could not be searched."""
 
     decisions: list[Decision]
@@ -436,27 +436,27 @@ class Decisions(Struct, kw_only=True):
     has_led: bool = False  # whether the responding node stores rounds of its own
 
 
-class Replay(Struct, kw_only=True):
+class Replay(Struct, frozen=True, kw_only=True):
     same: bool
     error: str | None
     difference: Diff | None
 
 
-class ShadowResult(Struct, kw_only=True):
+class ShadowResult(Struct, frozen=True, kw_only=True):
     schedule: dict[str, Any] | None
     error: str | None
     last_ms: float
     difference: Diff | UnsetType = UNSET
 
 
-class ExplainedDaemon(Struct, kw_only=True):
+class ExplainedDaemon(Struct, frozen=True, kw_only=True):
     wanted: int
     why: str
     versions: dict[str, int]
     per_node: int | UnsetType = UNSET  # the count that `scale` sets for a `per-node` daemon
 
 
-class ExplainedInstance(Struct, kw_only=True):
+class ExplainedInstance(Struct, frozen=True, kw_only=True):
     name: str
     node: str
     why: str
@@ -466,13 +466,13 @@ class ExplainedInstance(Struct, kw_only=True):
     error: str | None
 
 
-class Unplaced(Struct, kw_only=True):
+class Unplaced(Struct, frozen=True, kw_only=True):
     daemon: str
     count: int
     nodes: dict[str, str]  # node -> why not there
 
 
-class Explanation(Struct, kw_only=True):
+class Explanation(Struct, frozen=True, kw_only=True):
     """Why each instance of a role is where it is, and why the missing ones are nowhere."""
 
     daemons: dict[str, ExplainedDaemon]
@@ -486,7 +486,7 @@ class Explanation(Struct, kw_only=True):
 # Logs
 
 
-class Deployment(Struct, kw_only=True):
+class Deployment(Struct, frozen=True, kw_only=True):
     """One rendering of a role on a node."""
 
     at: int
@@ -499,13 +499,13 @@ class Deployment(Struct, kw_only=True):
     log: str | None
 
 
-class ChangeLine(Struct, kw_only=True):
+class ChangeLine(Struct, frozen=True, kw_only=True):
     at: int
     hash: str
     text: str
 
 
-class AuditEntry(Struct, kw_only=True):
+class AuditEntry(Struct, frozen=True, kw_only=True):
     """A request that tried to change something, or the `result` of an action. `at` is in ISO 8601."""
 
     at: str
@@ -522,20 +522,20 @@ class AuditEntry(Struct, kw_only=True):
 # Actions and sessions
 
 
-class Ok(Struct, kw_only=True):
+class Ok(Struct, frozen=True, kw_only=True):
     ok: bool = True
 
 
-class CurrentSchedule(Struct, kw_only=True):
+class CurrentSchedule(Struct, frozen=True, kw_only=True):
     hash: str  # empty until the node has one
 
 
-class Restored(Ok, kw_only=True):
+class Restored(Ok, frozen=True, kw_only=True):
     hash: str
     timestamp: int
 
 
-class ActionResult(Ok, kw_only=True):
+class ActionResult(Ok, frozen=True, kw_only=True):
     """The built-in scheduler's response to an action. A custom scheduler may return any JSON."""
 
     message: str | UnsetType = UNSET
@@ -544,11 +544,11 @@ class ActionResult(Ok, kw_only=True):
     hazards: list[str] | UnsetType = UNSET  # what it would do to volumes, if `accepted_hazards` lacks any of that
 
 
-class ActionQueued(Struct, kw_only=True):
+class ActionQueued(Struct, frozen=True, kw_only=True):
     registered: int
 
 
-class Caller(Struct, kw_only=True):
+class Caller(Struct, frozen=True, kw_only=True):
     """The authenticated user. `acts_on` has glob patterns of the roles they may act on: none for a viewer."""
 
     name: str | None = None
@@ -556,5 +556,5 @@ class Caller(Struct, kw_only=True):
     acts_on: list[str] = []
 
 
-class ErrorResponse(Struct, kw_only=True):
+class ErrorResponse(Struct, frozen=True, kw_only=True):
     error: str

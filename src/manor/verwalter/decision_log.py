@@ -86,11 +86,8 @@ class DecisionLog:
 
         def own_rounds() -> Iterator[Decision]:
             for decision in self._read(INDEX, search.since):
-                decision.leader, decision.nodes = (
-                    self._hostname,
-                    adopted[decision.at].nodes if decision.at in adopted else [],
-                )
-                yield decision
+                nodes = adopted[decision.at].nodes if decision.at in adopted else []
+                yield msgspec.structs.replace(decision, leader=self._hostname, nodes=nodes)
 
         sources = (own_rounds(), adopted.values())
         return merge(decision for source in sources for decision in islice(filter(search.matches, source), count))[

@@ -240,7 +240,7 @@ def test_scattered_volumes_get_the_command_that_gathers_them(tmp_path, options, 
     facts = cluster(pins={key: VolumePin(host=host, ts=1, exists=True) for key, host in hosts.items()})
     facts = msgspec.structs.replace(facts, databases={"db": "data"})
     if dead:
-        facts.nodes[dead].state = "dead"
+        facts.nodes[dead] = msgspec.structs.replace(facts.nodes[dead], state="dead")
     found = find_guarantees(stateful_project(tmp_path, **options), facts)
     (guarantee,) = (one for one in found if one.topic is Topic.NODE_FAILURE and "queue" in one.services)
     assert guarantee.detail == "the project depends on 3 nodes: volumes keep web on n1; db on n2; queue on n3"

@@ -6,14 +6,16 @@ instances, so all views agree and a change of leader loses nothing. The leader a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, MutableMapping
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.model.reports import Instance
 from manor.model.responses import InstanceInfo
-from manor.model.views.listings import apply_report
+from manor.model.views.listings import with_report
 
 LOOP_RESTARTS: Final = 3
 LOOP_WINDOW_MS: Final = 600_000
@@ -74,18 +76,17 @@ def observe(history: History, instances: Iterable[InstanceInfo], now: int, sched
     return tracks
 
 
-def mark_crash_loops(history: History, reported: Mapping[str, Instance], now: int) -> History:
-    """Set `crash_loop` in a node's own instances, and return the new history."""
+def mark_crash_loops(history: History, reported: MutableMapping[str, Instance], now: int) -> History:
+    """Replace those of a node's own instances that are in a crash loop by marked ones, and return the new history."""
     restarted = []
     for name, instance in reported.items():
         if instance.restarts:
             info = InstanceInfo(
                 name=name, role="", daemon="", process="", version=instance.image, node="", state="unknown"
             )
-            apply_report(info, instance)
-            restarted.append(info)
+            restarted.append(with_report(info, instance))
     history = observe(history, restarted, now, now)
     for (_, name), track in history.items():
         if track.is_crash_looping(now):
-            reported[name].crash_loop = True
+            reported[name] = replace(reported[name], crash_loop=True)
     return history

@@ -11,6 +11,8 @@ import re
 from collections.abc import Container, Iterator, Mapping
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from manor.delivery.project_section import PROJECT_KEY
 from manor.model.ingress.routes import scheduled_routes
 from manor.model.reports import NodeReport
@@ -47,7 +49,7 @@ def find_cutovers(
         own = (daemon for sandbox, daemon in running if sandbox == role)
         workers = sorted(daemon for daemon in own if _is_worker(schedule, role, daemon))
         if workers:
-            cutovers.setdefault(role, Cutover()).workers = workers
+            cutovers[role] = replace(cutovers.get(role, Cutover()), workers=workers)
     return cutovers
 
 

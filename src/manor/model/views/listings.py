@@ -6,18 +6,20 @@ A custom scheduler may write anything into a schedule, so a value of an unexpect
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.model.documents import convert_leniently
-from manor.model.reports import Instance, cannot_start
+from manor.model.reports import Instance, Job, cannot_start
 from manor.model.responses import CrashLoop, InstanceInfo, InstanceState, JobInfo, JobRun, NodeInfo, NodeMode, RoleInfo
 from manor.model.schedule import count_of, entries, found_at
+from manor.model.schedule_parts import ScheduleData as ScheduleData
 from manor.model.views.cutover import find_cutovers
-
-ScheduleData = Mapping[str, Any]
 
 _JOB_ID: Final = re.compile(r"(.+?)\.([0-9]{9,12})(?:\..+)?")  # ROLE.COMMAND.SECONDS[.HOST]
 
@@ -33,12 +35,14 @@ def describe_nodes(
     for host, document in scheduler_nodes.items():
         report = document.get("report")
         wanted = report and {key: value for key, value in report.items() if key not in without}
-        node = nodes[host] = msgspec.convert({**document, "errors": {}, "report": wanted}, NodeInfo)
+        node = msgspec.convert({**document, "errors": {}, "report": wanted}, NodeInfo)
         if node.report is not None:
-            node.errors, node.instances = node.report.errors, len(report.get("instances") or ())
+            node = replace(node, errors=node.report.errors, instances=len(report.get("instances") or ()))
         mode = found_at(schedule, "state", "_cluster", "modes", host)
         if isinstance(mode, Mapping):
-            node.mode = convert_leniently({**mode, "since": mode.get("ts"), "until": mode.get("until_ts")}, NodeMode)
+            times = {"since": mode.get("ts"), "until": mode.get("until_ts")}
+            node = replace(node, mode=convert_leniently({**mode, **times}, NodeMode))
+        nodes[host] = node
     return nodes
 
 
@@ -60,30 +64,32 @@ def list_instances(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> lis
                 node=host,
                 state="unknown",
             )
-            instances.append(instance)
             if report is None:
-                continue
-            if sandbox is None or report.instances is None:  # nothing supervises it
-                instance.state = "ready"
+                instances.append(instance)
+            elif sandbox is None or report.instances is None:  # nothing supervises it
+                instances.append(replace(instance, state="ready"))
             elif (reported := report.instances.get(instance.name)) is None:
-                instance.state = "pending"
+                instances.append(replace(instance, state="pending"))
             else:
-                apply_report(instance, reported)
+                instances.append(with_report(instance, reported))
     return instances
 
 
-def apply_report(instance: InstanceInfo, reported: Instance) -> None:
-    """Fill in what an instance's node says about it."""
-    instance.crash_loop = reported.crash_loop is True
-    instance.between_crashes = instance.crash_loop and reported.state == "ready"
-    instance.state = "failing" if instance.crash_loop else _state(reported)
-    instance.since = reported.since
-    instance.restarts = reported.restarts
-    instance.error = reported.error
-    instance.exited = reported.state in ("completed", "failed")
-    if cannot_start(reported.state, reported.failed_starts):
-        instance.state = "failing"
-        instance.cannot_start = True
+def with_report(instance: InstanceInfo, reported: Instance) -> InstanceInfo:
+    """Return an instance with what its node says about it."""
+    is_looping = reported.crash_loop is True
+    is_hopeless = cannot_start(reported.state, reported.failed_starts)
+    return replace(
+        instance,
+        state="failing" if is_looping or is_hopeless else _state(reported),
+        since=reported.since,
+        restarts=reported.restarts,
+        error=reported.error,
+        exited=reported.state in ("completed", "failed"),
+        crash_loop=is_looping,
+        between_crashes=is_looping and reported.state == "ready",
+        cannot_start=is_hopeless or msgspec.UNSET,
+    )
 
 
 def _state(reported: Instance) -> InstanceState:
@@ -107,22 +113,100 @@ def describe_roles(
 ) -> dict[str, RoleInfo]:
     """Summarise each role of the schedule, and the `orphaned` ones that have left it."""
     parts = schedule.get("roles") or {}
-    placed = [(name, host) for host, node in (schedule.get("nodes") or {}).items() for name in node.get("roles") or ()]
-    names = {*parts, *orphaned, *(name for name, _ in placed)}
-    roles = {name: _scheduled_role(parts.get(name) or {}) for name in sorted(names)}
-    for name, role in roles.items():
-        role.verdict = convert_leniently(
-            {"verdict": found_at(schedule, "state", name, "watch", "verdict")}, RoleInfo
-        ).verdict
-    for name, host in sorted(placed):
-        roles[name].nodes.append(host)
-    scheduled = set()
+    hosts: dict[str, list[str]] = defaultdict(list)
+    for host, node in sorted((schedule.get("nodes") or {}).items()):
+        for name in node.get("roles") or ():
+            hosts[name].append(host)
     first_versions = {name for name in parts if found_at(schedule, "state", name, "unproven") is True}
+    observed = {name: _Observed() for name in sorted({*parts, *orphaned, *hosts})}
+    scheduled = set()
     for instance in instances:
         scheduled.add((instance.node, instance.name))
-        _count_instance(roles[instance.role], instance, nodes, is_first_version=instance.role in first_versions)
-    for name, cutover in find_cutovers(schedule, nodes, scheduled).items():
-        roles[name].cutover = cutover
+        observed[instance.role].count(instance, nodes, is_first_version=instance.role in first_versions)
+    _add_reports(observed, nodes)
+    cutovers = find_cutovers(schedule, nodes, scheduled)
+    roles = {}
+    for name, seen in observed.items():
+        role = _scheduled_role(parts.get(name) or {}, found_at(schedule, "state", name, "watch", "verdict"))
+        jobs = seen.jobs(role.jobs)
+        installed_at = found_at(schedule, "state", name, "version_ts")
+        if name in first_versions and isinstance(installed_at, int):
+            jobs = {command: _without_earlier_failure(job, installed_at) for command, job in jobs.items()}
+        roles[name] = replace(
+            role,
+            nodes=hosts[name],
+            wanted=seen.scheduled + sum(role.unplaced.values()),
+            ready=seen.ready,
+            completed=seen.completed,
+            given_up=role.given_up | seen.given_up,
+            crash_loops=seen.crash_loops,
+            unproven=seen.unproven,
+            cutover=cutovers.get(name),
+            failed=seen.failed,
+            orphaned=seen.orphaned,
+            jobs=jobs,
+        )
+    return roles
+
+
+@dataclass(slots=True)
+class _Observed:
+    """What the nodes report of one role. `RoleInfo` explains the fields."""
+
+    scheduled: int = 0
+    ready: int = 0
+    completed: int = 0
+    given_up: dict[str, str] = field(default_factory=dict)
+    crash_loops: dict[str, CrashLoop] = field(default_factory=dict)
+    unproven: dict[str, int] = field(default_factory=dict)
+    failed: dict[str, str | None] = field(default_factory=dict)
+    orphaned: list[str] = field(default_factory=list)
+    is_running: dict[str, bool] = field(default_factory=dict)  # of each command that has a reported run
+    last_runs: dict[str, JobRun] = field(default_factory=dict)
+
+    def count(self, instance: InstanceInfo, nodes: Mapping[str, NodeInfo], *, is_first_version: bool) -> None:
+        self.scheduled += 1
+        self.ready += instance.state == "ready"
+        report = nodes[instance.node].report if instance.state != "unknown" and instance.node in nodes else None
+        reported = (report.instances or {}).get(instance.name) if report is not None else None
+        if instance.exited and instance.state == "ready":
+            self.completed += 1
+        elif instance.cannot_start:
+            self.given_up[instance.daemon] = f"cannot start on {instance.node}: {instance.error}"
+        elif instance.exited or (reported and reported.hook_failed is True):
+            self.given_up[instance.daemon] = instance.error or "has failed"
+        elif reported and reported.check_cannot_run is True:
+            self.given_up[instance.daemon] = f"has a health check that cannot be executed: {instance.error}"
+        elif instance.crash_loop:
+            loop = self.crash_loops.get(instance.daemon, CrashLoop())
+            self.crash_loops[instance.daemon] = CrashLoop(
+                instances=loop.instances + 1,
+                between_crashes=loop.between_crashes + instance.between_crashes,
+                restarts=loop.restarts + instance.restarts,
+            )
+        elif is_first_version and reported and (instance.restarts or not reported.listening):
+            self.unproven[instance.daemon] = self.unproven.get(instance.daemon, 0) + instance.restarts
+
+    def add_run(self, command: str, id: str, job: Job, host: str, *, is_node_alive: bool) -> None:
+        self.is_running[command] = self.is_running.get(command, False) or (job.ended is None and is_node_alive)
+        if job.ended is None:
+            return
+        run = JobRun(
+            id=id, node=host, status=job.status, exit=job.exit, last_line=job.last_line,
+            started=job.started, ended=job.ended,
+        )  # fmt: skip
+        self.last_runs[command] = max(self.last_runs.get(command, run), run, key=_rank)
+
+    def jobs(self, scheduled: Mapping[str, JobInfo]) -> dict[str, JobInfo]:
+        """Return the schedule's jobs with their reported runs."""
+        jobs = dict(scheduled)
+        for command, is_running in self.is_running.items():
+            job = jobs.get(command, JobInfo())
+            jobs[command] = replace(job, running=job.running or is_running, last=self.last_runs.get(command, job.last))
+        return jobs
+
+
+def _add_reports(roles: Mapping[str, _Observed], nodes: Mapping[str, NodeInfo]) -> None:
     for host, node in nodes.items():
         if node.report is None:
             continue
@@ -131,73 +215,37 @@ def describe_roles(
                 roles[name].failed[host] = rendered.error
         for name in roles.keys() & node.report.orphaned_roles:
             roles[name].orphaned.append(host)
-    _add_job_runs(roles, nodes)
-    for name in first_versions:
-        installed_at = found_at(schedule, "state", name, "version_ts")
-        if isinstance(installed_at, int):
-            _drop_earlier_failures(roles[name], installed_at)
-    return roles
-
-
-def _drop_earlier_failures(role: RoleInfo, installed_at: int) -> None:
-    """Leave out the failed migrations of the release that this one has replaced. One may end long after that."""
-    for job in role.jobs.values():
-        if job.schedule is None and job.last is not None and job.last.status != "done":
-            match = _JOB_ID.fullmatch(job.last.id)
-            if match is not None and int(match[2]) < installed_at // 1000:  # both by the leader's clock
-                job.last = None
-
-
-def _count_instance(
-    role: RoleInfo, instance: InstanceInfo, nodes: Mapping[str, NodeInfo], *, is_first_version: bool
-) -> None:
-    role.wanted += 1
-    role.ready += instance.state == "ready"
-    report = nodes[instance.node].report if instance.state != "unknown" and instance.node in nodes else None
-    reported = (report.instances or {}).get(instance.name) if report is not None else None
-    if instance.exited and instance.state == "ready":
-        role.completed += 1
-    elif instance.cannot_start:
-        role.given_up[instance.daemon] = f"cannot start on {instance.node}: {instance.error}"
-    elif instance.exited or (reported and reported.hook_failed is True):
-        role.given_up[instance.daemon] = instance.error or "has failed"
-    elif reported and reported.check_cannot_run is True:
-        role.given_up[instance.daemon] = f"has a health check that cannot be executed: {instance.error}"
-    elif instance.crash_loop:
-        loop = role.crash_loops.setdefault(instance.daemon, CrashLoop())
-        loop.instances += 1
-        loop.between_crashes += instance.between_crashes
-        loop.restarts += instance.restarts
-    elif is_first_version and reported and (instance.restarts or not reported.listening):
-        role.unproven[instance.daemon] = role.unproven.get(instance.daemon, 0) + instance.restarts
-
-
-def _scheduled_role(part: Mapping[str, Any]) -> RoleInfo:
-    info = {key: found_at(part, "info", key) for key in ("title", "error")}
-    version = None if part.get("version") is None else str(part["version"])
-    role = convert_leniently({**part, **info, "version": version}, RoleInfo)
-    return msgspec.structs.replace(role, nodes=[], failed={}, orphaned=[], ready=0, wanted=sum(role.unplaced.values()))
-
-
-def _add_job_runs(roles: Mapping[str, RoleInfo], nodes: Mapping[str, NodeInfo]) -> None:
-    ranks: dict[str, tuple[int, bool]] = {}
-    for host, node in nodes.items():
-        for id, run in node.report.jobs.items() if node.report is not None else ():
+        for id, job in node.report.jobs.items():
             match = _JOB_ID.fullmatch(id)
             if match is None:
                 continue
             role = match[1].rpartition(".")[0]
             while role and role not in roles:  # both names may contain dots
                 role = role.rpartition(".")[0]
-            if not role:
-                continue
-            job = roles[role].jobs.setdefault(match[1][len(role) + 1 :], JobInfo())
-            rank = (int(match[2]), run.status != "done")
-            if run.ended is None:
-                job.running |= node.state == "alive"
-            elif rank > ranks.get(match[1], (0, False)):
-                ranks[match[1]] = rank
-                job.last = JobRun(
-                    id=id, node=host, status=run.status, exit=run.exit, last_line=run.last_line,
-                    started=run.started, ended=run.ended,
-                )  # fmt: skip
+            if role:
+                roles[role].add_run(match[1][len(role) + 1 :], id, job, host, is_node_alive=node.state == "alive")
+
+
+def _scheduled_role(part: Mapping[str, Any], verdict: object) -> RoleInfo:
+    info = {key: found_at(part, "info", key) for key in ("title", "error")}
+    version = None if part.get("version") is None else str(part["version"])
+    return convert_leniently({**part, **info, "version": version, "verdict": verdict}, RoleInfo)
+
+
+def _rank(run: JobRun) -> tuple[int, bool]:
+    """Order runs by when they were due. Of those that were due together, a failed one is last."""
+    return _due_s(run) or 0, run.status != "done"
+
+
+def _due_s(run: JobRun) -> int | None:
+    match = _JOB_ID.fullmatch(run.id)
+    return None if match is None else int(match[2])
+
+
+def _without_earlier_failure(job: JobInfo, installed_at: int) -> JobInfo:
+    """Leave out a failed migration of the release that this one has replaced. It may end long after that."""
+    if job.schedule is not None or job.last is None or job.last.status == "done":
+        return job
+    due_s = _due_s(job.last)
+    is_earlier = due_s is not None and due_s < installed_at // 1000  # both by the leader's clock
+    return replace(job, last=None) if is_earlier else job

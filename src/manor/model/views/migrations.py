@@ -7,23 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from msgspec import Struct
-
-from manor.model.documents import convert_leniently
 from manor.model.schedule import found_at
-from manor.model.views.listings import ScheduleData
+from manor.model.schedule_parts import RolePart, ScheduleData, role_part, role_parts
 from manor.volumes.pin import read_pins
-
-
-class _Role(Struct, frozen=True):
-    """A role's part of the schedule."""
-
-    sandbox: str | None = None
-    version: str | None = None
-    versions: list[str] = []
-    setup_only: bool = False
-    migrations: list[str] = []
-    unmigrated_volumes: list[str] = []
 
 
 def release_of_data(schedule: ScheduleData, key: str) -> str:
@@ -42,7 +28,7 @@ def release_of_data(schedule: ScheduleData, key: str) -> str:
 
 def pending_jobs(schedule: ScheduleData, project: str) -> tuple[str, ...]:
     """Return the migrations that a deployment must run even without a change, because data was replaced."""
-    role = convert_leniently((schedule.get("roles") or {}).get(project) or {}, _Role)
+    role = role_part(schedule, project)
     return tuple(role.migrations) if role.unmigrated_volumes else ()
 
 
@@ -80,13 +66,10 @@ def describe_pending(schedule: ScheduleData, keys: Collection[str]) -> str:
     return ""
 
 
-def _roles_sharing(schedule: ScheduleData, keys: Iterable[str]) -> dict[str, _Role]:
+def _roles_sharing(schedule: ScheduleData, keys: Iterable[str]) -> dict[str, RolePart]:
     """Return the deployed roles in the sandboxes of these volumes."""
     sandboxes = {key.partition("/")[0] for key in keys}
-    roles = {name: convert_leniently(part, _Role) for name, part in (schedule.get("roles") or {}).items()}
-    return {
-        name: role for name, role in roles.items() if role.sandbox in sandboxes and role.version and not role.setup_only
-    }
+    return {name: role for name, role in role_parts(schedule).items() if role.sandbox in sandboxes and role.is_deployed}
 
 
 def _completed_services(schedule: ScheduleData, project: str) -> list[str]:
@@ -95,7 +78,7 @@ def _completed_services(schedule: ScheduleData, project: str) -> list[str]:
     return sorted(completed) if isinstance(completed, Mapping) else []
 
 
-def _way_back(project: str, role: _Role, origin: str) -> str:
+def _way_back(project: str, role: RolePart, origin: str) -> str:
     if not origin:
         return f"return to the release that wrote it (see `manor releases -p {project}` and `manor rollback`)"
     if origin not in role.versions:
@@ -103,7 +86,7 @@ def _way_back(project: str, role: _Role, origin: str) -> str:
     return f"return to that release with `manor rollback -p {project} {origin}`"
 
 
-def _way_forward(project: str, role: _Role, completed: list[str]) -> str:
+def _way_forward(project: str, role: RolePart, completed: list[str]) -> str:
     commands = [f"`manor deploy` of {project}"] if role.migrations else []
     commands += [f"`manor restart {project}/{service}`" for service in completed]
     return f"migrate the data with {' and '.join(commands)}"

@@ -7,14 +7,9 @@ from collections.abc import Mapping
 import msgspec
 
 from manor.model.responses import NodeInfo
-from manor.model.views.listings import ScheduleData
+from manor.model.schedule_parts import DeclaredVolume, ScheduleData, role_parts
 from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport, format_capacity
-
-
-class _Declared(msgspec.Struct, frozen=True):
-    replicated: bool = True
-    size: int | None = None
 
 
 class ReplicatedVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,12 +51,14 @@ def describe_storage(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> S
     if pool is not None and silent:  # Ceph notices that later
         pool = msgspec.structs.replace(pool, down=sorted(silent.union(pool.down)), is_clean=False)
     declared = {
-        f"{role.get('sandbox')}/{name}": msgspec.convert(options, _Declared)
-        for role in (schedule.get("roles") or {}).values()
-        for name, options in role.get("volume_options", {}).items()
+        f"{role.sandbox}/{name}": options
+        for role in role_parts(schedule).values()
+        for name, options in role.volume_options.items()
     }
     volumes = [
-        _describe(key, pin, declared.get(key, _Declared()), reports.get(pin.host), pool, is_alive=pin.host in alive)
+        _describe(
+            key, pin, declared.get(key, DeclaredVolume()), reports.get(pin.host), pool, is_alive=pin.host in alive
+        )
         for key, pin in read_pins(schedule).items()
         if pin.replication is not None or (key in declared and declared[key].replicated)
     ]
@@ -87,7 +84,7 @@ def _why_unreachable(report: StorageReport | None) -> str:
 def _describe(
     key: str,
     pin: VolumePin,
-    wanted: _Declared,
+    wanted: DeclaredVolume,
     report: StorageReport | None,
     pool: PoolHealth | None,
     *,

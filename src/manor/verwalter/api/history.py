@@ -9,6 +9,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
+import msgspec
+
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.http.routes import Handler
@@ -39,14 +41,19 @@ class HistoryHandlers:
             idle=query.get("idle") == "1",
         )
         own = await asyncio.to_thread(self._log.search, search, count + 1)
-        result = Decisions(decisions=own, has_led=self._log.has_rounds())
-        if not was_forwarded(request):
-            await self._add_other_leaders(request, search, result)
-        merged = merge(result.decisions)
-        result.decisions, result.truncated = merged[:count], result.truncated or len(merged) > count
-        return result
+        others, unreachable = ([], []) if was_forwarded(request) else await self._search_other_leaders(request, search)
+        merged = merge([*own, *(decision for found in others for decision in found.decisions)])
+        return Decisions(
+            decisions=merged[:count],
+            truncated=len(merged) > count or any(found.truncated for found in others),
+            unreachable=unreachable,
+            has_led=self._log.has_rounds(),
+        )
 
-    async def _add_other_leaders(self, request: Request, search: Search, result: Decisions) -> None:
+    async def _search_other_leaders(self, request: Request, search: Search) -> tuple[list[Decisions], list[str]]:
+        """Return the responses of the nodes that may have led, and the names of those that gave none."""
+        responses: list[Decisions] = []
+        unreachable: list[str] = []
         election, membership, slots = self._node.election, self._node.membership, asyncio.Semaphore(PEERS_AT_ONCE)
         if self._epoch != election.epoch:
             self._epoch, self._has_led = election.epoch, {}
@@ -58,17 +65,16 @@ class HistoryHandlers:
                 async with slots, asyncio.timeout(PEER_TIMEOUT_S):
                     found = await self._search_peer(request, search, id, hostname)
             except (HttpProblem, TimeoutError):
-                result.unreachable.append(hostname)
+                unreachable.append(hostname)
             else:
                 self._has_led[id] = found.has_led
-                result.decisions += found.decisions
-                result.truncated |= found.truncated
+                responses.append(found)
 
         leaders = [
             member for id, member in membership.members.items() if id == election.leader or self._has_led.get(id, True)
         ]
         await asyncio.gather(*(add(leader.id, leader.hostname) for leader in leaders))
-        result.unreachable.sort()
+        return responses, sorted(unreachable)
 
     async def _search_peer(self, request: Request, search: Search, id: str, hostname: str) -> Decisions:
         try:
@@ -79,8 +85,7 @@ class HistoryHandlers:
         # An older version cannot search, but lists its rounds while it leads.
         listing = replace(request, path="/v1/history", query={"last": str(COUNT_MAX)})
         rounds = await self._forwarding.fetch(listing, id, list[Decision])
-        for decision in rounds:
-            decision.leader = hostname
+        rounds = [msgspec.structs.replace(decision, leader=hostname) for decision in rounds]
         return Decisions(decisions=list(filter(search.matches, rounds)), has_led=True)
 
     def where_stored(self, handler: Handler) -> Handler:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from manor.model.ingress.status import chain_checksum
@@ -53,19 +54,27 @@ class CertificateService:
         return is_wanted and policy.can_order(domain, self._settings)
 
     def describe(self) -> list[CertificateInfo]:
-        state, found = self.replica.state, []
-        for domain in sorted({*self.domains, *(name for name, added in state.own.items() if added.names)}):
-            info = CertificateInfo(domain=domain, role=self.domains.get(domain))
-            if (certificate := state.certificate_for(domain)) is not None:
-                info.source = "own" if state.own_for(domain) else "acme"
-                info.not_before, info.not_after = certificate.not_before, certificate.not_after
-                info.checksum = chain_checksum(certificate.chain)
-            if self.is_automatic(domain):
-                order = self._order(domain)
-                info.source, info.due_since, info.retry_at = "acme", order.due_since, order.retry_at or None
-                info.error = "; ".join(filter(None, (self._error, order.obstacle, order.error))) or None
-            found.append(info)
-        return found
+        own = (name for name, added in self.replica.state.own.items() if added.names)
+        return [self._describe(domain) for domain in sorted({*self.domains, *own})]
+
+    def _describe(self, domain: str) -> CertificateInfo:
+        state = self.replica.state
+        info = CertificateInfo(domain=domain, role=self.domains.get(domain))
+        if (certificate := state.certificate_for(domain)) is not None:
+            info = msgspec.structs.replace(
+                info,
+                source="own" if state.own_for(domain) else "acme",
+                not_before=certificate.not_before,
+                not_after=certificate.not_after,
+                checksum=chain_checksum(certificate.chain),
+            )
+        if not self.is_automatic(domain):
+            return info
+        order = self._order(domain)
+        error = "; ".join(filter(None, (self._error, order.obstacle, order.error)))
+        return msgspec.structs.replace(
+            info, source="acme", due_since=order.due_since, retry_at=order.retry_at or None, error=error or None
+        )
 
     def set_own(self, name: str, certificate: Certificate) -> None:
         self.replica.update(State(own={name: revise(certificate, self.replica.state.own.get(name), now_ms())}))

@@ -105,7 +105,8 @@ def failed(session: Session, _options: Options) -> None:
 def explain(session: Session, options: Options) -> None:
     explanation = session.fetch(f"explain/{options.role}", responses.Explanation)
     if options.node is not None:
-        explanation.instances = [instance for instance in explanation.instances if instance.node == options.node]
+        on_node = [instance for instance in explanation.instances if instance.node == options.node]
+        explanation = msgspec.structs.replace(explanation, instances=on_node)
     if session.json:
         return print_json(explanation)
     for name, daemon in explanation.daemons.items():
