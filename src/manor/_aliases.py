@@ -596,6 +596,8 @@ NAMES: Final[dict[str, str]] = {
     "demo.screen:picture": "render_dashboard",
     "demo.load_generator:who_answers": "fetch_whoami",
     "cli.doctor.firewall:CONNECT_TIMEOUT_S": "lithos.network.peer_checks:CONNECT_TIMEOUT_S",
+    "cli.doctor.firewall:COMMAND_TIMEOUT_S": "lithos.network.host_firewall:TIMEOUT_S",
+    "cli.doctor.firewall:LINKS": "lithos.network.forward_rules:LINKS",
     "cli.doctor.firewall:NODES_AT_ONCE": "lithos.network.peer_checks:PEERS_MAX",
     "cli.doctor.resource_limits:control_groups": "check_cgroups",
     "delivery.manifest:noted_hashes": "read_cached_hashes",

@@ -1,13 +1,19 @@
-"""`manor doctor` finds a real firewall that blocks containers, and the command it suggests fixes that."""
+"""A node and `manor doctor` find a real firewall that blocks containers, and the suggested command fixes that."""
 
 import re
 
+import msgspec
 import pytest
 
 from manor.cli.doctor import firewall
 from manor.cli.doctor.finding import Verdict
+from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.network import forwarding_check
 from manor.lithos.network.host_firewall import open_firewall
+from manor.lithos.network.monitor import NetworkMonitor
+from manor.lithos.network.routing import Routes
 from tests.lithos.network.lan import Lan
+from tests.lithos.network.test_overlay import start
 
 pytestmark = pytest.mark.system
 
@@ -56,6 +62,35 @@ def test_doctor_names_the_missing_rule(guest):
             "icmp-host-prohibited",
         )
         assert f"does not reach b (TCP from {a.address} to {b.address}:" in check().text
+
+
+def test_a_node_reports_a_firewall_that_cuts_its_services_off(guest, monkeypatch):
+    monkeypatch.setattr(forwarding_check, "RETURN_WITHIN_S", 0.1)
+    with Lan(guest) as lan:
+        a = lan.node("a")
+        lan.schedule["roles"] = {"shop": {"services": {"web": {"listen": [80]}}}}
+        lan.place(a, "shop", web="idle")
+        start(lan, a)
+        a.container("shop/web.0")
+        record = a.machine.record("shop/web.0")
+        exited = msgspec.structs.replace(record, init_pid=2**22 + 1)
+        monitor = NetworkMonitor(MasterConfig())
+        monitor.routes_applied(Routes(None, [], [], routed=[exited, record]), verify=False)
+
+        def error():
+            a.call(monitor.check_forwarding)
+            return monitor.status(None).forwarding_error
+
+        assert [error() for _ in range(3)] == [None] * 3
+        a.run("sh", "-ec", FIREWALLS["nftables"])
+        assert [error(), error()] == [None, None]
+        text = error()
+        assert "insert rule inet own fw iifname" in text
+        a.run("sh", "-ec", re.search("run `(.*?)`", text)[1])
+        assert error() is None
+
+        a.run("nft", "insert rule inet own fw ip saddr 10.0.0.0/8 reject")  # reading the rules does not find this
+        assert [error() for _ in range(3)][-1].startswith("a firewall cuts services off from each other: let its")
 
 
 def test_doctor_finds_a_closed_tunnel_port(guest):

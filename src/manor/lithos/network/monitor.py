@@ -1,4 +1,4 @@
-"""The cheap part of the self-test, which the supervisor repeats: its settings, peers and published ports."""
+"""The cheap part of the self-test, which the supervisor repeats: settings, forwarding, peers and published ports."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from typing import Final
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.network import links
 from manor.lithos.network.closed_ports import find_closed_ports
+from manor.lithos.network.forwarding_check import describe_blocked_forwarding, is_forwarding_blocked
 from manor.lithos.network.peer_checks import PeerProbe, find_peer_faults
 from manor.lithos.network.routing import Routes
 from manor.model.network.service_map import ServiceMap
 from manor.model.network.status import ClosedPort, NetworkStatus, PeerFault
 
 TICK_S: Final = 5.0
-TICKS_PER_CHECK: Final = 6  # while a peer fails, every tick checks
+TICKS_PER_CHECK: Final = 6  # while a probe fails, every tick checks
 FAILURES_LEAST: Final = 3  # in a row; a peer may be restarting, or have an older map
 
 
@@ -27,12 +28,15 @@ class NetworkMonitor:
         self._ports: tuple[list[str], list[ClosedPort]] = [], []  # replaced at once, because another thread reads it
         self._failures: dict[PeerProbe, int] = {}
         self._peer_faults: list[PeerFault] = []
+        self._forwarding_failures = 0
+        self._forwarding_error: str | None = None
 
     def status(self, error: str | None) -> NetworkStatus:
         checked, closed = self._ports
         return NetworkStatus(
             error=error,
             overlay_error=self._routes.overlay_error or None,
+            forwarding_error=self._forwarding_error,
             peer_faults=self._peer_faults,
             checked_ports=checked,
             closed_ports=closed,
@@ -61,11 +65,19 @@ class NetworkMonitor:
                 await asyncio.sleep(TICK_S)
                 if self._routes.cluster_map is not None and not links.is_forwarding():
                     repair()
-                if self._failures:
+                if self._failures or self._forwarding_failures:
                     break
+            await asyncio.to_thread(self.check_forwarding)
             if self._routes.cluster_map is not None:
                 await self.check_peers(self._routes.cluster_map)
                 repair()
+
+    def check_forwarding(self) -> None:
+        """Update whether a firewall drops the packets of this node's containers. Blocks."""
+        is_blocked = is_forwarding_blocked(self._config, self._routes.routed)
+        self._forwarding_failures = self._forwarding_failures + 1 if is_blocked else 0
+        is_lasting = self._forwarding_failures >= FAILURES_LEAST
+        self._forwarding_error = describe_blocked_forwarding() if is_lasting else None
 
     async def check_peers(self, services: ServiceMap) -> None:
         faults = await find_peer_faults(self._config, services)

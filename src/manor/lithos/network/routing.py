@@ -20,7 +20,15 @@ from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.state import Record
 from manor.model.network.expected_ports import ExpectedPorts
-from manor.model.network.service_map import SUBNET_PREFIX, Backend, ClusterNode, Service, ServiceMap, parse_service_port
+from manor.model.network.service_map import (
+    SERVICE_NUMBERS,
+    SUBNET_PREFIX,
+    Backend,
+    ClusterNode,
+    Service,
+    ServiceMap,
+    parse_service_port,
+)
 
 Endpoint = tuple[str, int]
 
@@ -67,6 +75,7 @@ class Routes:
         closed: the local containers that finish their last requests before a pause: id -> address.
         diverted, never_held, pause_ends_at: virtual IPs, client addresses and the next deadline; see `pauses.py`.
         generation, confirmed_generation: of the map.
+        routed: the running local containers that have a routed link.
         cluster_map, ingress_ports, overlay_error: for `monitor.py`; without what a self-test has added.
     """
 
@@ -100,6 +109,7 @@ class Routes:
     never_held: set[str] = field(default_factory=set)
     pause_ends_at: float | None = None
     relay_port: int | None = None
+    routed: list[Record] = field(default_factory=list)
 
     def is_stale(self, flow: Flow) -> bool:
         """Return whether to forget a tracked flow.
@@ -121,6 +131,11 @@ class Routes:
 def gateway_address(config: MasterConfig) -> str:
     """Return the host's address on every routed link."""
     return str(ipaddress.IPv4Network(config.routed_addresses)[1])
+
+
+def mirror_address(config: MasterConfig) -> str:
+    """Return the address that sends a container's datagrams back to it. No service has this number."""
+    return str(ipaddress.IPv4Network(config.service_addresses)[SERVICE_NUMBERS.stop])
 
 
 def virtual_ip(config: MasterConfig, service: Service) -> str:
@@ -210,6 +225,8 @@ def _plan_pools(config: MasterConfig, services: ServiceMap, records: Iterable[Re
         if record.address is not None and record.link_group is not None:
             routed[InstanceName.parse(record.name).entry].append(record)
             routes.container_addresses.add(record.address)
+            if record.state == "running":
+                routes.routed.append(record)
             if record.networks:
                 routes.overlay_addresses[record.name] = record.address
     for service in services.services.values():

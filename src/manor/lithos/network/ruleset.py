@@ -10,7 +10,8 @@ IPs that each group may use. Containers cannot bypass that, since they cannot co
 Ports without a frontend go the same way through `pools` and `instances`, straight to an instance's address. `peers`
 lists the instances that each group may address directly. The tunnel accepts packets only from members.
 
-TCP connections to a `paused` virtual IP go to `relay.py`, after the same check of `allowed`.
+TCP connections to a `paused` virtual IP go to `relay.py`, after the same check of `allowed`. Datagrams to `mirror`
+return to their sender, for `forwarding_check.py`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import msgspec
 
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.network.relay import PRIORITY
-from manor.lithos.network.routing import Routes, gateway_address
+from manor.lithos.network.routing import Routes, gateway_address, mirror_address
 
 TABLE: Final = "ip manor"
 LINK_PREFIX: Final = "lr-"
@@ -178,6 +179,10 @@ insert rule {TABLE} translate {_HELD} dnat ip to ip daddr map @relay
 insert rule {TABLE} nat_output {_HELD} dnat ip to ip daddr map @relay
 insert rule {TABLE} untranslated {_HELD} drop
 insert rule {TABLE} from_tunnel ip daddr @closed goto refuse""",
+    "mirror": f"""\
+add set {TABLE} mirror {{ type ipv4_addr; }}
+insert rule {TABLE} nat_prerouting iifname "{LINK_PREFIX}*" meta l4proto udp ip daddr @mirror dnat ip to ip saddr
+insert rule {TABLE} nat_postrouting ct original ip daddr @mirror masquerade""",
 }
 
 
@@ -216,6 +221,7 @@ def build_ruleset(
         "node_ports": {f"{key.protocol} . {key.port}": "" for key in node_ports},
         "allowed": {f"{group} . {address}": "" for group, addresses in allowed.items() for address in addresses},
         "hairpin": {f"{address} . {address}": "" for address in local},
+        "mirror": {mirror_address(config): ""},
         "served": dict.fromkeys(served, ""),
         "frontends": {key: f"goto balance_{len(endpoints)}" for key, endpoints in served.items()},
         "endpoints": {

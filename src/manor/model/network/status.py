@@ -27,6 +27,7 @@ class NetworkStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     error: str | None = None
     overlay_error: str | None = None  # declared ports work without that network
+    forwarding_error: str | None = None  # a firewall drops the packets of containers
     peer_faults: list[PeerFault] = []
     checked_ports: list[str] = []
     closed_ports: list[ClosedPort] = []
