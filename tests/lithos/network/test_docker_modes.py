@@ -124,11 +124,23 @@ def test_direct_ports_pass_the_firewall_and_keep_the_address(lan, tmp_path):
 
     assert (client_of(server), client_of(ingress[25])) == (outsider.address, blog.address)
 
+    def bypassing():
+        return [port.port for port in a.machine.status().network.bypassing_ports]
+
+    wait_until(lambda: bypassing() == ["25/tcp", "26/tcp"], a.machine.describe)
+    rules = ["26 -j ACCEPT", "25 -j REJECT", f"25 -s {b.address} -j ACCEPT"]
+    a.run("sh", "-ec", "".join(f"iptables -I INPUT -p tcp --dport {rule};" for rule in rules) + "iptables -N reloaded")
+    wait_until(lambda: not bypassing(), a.machine.describe)
+    assert not is_open(outsider, a.address, 25), "one rule with its number closes a direct port"
+    assert is_open(b, a.address, 25) and client_of(ingress[25]) == b.address
+    a.run("iptables", "-D", "INPUT", "2")
+    wait_until(lambda: bypassing() == ["25/tcp"], "a port that is allowed only to one client")
+
     lan.place(b, "shop", mail="mail")  # now the ingress must balance over both nodes
     b.machine.signal(signal.SIGHUP)
     settle(lan, b, "shop/mail.0")
     assert is_open(outsider, a.address, 25) and client_of(ingress[25]) == outsider.address
 
     ports_file.unlink()  # the ingress has stopped
-    wait_until(lambda: "--dport 26" not in a.run("iptables-save"), a.machine.describe)
-    assert not is_open(outsider, a.address, 26)
+    wait_until(lambda: "--dport 26" not in a.run("ip6tables-save"), a.machine.describe)
+    assert not is_open(outsider, a.address, 25)

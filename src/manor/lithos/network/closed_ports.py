@@ -21,11 +21,15 @@ _PORT_OPTIONS: Final = ("--dport", "--dports")
 
 
 class Connection(NamedTuple):
-    """An inbound connection to a port, and the links on which it may arrive."""
+    """An inbound connection to a port, and the links on which it may arrive.
+
+    A stranger's matches no rule for certain sources or for another link.
+    """
 
     port: int
     protocol: str
     links: Collection[str]
+    is_from_stranger: bool = False
 
     def __str__(self) -> str:
         return f"{self.port}/{self.protocol}"
@@ -39,16 +43,27 @@ class _Verdict(NamedTuple):
 
 def find_closed_ports(ports: Sequence[tuple[str, int]]) -> list[ClosedPort]:
     """Return those of `ports`, each a protocol and a number, that the firewall closes. Blocks."""
+    return _find_closed(ports, to_strangers=False)
+
+
+def find_unallowed_ports(ports: Sequence[tuple[str, int]]) -> list[ClosedPort]:
+    """Return those of `ports` that the administrator's rules, without lithos', do not open to everybody. Blocks."""
+    return _find_closed(ports, to_strangers=True)
+
+
+def _find_closed(ports: Sequence[tuple[str, int]], *, to_strangers: bool) -> list[ClosedPort]:
     if not ports:
         return []
     routes = [
         (route, link) for route, link in netlink.route_links() if link != "lo" and not link.startswith(LINK_PREFIX)
     ]
     links = {link for route, link in routes if route.prefixlen == 0} or {link for _, link in routes}
-    connections = [Connection(port, protocol, links) for protocol, port in ports]
+    connections = [Connection(port, protocol, links, to_strangers) for protocol, port in ports]
     found = []
     for program in host_firewall.PROGRAMS:
         saved = host_firewall.filter_table(program)
+        if to_strangers:
+            saved = host_firewall.without_own_rules(saved)
         found += [closed_by_iptables(program, saved, connection) for connection in connections]
     with contextlib.suppress(OSError):  # the firewall is being reloaded
         for table, text in _dropping_tables():
@@ -108,7 +123,7 @@ def _follow(saved: str, chain: str, connection: Connection) -> _Verdict | None:
 def _matches(option: str, value: str, connection: Connection, names_port: bool) -> bool | None:
     """Return whether an iptables option matches the connection; None if that depends on the client.
 
-    A port that is opened by number to some clients counts as open.
+    A port that is opened by number to some clients counts as open, except to a stranger.
     """
     if option in _PORT_OPTIONS:
         return _has_port(value, connection.port)
@@ -121,7 +136,7 @@ def _matches(option: str, value: str, connection: Connection, names_port: bool) 
             return "NEW" in value.split(",")
         case "-i" if any(fnmatch(link, value.replace("+", "*")) for link in connection.links):
             return True
-        case "-i" | "-s" if not names_port:
+        case "-i" | "-s" if connection.is_from_stranger or not names_port:
             return False
     return None
 

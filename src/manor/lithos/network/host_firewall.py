@@ -72,6 +72,10 @@ def _own_rules(saved: str) -> list[str]:
     return re.findall(rf"(?m)^-A (.* {_ACCEPT})$", saved)
 
 
+def without_own_rules(saved: str) -> str:
+    return re.sub(rf"(?m)^-A .* {_ACCEPT}\n", "", saved)
+
+
 def filter_table(program: str) -> str:
     """Return the program's saved filter table; empty if it is not installed.
 

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.network import links
 from manor.lithos.network.closed_ports import find_closed_ports
@@ -25,25 +27,23 @@ class NetworkMonitor:
         self._config = config
         self._routes = Routes(None, [], [])
         self._closed: list[ClosedPort] = []
-        self._ports: tuple[list[str], list[ClosedPort]] = [], []  # replaced at once, because another thread reads it
+        self._ports = NetworkStatus()  # replaced at once, because another thread reads it
         self._failures: dict[PeerProbe, int] = {}
         self._peer_faults: list[PeerFault] = []
         self._forwarding_failures = 0
         self._forwarding_error: str | None = None
 
     def status(self, error: str | None) -> NetworkStatus:
-        checked, closed = self._ports
-        return NetworkStatus(
+        return msgspec.structs.replace(
+            self._ports,
             error=error,
             overlay_error=self._routes.overlay_error or None,
             forwarding_error=self._forwarding_error,
             peer_faults=self._peer_faults,
-            checked_ports=checked,
-            closed_ports=closed,
         )
 
     def routes_applied(self, routes: Routes, *, verify: bool) -> None:
-        """Update which published ports the firewall closes.
+        """Update which published ports the firewall closes, and which bypass it.
 
         Blocks. A connection that goes straight to a container does not pass the firewall's input rules.
         """
@@ -52,8 +52,12 @@ class NetworkMonitor:
             self._closed = find_closed_ports(routes.ingress_ports)
         self._routes = routes
         direct = {f"{port}/{protocol}" for (protocol, port), endpoints in routes.published.items() if endpoints}
-        checked = [f"{port}/{protocol}" for protocol, port in routes.ingress_ports]
-        self._ports = checked, [closed for closed in self._closed if closed.port not in direct]
+        closed = {port.port: port for port in self._closed if port.port not in direct}
+        self._ports = NetworkStatus(
+            checked_ports=[f"{port}/{protocol}" for protocol, port in routes.ingress_ports],
+            closed_ports=list(closed.values()),
+            bypassing_ports=[port for port in routes.unallowed if not port.is_deliberate and port.port not in closed],
+        )
 
     async def run(self, repair: Callable[[], None]) -> None:
         """Check forwarding and the peers periodically, until cancelled.

@@ -6,7 +6,7 @@ ports that the ingress holds count: otherwise, publishing the port of a program 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from manor.lithos.formats.field_types import contains
 from manor.lithos.formats.ingress_ports import IngressPort
@@ -14,6 +14,7 @@ from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.network.routing import Endpoint, Frontend, Routes, virtual_ip
 from manor.model.network.service_map import ServiceMap
+from manor.model.network.status import ClosedPort
 
 
 def plan_published_ports(
@@ -40,3 +41,14 @@ def plan_published_ports(
         is_local = all(address in routes.container_addresses for address, _ in endpoints)
         published[port.protocol, port.port] = endpoints if is_local else []
     return published
+
+
+def leave_denied_to_firewall(
+    published: Mapping[tuple[str, int], list[Endpoint]], unallowed: Iterable[ClosedPort]
+) -> dict[tuple[str, int], list[Endpoint]]:
+    """Send a port that the firewall denies by its number to the ingress, because only then do its input rules apply."""
+    denied = {closed.port for closed in unallowed if closed.is_deliberate}
+    return {
+        (protocol, port): [] if f"{port}/{protocol}" in denied else endpoints
+        for (protocol, port), endpoints in published.items()
+    }

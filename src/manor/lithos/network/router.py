@@ -36,6 +36,7 @@ from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.log import log
 from manor.lithos.network import dead_peers, host_firewall, links, nftables
 from manor.lithos.network.access import Access, container_zone
+from manor.lithos.network.closed_ports import find_unallowed_ports
 from manor.lithos.network.dns import Zone
 from manor.lithos.network.hosts_file import forward_hosts, prepare_hosts, update_hosts
 from manor.lithos.network.listeners import (
@@ -48,13 +49,14 @@ from manor.lithos.network.listeners import (
 from manor.lithos.network.name_service import NameService, installed_version, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
 from manor.lithos.network.pauses import Hold, divert_paused, track_pauses
-from manor.lithos.network.published_ports import plan_published_ports
+from manor.lithos.network.published_ports import leave_denied_to_firewall, plan_published_ports
 from manor.lithos.network.relay_service import RelayService
 from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
 from manor.lithos.network.ruleset import DIGEST_SET, TABLE, Ruleset, build_ruleset, update_commands
 from manor.lithos.network.shared_namespace import MemberIsStarting, open_shared_namespace
 from manor.lithos.network.temporary_services import TemporaryServices, merge_maps, read_temporary
 from manor.model.network.service_map import ServiceMap
+from manor.model.network.status import ClosedPort
 
 FIRST_LINK_GROUP: Final = 0x4C00_0000  # far from the small numbers that administrators use
 JOIN_WITHIN_S: Final = 30.0  # for the start of the container that creates a shared namespace
@@ -78,6 +80,7 @@ class _Applied(msgspec.Struct, frozen=True, kw_only=True):
     published: list[tuple[str, int]] = []
     holds: dict[str, Hold] = {}  # by virtual IP
     relay_port: int | None = None
+    unallowed: list[ClosedPort] = []  # of `published`
 
 
 class Router:
@@ -254,7 +257,7 @@ class Router:
         if verify and old.ruleset.rules and not _table_is_intact(old.ruleset):
             log.warning("The nftables table `%s` was replaced, deleted or flushed; restoring it", TABLE)
             old = msgspec.structs.replace(old, ruleset=Ruleset())
-        new, routes = self._plan(services, stamp, records, old)
+        new, routes = self._plan(services, stamp, records, old, verify=verify)
         if new != old or verify:
             if has_changed := new != old:  # after a failure from here on, the kernel's state is unknown
                 self._applied_file.unlink(missing_ok=True)
@@ -285,7 +288,9 @@ class Router:
         routes.overlay_error = new.overlay_error
         return new, routes
 
-    def _plan(self, services: ServiceMap, stamp: str, records: list[Record], old: _Applied) -> tuple[_Applied, Routes]:
+    def _plan(
+        self, services: ServiceMap, stamp: str, records: list[Record], old: _Applied, *, verify: bool
+    ) -> tuple[_Applied, Routes]:
         joined = self._joined_networks(services)
         listeners = find_listeners(services, records, old.listening, process.boottime())
         candidates = [_unless_held_back(record, listeners) for record in records]
@@ -304,6 +309,9 @@ class Router:
         if temporary := read_temporary(self._temporary_file):
             ingress_ports = [*temporary.ports, *ingress_ports]
         routes.published = plan_published_ports(self._config, services, routes, ingress_ports, self._sandbox)
+        published = sorted(routes.published)
+        routes.unallowed = find_unallowed_ports(published) if verify or published != old.published else old.unallowed
+        routes.published = leave_denied_to_firewall(routes.published, routes.unallowed)
         names = {
             access.key: visible_names(self._config, services, access.sandbox, joined, access.networks)
             for access in set(map(Access.of, records))
@@ -324,7 +332,8 @@ class Router:
             udp=udp,
             overlay=plan_overlay(self._config, services),
             overlay_error=old.overlay_error,
-            published=sorted(routes.published),
+            published=published,
+            unallowed=routes.unallowed,
             holds=holds,
             relay_port=routes.relay_port,
         )

@@ -18,8 +18,6 @@ from typing import NamedTuple
 from manor.kernel.conntrack import Flow
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.state import Record
-from manor.model.network.expected_ports import ExpectedPorts
 from manor.model.network.service_map import (
     SERVICE_NUMBERS,
     SUBNET_PREFIX,
@@ -29,6 +27,7 @@ from manor.model.network.service_map import (
     ServiceMap,
     parse_service_port,
 )
+from manor.model.network.status import ClosedPort
 
 Endpoint = tuple[str, int]
 
@@ -76,6 +75,7 @@ class Routes:
         diverted, never_held, pause_ends_at: virtual IPs, client addresses and the next deadline; see `pauses.py`.
         generation, confirmed_generation: of the map.
         routed: the running local containers that have a routed link.
+        unallowed: those of `published` that the firewall's own rules do not open to everybody.
         cluster_map, ingress_ports, overlay_error: for `monitor.py`; without what a self-test has added.
     """
 
@@ -110,6 +110,7 @@ class Routes:
     pause_ends_at: float | None = None
     relay_port: int | None = None
     routed: list[Record] = field(default_factory=list)
+    unallowed: list[ClosedPort] = field(default_factory=list)
 
     def is_stale(self, flow: Flow) -> bool:
         """Return whether to forget a tracked flow.

@@ -23,7 +23,12 @@ class ClosedPort(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NetworkStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The faults that lithos cannot repair. `checked_ports` are those of the ingress that it knows of."""
+    """The faults that lithos cannot repair.
+
+    Attributes:
+        checked_ports: those of the ingress that it knows of.
+        bypassing_ports: direct ports that are open to everybody, although the firewall's own rules would close them.
+    """
 
     error: str | None = None
     overlay_error: str | None = None  # declared ports work without that network
@@ -31,3 +36,4 @@ class NetworkStatus(msgspec.Struct, frozen=True, kw_only=True):
     peer_faults: list[PeerFault] = []
     checked_ports: list[str] = []
     closed_ports: list[ClosedPort] = []
+    bypassing_ports: list[ClosedPort] = []
