@@ -18,6 +18,7 @@ from manor.deployment.target_ports import wait_for_targets
 from manor.features import Feature, has_feature
 from manor.http.client import Client, ClientError
 from manor.model.health.snapshot import name_nodes
+from manor.model.ingress.port_warnings import port_warnings
 from manor.model.ingress.route_options import RouteOptions
 from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.reports import NodeReport
@@ -196,6 +197,7 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
                         survey.causes[subject, cause].add(name)
                 if None in causes.values():
                     survey.served.append((route, port))
+    survey.target_warnings += port_warnings(routes, reports)
     return survey
 
 

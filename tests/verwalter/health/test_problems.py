@@ -163,6 +163,8 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("node_drained warning - n2", "over a day",
      lambda w: w.state.update(_cluster={"modes": {"n2": {"mode": "drain", "ts": OLD}}})),
     ("network_broken critical - n2", "fails on n2: lost", lambda w: w.lose_packets()),
+    ("network_broken critical - n2", "fails on n2: a firewall",
+     lambda w: w.reports["n2"].update(network={"forwarding_error": "a firewall"})),
     ("port_closed warning - n2", "80/tcp is closed on n2: a rule", lambda w: w.close_port()),
     ("storage_unavailable critical - -", "unavailable: no quorum", lambda w: w.replicate({"error": "no quorum"})),
     ("storage_unavailable warning - n2", "site/data is being attached on n2: EIO",

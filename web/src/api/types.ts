@@ -149,6 +149,7 @@ export type ClosedPort = {
   remedy: string
   is_deliberate?: boolean
   open_to?: string | null
+  deny_command?: string | null
 }
 
 export type CommandContainer = {
@@ -445,9 +446,11 @@ export type ListeningPorts = {
 export type NetworkStatus = {
   error?: string | null
   overlay_error?: string | null
+  forwarding_error?: string | null
   peer_faults?: Array<PeerFault>
   checked_ports?: Array<string>
   closed_ports?: Array<ClosedPort>
+  bypassing_ports?: Array<ClosedPort>
 }
 
 export type NodeInfo = {

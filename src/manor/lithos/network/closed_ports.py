@@ -79,13 +79,21 @@ def closed_by_iptables(program: str, saved: str, connection: Connection) -> Clos
         return None
     if "-j ufw-user-input" in saved:
         cause, remedy = "ufw does not allow it", f"run `ufw allow {connection}`"
+        deny_command = f"ufw deny {connection}"
     else:
         cause = f"{program} has `{verdict.rule}`"
-        remedy = f"run `{program} -I INPUT -p {connection.protocol} --dport {connection.port} -j ACCEPT`, also at boot"
+        insert = f"{program} -I INPUT -p {connection.protocol} --dport {connection.port}"
+        remedy = f"run `{insert} -j ACCEPT`, also at boot"
+        deny_command = f"{insert} -j DROP"
     sources = re.findall(r"(?m)^-A (?:INPUT|ufw-user-input) -[si] (\S+) (?:-m comment .*)?-j ACCEPT$", saved)
     open_to = None if verdict.names_port else _networks_among(sources)
     return ClosedPort(
-        port=str(connection), cause=cause, remedy=remedy, is_deliberate=verdict.names_port, open_to=open_to
+        port=str(connection),
+        cause=cause,
+        remedy=remedy,
+        is_deliberate=verdict.names_port,
+        open_to=open_to,
+        deny_command=deny_command,
     )
 
 

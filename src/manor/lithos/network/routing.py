@@ -18,6 +18,8 @@ from typing import NamedTuple
 from manor.kernel.conntrack import Flow
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.formats.state import Record
+from manor.model.network.expected_ports import ExpectedPorts
 from manor.model.network.service_map import (
     SERVICE_NUMBERS,
     SUBNET_PREFIX,

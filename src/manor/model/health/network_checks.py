@@ -28,7 +28,7 @@ def _broken(snapshot: Snapshot, networks: Mapping[str, NetworkStatus]) -> Iterat
     errors = {}
     for host, network in networks.items():
         peer_faults = "; ".join(fault.text for fault in network.peer_faults if fault.peer in networks)
-        if text := network.error or network.overlay_error or peer_faults:
+        if text := network.error or network.overlay_error or network.forwarding_error or peer_faults:
             errors[host] = text
     if errors:
         yield snapshot.problem(

@@ -20,6 +20,7 @@ class ClosedPort(msgspec.Struct, frozen=True, kw_only=True):
     remedy: str
     is_deliberate: bool = False
     open_to: str | None = None  # a whole network or interface that passes; it may have a load balancer
+    deny_command: str | None = None  # closes it by its number
 
 
 class NetworkStatus(msgspec.Struct, frozen=True, kw_only=True):

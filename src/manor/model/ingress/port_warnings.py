@@ -1,0 +1,29 @@
+"""Warnings about published ports that are served, but not as their users may think. No I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+
+from manor.model.health.snapshot import name_nodes
+from manor.model.ingress.routes import Route
+from manor.model.reports import NodeReport
+
+
+def port_warnings(routes: Iterable[Route], reports: Mapping[str, NodeReport | None]) -> Iterator[str]:
+    """Yield the warnings for some routes. `reports` are those of the live nodes with an ingress."""
+    for route in routes:
+        if route.domain is None and not route.loopback:
+            yield from _bypassed_firewalls(route, reports)
+
+
+def _bypassed_firewalls(route: Route, reports: Mapping[str, NodeReport | None]) -> Iterator[str]:
+    nodes_by_text = defaultdict[str, list[str]](list)
+    for name, report in reports.items():
+        for port in report.network.bypassing_ports if report and report.network else ():
+            if port.port in route.ports:
+                deny = f", or run `{port.deny_command}`" if port.deny_command else ""
+                text = f"{port.cause}; to close it, publish it on 127.0.0.1{deny}; to keep it open, {port.remedy}"
+                nodes_by_text[text].append(name)
+    for text, nodes in nodes_by_text.items():
+        yield f"{route.service}: {route} is open to everybody on {name_nodes(nodes)}, although {text}"
