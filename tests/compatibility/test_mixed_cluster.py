@@ -11,11 +11,11 @@ from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_i
 from tests.verwalter.scheduler.test_one_writer import release, start
 from tests.verwalter.scheduler.test_pauses import ORIGIN
 
-NEW_FIELDS = "pause pause_failed moved_ports expected_ports predecessors open_ports named_ports holds_connections"
+NEW_FIELDS = "pause is_on_trial moved_ports expected_ports predecessors open_ports named_ports holds_connections"
 OLD_NODE = """
 import json, pathlib, sys
 import msgspec
-from manor.model.network.service_map import Service, read_service_map
+from manor.lithos.formats.services import Service, read_service_map
 from manor.verwalter.scheduler import engines, reports, services
 
 assert "pause" not in Service.__struct_fields__
@@ -50,7 +50,7 @@ def test_an_older_lithos_and_an_older_leader_accept_the_new_fields(tmp_path):
     def report(document):
         for instance in document["nodes"]["n1"]["report"]["instances"].values():
             if instance["image"] == "app9000":
-                instance.update(state="starting", restarts=1, crashed_after_ms=5, failed_starts=1)
+                instance.update(state="starting", restarts=1, exit_status=1, crashed_after_ms=5, failed_starts=1)
             else:
                 instance.update(open_ports={"reachable": [8000]}, start_ms=5)
         documents.append(msgspec.json.encode(document).decode())

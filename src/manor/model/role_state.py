@@ -97,6 +97,7 @@ class Update(_State, kw_only=True):
     names_in_use: bool = False  # a node still has failing instances of an earlier release under the new entry names
     served: list[str] = []  # the target's changed daemons that have been ready on a volume
     predecessors: dict[str, Predecessor] = {}  # by daemon
+    excused_starts: dict[str, int] = {}  # daemon -> those of its new instances while a service that it needs was down
 
     @property
     def growing(self) -> str:

@@ -543,18 +543,28 @@ def test_a_slow_start_is_no_wrong_port(play, ports, start_ms):
     assert role(after(play, 1))["update"]["direction"] == "forward"
 
 
-@pytest.mark.parametrize("base_image", ["old", "new"])
-def test_a_wrong_port_on_a_volume_is_only_reported_if_the_image_is_new(play, base_image):
-    deploy_api(play, "v2", [8000], named_volumes=["data"], patient=True, base_image="old")
+@pytest.mark.parametrize(
+    ("base_image", "ports", "fields", "outcome"),
+    [
+        pytest.param("old", {"ports": [], "loopback": [8000]}, {}, "rolled back", id="the same image at localhost"),
+        pytest.param("new", {"ports": [8001]}, {}, "rolled back", id="another port"),
+        pytest.param("new", {"ports": [], "loopback": [8000]}, {}, "reported", id="localhost"),
+        pytest.param("new", {"ports": [8001]}, {"database": "data"}, "awaited", id="database"),
+    ],
+)
+def test_a_wrong_port_on_a_volume_is_evidence_unless_it_may_serve_an_upgrade(play, base_image, ports, fields, outcome):
+    on_volume = {"named_volumes": ["data"], "patient": True}
+    report_for(play, "apiv2", **fields)
+    deploy_api(play, "v2", [8000], base_image="old", **on_volume)
     settle(play)
-    deploy_api(play, "v3", [8001], state="starting", named_volumes=["data"], patient=True, base_image=base_image)
-    after(play, 0.5)
+    deploy_api(play, "v3", state="starting", base_image=base_image, **ports, **on_volume)
+    after(play, 0.25)
     found = summary(play)
-    if base_image == "old":
-        assert "not on 8000" in found.failed_versions["v3"].reason
+    if outcome == "rolled back":
+        assert found.failed_versions["v3"].reason.startswith("api listens on port 800")
     else:
-        assert (found.update.direction, found.update.overdue) == ("forward", "api")
-        assert "not on 8000" in found.given_up["api"]
+        assert found.update.direction == "forward"
+        assert (found.update.overdue == "api") == ("api" in found.given_up) == (outcome == "reported")
 
 
 def test_an_instance_that_has_crashed_must_outlast_its_earlier_runs(play):

@@ -6,7 +6,7 @@ lithos keeps an instance from being ready while an expected port is closed. Only
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -21,8 +21,17 @@ _EVIDENT_AFTER_MS: Final = 5_000  # beyond the time that the predecessor took to
 _ASSUMED_START_MS: Final = 25_000  # without a predecessor
 
 
+class _Fault(NamedTuple):
+    text: str
+    is_at_localhost: bool
+
+
 def note_ports(role: RoleRound) -> None:
-    """Record where the old instances listen, and set `wrong_ports` for the new ones."""
+    """Record where the old instances listen, and set `wrong_ports` for the new ones.
+
+    One that has left its predecessor's port for another is `disproved`, whatever it may do to a volume. One that
+    listens at localhost is not, because images run a private server there while they upgrade their data.
+    """
     state = role.state
     if state.update is not None:
         _note_predecessors(role, state.update)
@@ -36,7 +45,9 @@ def note_ports(role: RoleRound) -> None:
         start_ms = predecessor.start_ms if predecessor.ports else _ASSUMED_START_MS
         evident_at = suspected[daemon] + start_ms + _EVIDENT_AFTER_MS
         if role.now >= evident_at:
-            role.wrong_ports[daemon] = fault
+            role.wrong_ports[daemon] = fault.text
+            if predecessor.ports and not fault.is_at_localhost:
+                role.disproved[daemon] = fault.text
         else:
             role.wake(evident_at)
     state.wrong_port_ts = suspected
@@ -96,7 +107,7 @@ def _route_targets(role: RoleRound, daemon: str, slot: str) -> list[tuple[int, .
     return required_ports(routes)
 
 
-def _find_fault(role: RoleRound, daemon: str) -> str | None:
+def _find_fault(role: RoleRound, daemon: str) -> _Fault | None:
     """Describe a new instance that listens elsewhere. A database may do that while it prepares its data."""
     expected = expected_ports(role, daemon)
     update = role.state.update
@@ -107,7 +118,8 @@ def _find_fault(role: RoleRound, daemon: str) -> str | None:
     for _, instance in reported_instances(role, daemon, role.slot_on_trial):
         ports = _ports_of(instance)
         if instance["state"] == "starting" and expected.listens_elsewhere(ports):
-            return expected.describe_fault(ports)
+            is_at_localhost = any(port in ports.loopback for port in expected.missing(ports))
+            return _Fault(expected.describe_fault(ports), is_at_localhost)
     return None
 
 

@@ -56,6 +56,7 @@ class RoleRound:
     awaits_majority: bool = False  # before a job starts; not where a minority may lead
     previous_schedule: Mapping[str, Any] = field(default_factory=dict, repr=False, kw_only=True)
     wrong_ports: dict[str, str] = field(default_factory=dict, kw_only=True)  # daemon -> where it listens instead
+    disproved: dict[str, str] = field(default_factory=dict, kw_only=True)  # daemon -> why it gets no more time to start
 
     @property
     def sandbox(self) -> str | None:

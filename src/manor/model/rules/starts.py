@@ -18,8 +18,8 @@ STARTED_AFTER_MS: Final = 60_000  # how long a dependency that only has to be st
 def final_failure(this: RoleRound, slot: str) -> str | None:
     """Describe a new instance that has failed for good, or can never become ready, so that waiting is of no use."""
     for daemon in this.changed_daemons(slot):
-        if daemon in this.wrong_ports:
-            return f"{daemon} {this.wrong_ports[daemon]}"
+        if fault := this.disproved.get(daemon) or this.wrong_ports.get(daemon):
+            return f"{daemon} {fault}"
         for host, instance in reported_instances(this, daemon, slot):
             error = instance.get("error")
             if _cannot_start(instance):
@@ -110,10 +110,13 @@ def _initializing(this: RoleRound) -> Iterator[tuple[str, int]]:
     if update is None or update.backward:
         return
     for daemon in this.changed_daemons(update.target):
+        if daemon in this.disproved:
+            continue
         if not may_convert_data(this, update, daemon) and not _is_restarting(this, update, daemon):
             continue
+        restarts_max = RESTARTS_MAX + update.excused_starts.get(daemon, 0)
         for _, instance in reported_instances(this, daemon, update.target):
-            is_hopeless = instance.get("check_cannot_run") or (instance.get("restarts") or 0) > RESTARTS_MAX
+            is_hopeless = instance.get("check_cannot_run") or (instance.get("restarts") or 0) > restarts_max
             if instance["state"] == "starting" and not is_hopeless and not _cannot_start(instance):
                 yield daemon, instance["since"]
 

@@ -2,48 +2,68 @@
 
 One rule covers updates, restarts, rollbacks and volume commands: a service is paused when the schedule takes away its
 last ready instance although it still wants one. A crash takes nothing out of the schedule, and a stop wants nothing.
-If the successor fails, so does the pause. It begins again when a rollback or another release schedules the next one.
+
+The pause lasts until a successor is ready, and in an update until it has stayed up. If that one crashes, connections
+keep waiting for the rollback. Each successor gets `max_wait_s` anew.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Any
 
 from msgspec.structs import replace
 
 from manor.lithos import process_config as lithos
 
-_FAILED_STATES: Final = ("failed", "broken", "unhealthy", "completed")
-
 Reports = Mapping[str, Mapping[str, Any] | None]  # living node -> its instances, if it has reported
 
 
 def with_pause(
-    service: lithos.Service, previous: lithos.Service | None, allowed: lithos.Pause | None, reports: Reports, now: int
+    service: lithos.Service,
+    previous: lithos.Service | None,
+    allowed: lithos.Pause | None,
+    reports: Reports,
+    now: int,
+    *,
+    is_on_trial: bool = False,
 ) -> lithos.Service:
-    """Return the service with the pause that begins or continues. `allowed` has the role's settings for one."""
-    if allowed is None or previous is None or _is_ready(service):
+    """Return the service with the pause that begins or continues.
+
+    Args:
+        allowed: the role's settings for one.
+        is_on_trial: an update replaces the service, and no new instance has stayed up yet.
+    """
+    if allowed is None or previous is None or not previous.backends.keys() <= reports.keys():
         return service
-    if not previous.backends.keys() <= reports.keys():
+    is_ready = _is_ready(service)
+    if is_ready and not is_on_trial:
         return service
-    unpaused = replace(service, pause_failed=previous.pause_failed or previous.pause is not None)
-    if any(map(_has_failed, _successors(service, reports))):
-        return unpaused
-    listens = service.listens or previous.listens
-    is_draining = any(backend.draining for backend in service.backends.values())
     pause = previous.pause
-    if pause is None:
-        if previous.pause_failed and _entries(service) - _entries(previous):
-            listens = listens or not service.ports  # or it would not have been paused
-        elif not _is_withdrawn(service, previous) or not (previous.ports or previous.listens):
-            return unpaused
+    if not is_ready and _begins_pause(service, previous, is_on_trial=is_on_trial):
         pause = replace(allowed, since=now)
-    if not pause.has_stopped and not is_draining:
+    if pause is not None and not pause.has_stopped and not _is_draining(service):
         pause = replace(pause, since=now, has_stopped=True)
-    if pause.has_stopped and now - pause.since > pause.max_wait_s * 1000:
-        return unpaused
+    if pause is None or (pause.has_stopped and now - pause.since > pause.max_wait_s * 1000):
+        return replace(service, pause_failed=not is_ready and _was_paused(previous))
+    listens = service.listens or previous.listens or not service.ports  # or it would not have been paused
     return replace(service, pause=pause, listens=listens)
+
+
+def _begins_pause(service: lithos.Service, previous: lithos.Service, *, is_on_trial: bool) -> bool:
+    """Return whether a pause begins, or begins again, for a service without a ready instance."""
+    if _was_paused(previous) and _entries(service) - _entries(previous):
+        return True
+    is_planned = _is_withdrawn(service, previous) or (is_on_trial and _is_ready(previous))
+    return is_planned and bool(previous.ports or previous.listens)
+
+
+def _was_paused(previous: lithos.Service) -> bool:
+    return previous.pause is not None or previous.pause_failed
+
+
+def _is_draining(service: lithos.Service) -> bool:
+    return any(backend.draining for backend in service.backends.values())
 
 
 def _entries(service: lithos.Service) -> set[str]:
@@ -61,18 +81,3 @@ def _is_withdrawn(service: lithos.Service, previous: lithos.Service) -> bool:
         for host, backend in previous.backends.items()
         if host in service.backends
     )
-
-
-def _successors(service: lithos.Service, reports: Reports) -> Iterator[Mapping[str, Any]]:
-    for host, backend in service.backends.items():
-        instances = reports.get(host) or {}
-        for entry in backend.entries:
-            yield instances.get(f"{service.sandbox}/{entry}.0", {})
-
-
-def _has_failed(instance: Mapping[str, Any]) -> bool:
-    if instance.get("state") == "stopping":  # the predecessor, under the same name
-        return False
-    if instance.get("failed_starts"):  # it has not crashed, and is about to be rolled back
-        return False
-    return instance.get("state") in _FAILED_STATES or bool(instance.get("restarts"))

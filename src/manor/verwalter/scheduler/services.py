@@ -125,7 +125,10 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
             )
     reports = {name: host.instances for name, host in hosts.items()}
     for name, service in services.items():
-        services[name] = with_pause(service, previous.get(name), _allowed_pause(data, name), reports, document["now"])
+        allowed, is_on_trial = _allowed_pause(data, name)
+        services[name] = with_pause(
+            service, previous.get(name), allowed, reports, document["now"], is_on_trial=is_on_trial
+        )
     nodes = _nodes(document.get("nodes") or {}, parents, has_overlay=has_overlay)
     if has_overlay and len(nodes) > len(lithos.SUBNET_NUMBERS):
         errors["all roles"] = f"only {len(lithos.SUBNET_NUMBERS)} nodes get a subnet; forget the dead ones"
@@ -173,13 +176,14 @@ def _request_ports(service: _Declared) -> tuple[int, ...]:
     return tuple(sorted(ports))
 
 
-def _allowed_pause(data: Mapping[str, Any], service: str) -> lithos.Pause | None:
+def _allowed_pause(data: Mapping[str, Any], service: str) -> tuple[lithos.Pause | None, bool]:
+    """Return the settings of a pause, and whether the service's successor is on trial."""
     role, _, daemon = service.partition("/")
     settings = found_at(data, "roles", role, "allowed_pauses", daemon)
     if settings is not None:
         with contextlib.suppress(msgspec.ValidationError):  # a template variable of the same name
-            return msgspec.convert(settings, lithos.Pause)
-    return None
+            return msgspec.convert(settings, lithos.Pause), found_at(settings, "is_on_trial") is True
+    return None, False
 
 
 def _nodes(

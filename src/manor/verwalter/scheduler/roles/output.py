@@ -23,6 +23,7 @@ from manor.model.rules.starts import overdue_daemon
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.model.schedule import found_at
 from manor.verwalter.scheduler.roles import backups, jobs, rollout
+from manor.verwalter.scheduler.roles.early_exits import is_on_trial
 from manor.verwalter.scheduler.roles.migrations import migrations_of, unmigrated_volumes
 from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
@@ -238,6 +239,7 @@ def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:
         name: {
             "max_wait_s": release.max_wait_s,
             "clients": [f"{role.name}/{client}" for client in sorted(daemons) if name in daemons[client].after],
+            **({"is_on_trial": True} if is_on_trial(role, name) else {}),
         }
         for name in sorted(state.slots[slot].daemons)
         if role.wanted.get(name) or any(role.hosts.get(name, {}).values())

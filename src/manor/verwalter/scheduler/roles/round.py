@@ -46,6 +46,7 @@ from manor.verwalter.scheduler.roles import (
     volume_operations,
 )
 from manor.verwalter.scheduler.roles.allocation import Allocator
+from manor.verwalter.scheduler.roles.early_exits import note_exits
 from manor.verwalter.scheduler.roles.mount_records import record_backup_exclusions, record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
@@ -435,6 +436,7 @@ class _Round:
         self.allocator.count(this)
         if this.state.update is not None:
             declared = this.role
+            note_exits(this)
             rollout.advance(this)
             if this.role is not declared:  # rolled back: the old release's counts apply again
                 self.allocator.count(this)

@@ -42,11 +42,18 @@ def health_query(this: RoleRound) -> dict[str, str]:
     new = this.state.slot if update is None else update.target
     for word, slot in (("$new", new), ("$old", other_slot(new))):
         by_suffix: dict[str, list[str]] = {}
-        for daemon in watched if update is None else this.changed_daemons(slot):
+        daemons = watched if update is None else this.changed_daemons(slot)
+        for daemon in daemons if health is not None else _without_excused(this, daemons):
             by_suffix.setdefault(this.suffix(daemon, slot), []).append(daemon)
         patterns = (f"({'|'.join(names)})-{suffix}(-[0-9]+)?" for suffix, names in by_suffix.items())
         text = text.replace(word, "|".join(patterns) or "-")
     return {f"{this.name}.health": text}
+
+
+def _without_excused(role: RoleRound, daemons: list[str]) -> list[str]:
+    """Leave out the daemons whose failures only `early_exits.py` can count, because some are not their fault."""
+    update = role.state.update
+    return [daemon for daemon in daemons if update is None or daemon not in update.excused_starts]
 
 
 def track_previous_owner(this: RoleRound, update: Update) -> None:
@@ -104,7 +111,7 @@ def _has_crash_loop(this: RoleRound) -> bool:
         return False
     return any(
         instance.get("crash_loop") and instance["restarts"] > FAILURES_MAX and instance["since"] >= update.started_ts
-        for daemon in this.changed_daemons(update.target)
+        for daemon in _without_excused(this, this.changed_daemons(update.target))
         for _, instance in reported_instances(this, daemon, update.target)
     )
 

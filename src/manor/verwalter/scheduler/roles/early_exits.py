@@ -1,0 +1,117 @@
+"""Give up a new instance that exits while its service is paused, so that the old release serves those who wait.
+
+One exit is enough, except:
+
+- A run does not count if it began while the update had a dependency or a database down. Any other server may be an
+  undeclared dependency, but it may also wait for this daemon, so it excuses only `RESTARTS_MAX` runs.
+- An instance may restart `RESTARTS_MAX` times if it has served. So may one that can be upgrading its data, if it is a
+  database or has run for longer than connections wait.
+
+Only a release with `named_ports` is judged here. `update_health.py` judges the others, and the daemons that overlap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from manor.model.role_state import Update
+from manor.model.rules.nodes import COMPLETED
+from manor.model.rules.pacing import stops_first
+from manor.model.rules.port_evidence import expected_ports
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import RESTARTS_MAX, may_convert_data, reported_instances
+
+_REACHABLE_AFTER_MS: Final = 2_000  # until every node routes to an instance that has become ready
+_STOPPED_STATES: Final = ("waiting", "failed", COMPLETED)
+
+_Instance = Mapping[str, Any]
+
+
+def is_on_trial(role: RoleRound, daemon: str) -> bool:
+    """Return whether an update replaces the daemon, and none of its new instances has shown that it stays up."""
+    update = role.state.update
+    if update is None or update.backward or update.rollback or daemon not in role.changed_daemons(update.target):
+        return False
+    return not role.ready(daemon, update.target, role.placed(daemon, update.target))
+
+
+def note_exits(role: RoleRound) -> None:
+    """Record the starts that are excused, and add the daemons that have exited too often to `disproved`."""
+    update = role.state.update
+    assert update is not None
+    for daemon in role.changed_daemons(update.target):
+        if not _is_judged(role, update, daemon):
+            continue
+        excused = max(update.excused_starts.get(daemon, 0), _excusable_starts(role, update, daemon))
+        if excused:
+            update.excused_starts[daemon] = excused
+        failed = _failed_instances(role, update, daemon)
+        if sum(map(_count_exits, failed)) > excused + _tolerated_exits(role, update, daemon, failed):
+            fault = "keeps exiting" if daemon in update.served else "exited before it was ready"
+            role.disproved[daemon] = f"{fault}, with status {failed[0].get('exit_status')}"
+
+
+def _is_judged(role: RoleRound, update: Update, daemon: str) -> bool:
+    """Return whether the daemon is paused, and a rollback would start something else."""
+    process = role.released_daemon(daemon, update.target)
+    if process is None or process.named_ports is None:
+        return False
+    before = role.state.slots[update.source].daemons.get(daemon)
+    if before is None or before == role.state.slots[update.target].daemons[daemon]:
+        return False
+    return is_on_trial(role, daemon) and stops_first(role, daemon) and not role.placed(daemon, update.source)
+
+
+def _excusable_starts(role: RoleRound, update: Update, daemon: str) -> int:
+    """Return how many of its starts so far may fail because of the daemons that the update has down now."""
+    down = {
+        other
+        for other in role.changed_daemons(update.target)
+        if daemon not in role.role.with_dependencies([other]) and not _is_reachable(role, other)
+    }
+    needed = set(role.role.with_dependencies([daemon]))
+    if daemon not in role.state.databases:
+        needed.update(role.state.databases)
+    starts = sum(_count_starts(instance) for _, instance in reported_instances(role, daemon, update.target))
+    if down & needed:
+        return starts
+    servers = down & update.predecessors.keys()
+    return min(starts, RESTARTS_MAX) if any(not _failed_instances(role, update, server) for server in servers) else 0
+
+
+def _is_reachable(role: RoleRound, daemon: str) -> bool:
+    slots = role.state.slots
+    ready = (role.ready(daemon, slot, role.placed(daemon, slot), age_ms=_REACHABLE_AFTER_MS) for slot in slots)
+    return not role.total(daemon) or any(ready)
+
+
+def _failed_instances(role: RoleRound, update: Update, daemon: str) -> list[_Instance]:
+    """Return the new instances that have crashed, or have exited with 0 although they have to listen."""
+    expected = expected_ports(role, daemon)
+    must_listen = expected is not None and bool(expected.required)
+    return [
+        instance
+        for _, instance in reported_instances(role, daemon, update.target)
+        if (must_listen if instance.get("exit_status") == 0 else instance.get("crashed_after_ms"))
+    ]
+
+
+def _count_starts(instance: _Instance) -> int:
+    has_started = instance["state"] != "waiting" or instance.get("exit_status") is not None
+    return int(instance.get("restarts", 0)) + has_started
+
+
+def _count_exits(instance: _Instance) -> int:
+    """Count the exits of an instance that has had one. A restart is reported only once its program runs."""
+    return max(1, int(instance.get("restarts", 0)) + (instance["state"] in _STOPPED_STATES))
+
+
+def _tolerated_exits(role: RoleRound, update: Update, daemon: str, failed: Sequence[_Instance]) -> int:
+    if daemon in update.served:
+        return RESTARTS_MAX
+    if not may_convert_data(role, update, daemon):
+        return 0
+    max_wait_ms = role.versions.usable[role.state.slots[update.target].version].max_wait_s * 1000
+    has_worked_long = any(instance.get("crashed_after_ms", 0) > max_wait_ms for instance in failed)
+    return RESTARTS_MAX if has_worked_long or daemon in role.state.databases else 0
