@@ -126,9 +126,28 @@ def test_a_pause_names_the_limit_that_the_schedule_gives_the_nodes(tmp_path, opt
     text = compose(f"deploy: {{{STOP_FIRST}}}", f"x-manor: {{update: {{{options}}}}}")
     release = unbuilt_release(tmp_path, text).metadata
     guarantee = promised(release, Topic.UPDATE)
-    assert guarantee.detail.endswith(f"new connections {fate}")
+    assert f"new connections {fate}" in guarantee.detail
     scheduled = found_at(deployed(release).play.schedule, "roles", "shop", "allowed_pauses", "web", "max_wait_s")
     assert guarantee.max_wait_s == (scheduled or 0)
+
+
+@pytest.mark.parametrize(
+    ("options", "ending"),
+    [
+        (f"deploy: {{{STOP_FIRST}}}", "30 s, also for the rollback of a crash"),
+        (
+            "volumes: [data:/data]",
+            "30 s, also for the rollback of a crash; a new image that hangs needs `manor rollback`",
+        ),
+        (
+            "deploy: {update_config: {order: stop-first, failure_action: pause}}",
+            "30 s; a failed update needs `manor rollback`",
+        ),
+    ],
+)
+def test_a_pause_says_what_follows_a_failed_start(tmp_path, options, ending):
+    release = unbuilt_release(tmp_path, compose(options, "volumes: {data: {}}")).metadata
+    assert promised(release, Topic.UPDATE).detail.endswith(ending)
 
 
 def test_a_volume_that_is_only_read_does_not_prevent_a_rollback(tmp_path):

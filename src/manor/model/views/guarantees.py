@@ -173,8 +173,18 @@ class _Project:
         max_wait_s = role.versions.usable[role.state.version].max_wait_s
         if not max_wait_s or service in self.section.host_network:  # whose clients bypass the service map
             return _Outcome(Effect.PAUSE, f"{reason}; new connections fail", remedy)
-        detail = f"{reason}; new connections wait up to {max_wait_s} s"
+        detail = f"{reason}; new connections wait up to {max_wait_s} s{self._describe_failed_start(service)}"
         return _Outcome(Effect.PAUSE, detail, remedy, max_wait_s=max_wait_s)
+
+    def _describe_failed_start(self, service: str) -> str:
+        """Return the end of a pause's detail: what happens if the successor does not become ready."""
+        role = self.role
+        if role.role.update.on_failure == "pause":
+            return "; a failed update needs `manor rollback`"
+        process = role.released_daemon(service, role.state.slot)
+        is_patient = process is not None and process.patient and bool(pacing.writable_volumes(role, service))
+        hang = "; a new image that hangs needs `manor rollback`" if is_patient else ""
+        return f", also for the rollback of a crash{hang}"
 
     def _why_stopped_first(self, service: str) -> tuple[str, str]:
         """Return the reason and the remedy."""
