@@ -40,6 +40,7 @@ BENCHMARKS = (
     "delivery_scale",
     "compose_deploy",
     "bad_release",
+    "crashing_release",
     "release_verdicts",
     "against_docker",
     "pages_frames",

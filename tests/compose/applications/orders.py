@@ -33,6 +33,19 @@ def set_version(project, number):
     settings.write_text(re.sub(r"VERSION = \d+", f"VERSION = {number}", settings.read_text()))
 
 
+@contextlib.contextmanager
+def crashing(project, *, before_listening=False):
+    """Make `web` crash at its start. gunicorn opens its port before it loads the code, unless it is told to preload."""
+    code, compose = project / "orders/wsgi.py", project / "compose.yaml"
+    originals = {file: file.read_text() for file in (code, compose)}
+    code.write_text(f"import a_missing_module\n{originals[code]}")
+    if before_listening:
+        compose.write_text(originals[compose].replace("gunicorn ", "gunicorn --preload "))
+    yield
+    for file, text in originals.items():
+        file.write_text(text)
+
+
 def attachment_of(item):
     return random.Random(item).randbytes(ATTACHMENT_BYTES)
 

@@ -202,3 +202,6 @@ def test_django_with_celery_keeps_its_rows_uploads_and_queued_messages(user, tmp
     wait_until_shipped(lamp=1, desk=2, chair=2)
     assert "No migrations to apply" in manor("logs", "migrate").rpartition("Applying orders.0001_initial")[2]
     assert "nothing has changed" in manor("deploy")
+
+    with every_request_served_once(sites, "crash"), orders.crashing(project):
+        assert "web exited before it was ready" in manor("deploy", status=1)
