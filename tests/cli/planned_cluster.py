@@ -65,7 +65,7 @@ class PlannedCluster:
     def get(self, path, into=object):
         view = self.view()
         responses = {
-            "/v1/status": {},
+            "/v1/status": {"leader": {"hostname": "node1"}},
             "/v1/schedule": {"data": view.schedule},
             "/v1/nodes": view.nodes,
             "/v1/roles": view.projects | self.other_roles,

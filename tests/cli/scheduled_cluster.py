@@ -6,9 +6,11 @@ import msgspec
 
 from manor import cli
 from manor.cli.runner import Context
+from manor.client import wait
 from manor.deployment.services import ClusterView
 from manor.features import Feature
 from manor.model.responses import NodeInfo
+from tests.client.clock import VirtualClock
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, simulate
 
 
@@ -21,6 +23,8 @@ class ScheduledCluster:
         self._capsys = capsys
         edit_input(self.play, self._keep_reports)
         after(self.play, 2)
+        self.clock = VirtualClock()
+        monkeypatch.setattr(wait, "clock", self.clock)
         monkeypatch.setattr(Context, "agent", self)
 
     def _keep_reports(self, document):
@@ -30,6 +34,7 @@ class ScheduledCluster:
         nodes = {host: {"report": report | {"features": self.features}} for host, report in self._reports.items()}
         view = ClusterView(self.play.schedule, msgspec.convert(nodes, dict[str, NodeInfo]))
         responses = {"/v1/schedule": {"data": view.schedule}, "/v1/nodes": view.nodes, "/v1/roles": view.projects}
+        responses["/v1/status"] = {"leader": {"hostname": "n1"}}
         return msgspec.convert(msgspec.to_builtins(responses[path.partition("?")[0]]), into)
 
     def send_action(self, action):

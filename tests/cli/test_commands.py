@@ -20,11 +20,10 @@ from manor.deployment.external_volumes import record_external_volumes
 from manor.deployment.one_off import OneOff, deployed_setup, plan_one_off
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import ClusterView
-from manor.deployment.updates import restart_service
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.ingress.routes import declared_routes
 from manor.model.reports import CommandContainer
-from manor.model.responses import NodeInfo, RoleInfo
+from manor.model.responses import Leader, NodeInfo, Status
 from manor.model.role_state import Setup
 from manor.model.views.releases import ReleaseInfo
 from manor.provision.clusters import Cluster, ClusterFile
@@ -69,6 +68,7 @@ def manor(tmp_path, monkeypatch, capsys):
     envelope = {"schedule": schedule(), "data": schedule()}
     responses = {"/v1/schedule": envelope, "/v1/nodes": nodes("shop/web-a.0"), "/v1/releases/shop": {}}
     responses["/v1/delivery/base/shop/v3"] = {"release": {}}
+    responses["/v1/status"] = Status(leader=Leader(hostname="a"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=lambda path, *_: responses[path]))
     monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
@@ -210,6 +210,7 @@ def test_kill_sends_the_signal_numbers_of_linux_from_any_system(manor, monkeypat
         return {"a": "shop/web-a.0"}
 
     monkeypatch.setattr("manor.cli.kill.run_on_nodes", run_on_nodes)
+    monkeypatch.setattr("manor.cli.kill.require_root", lambda *_: None)
     with monkeypatch.context() as macos:
         macos.setattr("signal.Signals", IntEnum("Signals", {"SIGUSR1": 30, "SIGCONT": 19, "SIGSYS": 12}))
         assert manor(f"kill -s {text} web")[0] == 0
@@ -218,16 +219,6 @@ def test_kill_sends_the_signal_numbers_of_linux_from_any_system(manor, monkeypat
 
 def test_the_table_of_signals_is_that_of_linux():
     assert {number.name: number for number in LinuxSignal} == {number.name: number for number in signal.Signals}
-
-
-def test_a_restart_waits_for_a_node_that_lists_no_project(monkeypatch):
-    listings = [{}, {"shop": RoleInfo(restart_error="it crashed")}]
-    agent = SimpleNamespace(send_action=lambda _: {}, get=lambda *_: listings.pop(0) if listings else {})
-    with pytest.raises(ManorError, match="rolled back: it crashed"):
-        restart_service(agent, "shop", "web", print)
-    monkeypatch.setattr("manor.deployment.updates._LISTED_WITHIN_S", 0)
-    with pytest.raises(ManorError, match="no longer lists `shop`"):
-        restart_service(agent, "shop", "web", print)
 
 
 def test_down_keeps_the_volumes_of_a_removed_role_in_the_same_sandbox(manor):

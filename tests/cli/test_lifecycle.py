@@ -6,17 +6,32 @@ import msgspec
 import pytest
 
 from manor.cli import ps
+from manor.client.snapshot import Snapshot
 from manor.config.errors import ManorError
-from manor.deployment import dependencies, scaling
+from manor.deployment import scaling
 from manor.deployment.dependencies import Dependency, plan_dependencies, start_dependencies
 from manor.deployment.exits import Exit, ExitWatch
 from manor.deployment.services import ClusterView, ServiceStatus
-from manor.model.responses import InstanceInfo, JobInfo, JobRun, NodeInfo
+from manor.model.responses import InstanceInfo, JobInfo, JobRun, NodeInfo, RoleInfo
 from tests.cli.test_commands import nodes, schedule
+from tests.client.clock import virtual_clock as virtual_clock
+
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 
 def service(state, name="web", **fields):
     return ServiceStatus(project="shop", service=name, state=state, **fields)
+
+
+def show(monkeypatch, view):
+    """Let every snapshot have this view, or what this function returns."""
+    monkeypatch.setattr(Snapshot, "view", property(lambda _: view()))
+    monkeypatch.setattr(Snapshot, "require_leader", lambda _: None)
+
+
+def view_of(services):
+    parts = {"services": lambda _: services, "reported_instances": lambda *_: {}, "project": lambda _: RoleInfo()}
+    return lambda: SimpleNamespace(nodes={}, **parts)
 
 
 def instance(number=0, state="ready", process="web-a", **fields):
@@ -43,8 +58,8 @@ def test_a_dependency_that_is_not_deployed_is_refused_unless_it_is_optional():
 
 
 def test_a_failing_dependency_stops_the_run_only_if_it_must_be_healthy(monkeypatch):
-    services = {"db": service("failing", error="exited", instances=[instance(state="failing", restarts=5)])}
-    monkeypatch.setattr(dependencies.ClusterView, "fetch", lambda _: SimpleNamespace(services=lambda _: services))
+    services = {"db": service("failing", error="exited", instances=[instance(state="failing", crash_loop=True)])}
+    show(monkeypatch, view_of(services))
 
     def start(**how):
         messages = []
@@ -59,8 +74,7 @@ def test_a_failing_dependency_stops_the_run_only_if_it_must_be_healthy(monkeypat
 
 def test_a_dependency_that_only_has_to_be_started_need_not_become_healthy(monkeypatch):
     services = {"web": service("starting", error="not installed", instances=[instance(state="starting", since=1)])}
-    views = [SimpleNamespace(services=lambda _: services)]
-    monkeypatch.setattr(dependencies.ClusterView, "fetch", lambda _: views.pop())
+    show(monkeypatch, view_of(services))
     messages = []
     plan = plan_dependencies({"tool": [Dependency("web", only_started=True)]}, services, "tool")
     start_dependencies(None, "shop", plan, messages.append)
@@ -78,10 +92,9 @@ def test_scaling_up_waits_for_new_nodes_to_get_the_image(monkeypatch):
     before, after = ClusterView(schedule(), known), ClusterView(schedule(), dict.fromkeys(known, node(["web.1"])))
     assert scaling.nodes_without_images(before, "shop", {"web": 1, "db": 1}) == []
     views, messages = [before, before, after], []
-    monkeypatch.setattr(scaling.ClusterView, "fetch", lambda _: views.pop(0))
-    monkeypatch.setattr(scaling, "POLL_S", 0)
+    show(monkeypatch, lambda: views.pop(0))
     scaling.wait_for_images(None, "shop", {"web": 4}, messages.append)
-    assert (views, messages) == ([], ["waiting for the image to reach empty, fetching, joined"])
+    assert (views, messages) == ([], ["waiting for the image on empty, fetching, joined"])
 
 
 def test_ps_calls_a_service_running_while_only_its_surplus_stops():

@@ -8,7 +8,6 @@ import pytest
 from manor.cli import kill, run, run_containers, scale
 from manor.cli.node_removal import NodeRemoval
 from manor.delivery.progress import LinesDisplay
-from manor.deployment import manual_runs
 from manor.deployment.services import ClusterView
 from manor.provision import joining
 from manor.provision.clusters import Host
@@ -36,7 +35,7 @@ class JobCluster(ScheduledCluster):
         monkeypatch.setattr(run, "reachable_hosts", lambda _: dict.fromkeys(self.play.machines))
         monkeypatch.setattr(run, "tracks_runs", lambda *_: True)
         monkeypatch.setattr(run, "_run_container", self._start_container)
-        monkeypatch.setattr(manual_runs, "time", self)
+        monkeypatch.setattr(self.clock, "sleep", self.sleep)
 
     def _report_statuses(self, document):
         for node in document["nodes"].values():
@@ -50,7 +49,8 @@ class JobCluster(ScheduledCluster):
         self.started.append(next((word.removeprefix("--job=") for word in words if word.startswith("--job=")), None))
         return 0
 
-    def sleep(self, _seconds):
+    def sleep(self, seconds):
+        self.clock.time += seconds
         self.meanwhile()
 
     def running(self):
@@ -98,6 +98,8 @@ def test_a_scheduled_run_waits_for_it_even_beyond_the_timeout(cluster):
 
 
 def test_stopping_it_does_not_start_the_scheduled_run_that_waits(cluster, monkeypatch):
+    monkeypatch.setattr(scale, "select_runs", lambda *_: ([SimpleNamespace(name="migrate-run-1", node="n1")], []))
+    monkeypatch.setattr(scale, "require_root", lambda *_: None)
     monkeypatch.setattr(scale, "stop_runs", lambda *_: cluster.end(143))
     cluster.manor("run migrate")
     cluster.pass_minutes(11)
@@ -107,7 +109,6 @@ def test_stopping_it_does_not_start_the_scheduled_run_that_waits(cluster, monkey
 
 
 def test_stop_waits_for_a_run_that_has_no_container_yet(cluster, monkeypatch):
-    monkeypatch.setattr(run_containers, "time", SimpleNamespace(monotonic=time.monotonic, sleep=cluster.sleep))
     cluster.pass_minutes(10)
     cluster.meanwhile = cluster.end
     cluster.manor("stop migrate")
@@ -155,7 +156,7 @@ def test_it_does_not_start_in_a_project_that_was_removed_meanwhile(cluster):
 
 
 def test_stopping_the_job_cancels_the_wait(cluster, monkeypatch):
-    monkeypatch.setattr(scale, "stop_runs", lambda *_: cluster.end(143))
+    monkeypatch.setattr(run_containers, "stop_runs", lambda *_: cluster.end(143))
     cluster.pass_minutes(10)
     cluster.meanwhile = lambda: cluster.manor("stop migrate")
     assert "was stopped meanwhile" in cluster.manor("run migrate", status=1)

@@ -9,7 +9,7 @@ import pytest
 
 from manor import cli
 from manor.cli import deploy, scale
-from manor.deployment import change, planner, updates, upload, verifier
+from manor.deployment import change, planner, updates, upload
 from manor.deployment.plan import Order, Wanted
 from manor.deployment.project_state import ProjectState
 from manor.deployment.release import release_of
@@ -18,6 +18,7 @@ from manor.provision.clusters import Cluster, ClusterFile
 from manor.vagga.steps.image_config import image_volume_name
 from manor.volumes.pin import VolumePin
 from tests.cli.planned_cluster import PlannedCluster
+from tests.client.clock import VirtualClock
 
 
 @dataclass(frozen=True)
@@ -132,7 +133,8 @@ def project(tmp_path, monkeypatch, capsys, kind):
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: saved)
     monkeypatch.setattr(upload, "deliver_all", project.cluster.deliver_all)
     monkeypatch.setattr(updates.ScheduleWatch, "wait", lambda *_: True)
-    monkeypatch.setattr(verifier, "SCHEDULED_WITHIN_S", 0)
+    monkeypatch.setattr("manor.client.wait.clock", VirtualClock())
+    monkeypatch.setattr("manor.cli.kill.require_root", lambda *_: None)
     project.build()
     project.manor("deploy --no-build --no-follow")
     project.build()

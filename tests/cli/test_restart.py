@@ -9,7 +9,7 @@ from manor.config.errors import ManorError
 from manor.deployment.services import ServiceStatus
 
 SERVICES = {
-    "db": {"state": "running", "instances": [object()]},
+    "db": {"state": "running", "instances": [SimpleNamespace(node="a")]},
     "web": {"state": "starting", "error": "waits for migrate"},
     "worker": {"state": "stopped", "manual_count": 0},
     "migrate": {"state": "job"},
@@ -21,12 +21,12 @@ def run(monkeypatch, names, deployed):
     """Return the warnings, and then the restarted services."""
     events = []
     services = {name: ServiceStatus(project="shop", service=name, **SERVICES[name]) for name in deployed}
-    view = SimpleNamespace(projects=["shop"], services=lambda _: services)
-    monkeypatch.setattr(restart.ClusterView, "fetch", lambda _: view)
+    view = SimpleNamespace(projects=["shop"], services=lambda _: services, nodes={})
     monkeypatch.setattr(restart, "read_state", lambda *_: None)
     monkeypatch.setattr(restart, "change_services", lambda _, change: events.extend(change.wanted.restarted))
     project = SimpleNamespace(services=lambda names: ("shop", names))
-    restart._run(SimpleNamespace(project=project, options=SimpleNamespace(names=names), agent=None, warn=events.append))
+    options, connection = SimpleNamespace(names=names), SimpleNamespace(view=lambda **_: view)
+    restart._run(SimpleNamespace(project=project, options=options, connection=connection, warn=events.append))
     return events
 
 

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from manor.cli import deploy, down, restart
+from manor.client.connection import Connection
 from manor.delivery.progress import LinesDisplay
 from manor.deployment import change, follow, ingress_changes, served_routes
 from manor.deployment.options import DeployOptions
@@ -128,7 +129,9 @@ def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
 
     def run(name):
         project, options = SimpleNamespace(services=lambda names: ("shop", names)), SimpleNamespace(names=[name])
-        restart._run(SimpleNamespace(project=project, options=options, agent=port_taken, warn=warnings.append))
+        context = SimpleNamespace(project=project, options=options, agent=port_taken, warn=warnings.append)
+        context.connection = Connection(port_taken)
+        restart._run(context)
 
     run("db")
     with pytest.raises(DeployFailed, match="no node serves port 8000"):

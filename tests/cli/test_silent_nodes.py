@@ -3,8 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from manor.cli import down
-from manor.deployment import change, silent_nodes, verifier
+from manor.deployment import change, verifier
 from manor.deployment.services import ClusterView
 from manor.model.responses import NodeInfo
 from tests.cli.test_plan import COMMANDS, kind, project  # noqa: F401
@@ -15,9 +14,7 @@ READS = 20  # more than a command needs if it does not wait
 
 
 @pytest.fixture
-def shop(project, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(verifier, "POLL_S", 0)
-    monkeypatch.setattr(down, "POLL_S", 0)
+def shop(project):  # noqa: F811
     return project
 
 
@@ -52,10 +49,9 @@ def test_a_stop_names_a_dead_node(shop, words):
 
 
 @pytest.mark.parametrize("words", STOPPING)
-def test_a_stop_names_a_node_that_never_reports(shop, words, monkeypatch):
-    monkeypatch.setattr(silent_nodes, "REPORTED_WITHIN_S", 0.05)
+def test_a_stop_fails_if_a_node_never_reports(shop, words):
     after_the_action(shop.cluster, lambda _: NodeInfo(state="unmanaged"))
-    assert WARNING in shop.manor(words)
+    assert "verwalter on node1 does not report, so " in shop.manor(words, 1)
 
 
 @pytest.mark.parametrize("command", COMMANDS)

@@ -6,11 +6,12 @@ import argparse
 import os
 import shlex
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from manor.cli.runner import Context, Parser
+from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.provision.clusters import Host
 from manor.provision.new_members import learn_logins
@@ -73,9 +74,19 @@ def run_on_nodes(context: Context, script: str, arguments: Mapping[str, Sequence
     hosts = reachable_hosts(context)
     for node in (node for node in arguments if node not in hosts):
         raise ManorError(f"no SSH login is known for `{node}`; add the nodes with `manor setup HOST...`")
-    with ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
+    with announce_if_slow(Waiting("SSH", arguments), context.warn), ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
         outputs = pool.map(lambda node: context.cluster.remote(hosts[node]).run(script, *arguments[node]), arguments)
         return dict(zip(arguments, outputs, strict=True))
+
+
+def require_root(context: Context, nodes: Collection[str]) -> None:
+    """Raise ManorError unless scripts can run on these nodes. A command checks that before its first change."""
+    if not nodes:
+        return
+    try:
+        run_on_nodes(context, "true", dict.fromkeys(nodes, ()))
+    except ManorError as error:
+        raise ManorError(f"nothing was changed: {error}") from error
 
 
 def script_command(context: Context, host: Host, script: str, words: Sequence[str], *, terminal: bool) -> list[str]:

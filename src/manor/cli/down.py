@@ -4,31 +4,33 @@ from __future__ import annotations
 
 import argparse
 import sys
-import time
-from typing import Final
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
 
 from manor.cli.confirmation import confirm
 from manor.cli.local import add_local_option, local_run
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
+from manor.client.conditions.services import SETTLES_WITHIN_S, project_stopped, settles_within_s
+from manor.client.connection import Connection
 from manor.compose.local.background import BackgroundRun
 from manor.compose.mounts import external_volumes
 from manor.config.errors import ManorError
 from manor.delivery.errors import BadUsage
 from manor.deployment.external_volumes import fetch_external_volumes
 from manor.deployment.ingress_changes import wait_for_withdrawal
-from manor.deployment.services import ClusterView
-from manor.deployment.silent_nodes import ReportWait, warn_of_silent_nodes
+from manor.deployment.release import DeployFailed
+from manor.deployment.services import ClusterView, role_state
+from manor.deployment.silent_nodes import warn_of_silent_nodes
 from manor.deployment.updates import send_action
 from manor.http.client import Client
-from manor.model.responses import NodeInfo
-from manor.model.schedule import found_at
+from manor.model.responses import RoleInfo
+from manor.model.views.listings import describe_roles
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volume_operations.remove import RemovalPlan, RemoveRequest, check_removal, plan_removal, run_removal
-
-POLL_S: Final = 0.5
-STOP_WITHIN_S: Final = 300.0
 
 
 def _down_arguments(parser: Parser) -> None:
@@ -60,7 +62,7 @@ def _down(context: Context) -> None:
         return
     project = context.project.name
     place = f"on the cluster `{context.cluster.name}`"
-    view = ClusterView.fetch(context.agent)
+    view = context.connection.view(needs_leader=True)
     is_deployed = project in view.projects
     doomed = _project_volumes(context, view) if options.volumes else []
     effects = []
@@ -69,16 +71,22 @@ def _down(context: Context) -> None:
     if doomed:
         noun = "volumes" if len(doomed) > 1 else "volume"
         effects.append(f"delete the {noun} {', '.join(doomed)} for good")
+    if _is_removed(view.schedule, project) and not options.dry_run:  # an earlier command may not have seen it stop
+        context.connection.wait(partial(project_stopped, project), within_s=SETTLES_WITHIN_S)
     if not effects:
         print(f"{project} is not deployed {place}")
     elif _is_confirmed(context, f"{' and '.join(effects)} {place}", to_type=project if doomed else None):
         access = _access(context)
+        for name in doomed:
+            changes.pending(name, f"the volume {name} was not deleted")
         if is_deployed:
             for name in doomed:
                 check_removal(access, _plan_removal(access, name))
             remove_project(context.agent, project, keeps_volumes=not options.volumes)
         for name in doomed:
+            changes.made(name, f"the volume {name} may be partly deleted; repeat the command")
             run_removal(access, _plan_removal(access, name), print)
+            changes.made(name, f"the volume {name} is deleted")
 
 
 def _down_locally(context: Context, run: BackgroundRun) -> None:
@@ -142,32 +150,24 @@ def _external_volumes(selection: ProjectSelection) -> list[str]:
 
 def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> None:
     """Remove a project, and wait until nothing of it runs on a live node."""
-    send_action(agent, role, action="remove")
-    _wait_until_stopped(agent, role)
+    connection = Connection(agent)
+    schedule = connection.view(needs_leader=True).schedule
+    before = describe_roles(schedule, {}, ()).get(role, RoleInfo())
+    try:
+        with changes.attempt(role, f"{role} is removed from the schedule until the next `manor deploy`"):
+            send_action(agent, role, action="remove")
+    except DeployFailed:
+        if not _is_removed(schedule, role):  # else this is a repetition
+            raise
+    connection.wait(partial(project_stopped, role), within_s=settles_within_s(before))
     wait_for_withdrawal(agent, _warn)
     print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
     warn_of_silent_nodes(agent, [role], _warn)
 
 
-def _wait_until_stopped(agent: Client, role: str) -> None:
-    deadline = time.monotonic() + STOP_WITHIN_S
-    reports = ReportWait(role)
-    while True:
-        view = ClusterView.fetch(agent)
-        sandbox = str(found_at(view.schedule, "roles", role, "sandbox") or role)
-        running = [host for host, node in view.nodes.items() if _runs_containers(node, sandbox)]
-        if reports.is_over(view) and not running:
-            return
-        if running and time.monotonic() > deadline:
-            raise ManorError(f"{role} is removed, but still runs on {', '.join(running)}; see `manor status`")
-        time.sleep(POLL_S)
-
-
-def _runs_containers(node: NodeInfo, sandbox: str) -> bool:
-    if node.state == "dead" or node.report is None:
-        return False
-    containers = [*(node.report.instances or ()), *(node.report.commands or ())]
-    return any(name.startswith(f"{sandbox}/") for name in containers)
+def _is_removed(schedule: Mapping[str, Any], project: str) -> bool:
+    state = role_state(schedule, project)
+    return state is not None and state.removed is not None
 
 
 def _warn(text: str) -> None:
@@ -188,4 +188,5 @@ remove = Command(
     "again.",
     lambda context: remove_project(context.agent, context.options.name),
     _remove_arguments,
+    interrupted=changes.NONE_MADE,
 )

@@ -6,13 +6,15 @@ import argparse
 from collections.abc import Mapping, Sequence
 
 from manor.cli.changes import add_dry_run, change_services
-from manor.cli.containers import run_on_nodes
+from manor.cli.containers import require_root, run_on_nodes
 from manor.cli.run_containers import select_runs, stop_runs, warn_of_other_runs
 from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
 from manor.config.errors import ManorError
 from manor.deployment.change import Change
 from manor.deployment.plan import Wanted
 from manor.deployment.project_state import read_state
+from manor.deployment.scaling import send_counts
 from manor.deployment.services import ClusterView, long_running
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.views.runs import RunInfo
@@ -36,7 +38,7 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> None:
     project, named = context.project.services(context.options.names)
-    view = ClusterView.fetch(context.agent)
+    view = context.connection.view(needs_leader=True)
     number = context.options.signal
     runs, others = select_runs(view, project, named)
     names = [service.service for service in long_running(view, project, others)] if others or not named else []
@@ -48,11 +50,17 @@ def _run(context: Context) -> None:
         for name in [*(run.name for run in runs), *names]:
             print(f"{project}: would send {number.name} to {name}")
         return
+    instances = {name: view.reported_instances(project, name) for name in names}
+    require_root(context, {run.node for run in runs}.union(*instances.values()))
     stop_runs(context, project, runs, number)
     if runs and not names:
         return
-    instances = {name: view.reported_instances(project, name) for name in names}
-    counts = {name: _send(context, number, by_node) for name, by_node in instances.items()}
+    counts = {}
+    for name, by_node in instances.items():
+        with changes.attempt(f"{project}/{name}", f"{project}/{name} got {number.name}"):
+            counts[name] = _send(context, number, by_node)
+        if not counts[name]:
+            changes.forget(f"{project}/{name}")
     if not any(counts.values()):
         raise ManorError(f"no instance of {', '.join(names) or project} is running; see `manor ps`")
     for name, count in counts.items():
@@ -61,17 +69,31 @@ def _run(context: Context) -> None:
 
 def _kill(context: Context, view: ClusterView, project: str, names: Sequence[str], runs: Sequence[RunInfo]) -> None:
     """Kill the services, which then stay stopped, as in Docker. A node restarts one until it has the new count."""
+    counts = dict.fromkeys(names, 0)
 
     def kill(latest: ClusterView, service: str) -> None:
-        _send(context, LinuxSignal.SIGKILL, latest.reported_instances(project, service))
+        _send(context, LinuxSignal.SIGKILL, _killable(latest, project, service))
 
-    wanted = Wanted(counts=dict.fromkeys(names, 0), stopped_runs=tuple(run.name for run in runs))
-    change = Change(read_state(view, project), wanted, kill=kill)
-    change_services(context, change, lambda: stop_runs(context, project, runs, LinuxSignal.SIGKILL))
+    def check_and_kill_runs() -> None:
+        require_root(context, {run.node for run in runs}.union(*(_killable(view, project, name) for name in names)))
+        if runs:
+            send_counts(context.agent, project, counts)  # the leader may still refuse them
+            stop_runs(context, project, runs, LinuxSignal.SIGKILL)
+
+    wanted = Wanted(counts=counts, stopped_runs=tuple(run.name for run in runs))
+    change_services(context, Change(read_state(view, project), wanted, kill=kill), check_and_kill_runs)
+
+
+def _killable(view: ClusterView, project: str, service: str) -> dict[str, list[str]]:
+    """Return the instances by node, except on nodes that get no new count: those would restart them for ever."""
+    instances = view.reported_instances(project, service)
+    return {node: names for node, names in instances.items() if view.nodes[node].state == "alive"}
 
 
 def _send(context: Context, number: int, instances: Mapping[str, Sequence[str]]) -> int:
     """Signal the instances, which are given by node. Returns how many were running."""
+    if not instances:
+        return 0
     outputs = run_on_nodes(
         context, shell_script("kill"), {node: [str(int(number)), *names] for node, names in instances.items()}
     )
@@ -85,6 +107,6 @@ main = Command(
     _run,
     _arguments,
     project=True,
-    interrupted="see `manor ps` for what has stopped",
+    interrupted=changes.NONE_MADE,
     intermixed=True,
 )

@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from manor.client.conditions.services import SETTLED_STATES
 from manor.deployment.drain import Resident, residents
 from manor.deployment.services import ClusterView
-from manor.deployment.verifier import SETTLED_STATES
 from manor.http.client import Client
 from manor.model.role_state import STABLE_MS
 from manor.model.schedule import found_at

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from manor.cli.changes import add_dry_run, change_services
 from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
 from manor.config.errors import ManorError
 from manor.deployment.change import Change
 from manor.deployment.plan import Wanted
@@ -19,7 +20,7 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> None:
     project, names = context.project.services(context.options.names)
-    view = ClusterView.fetch(context.agent)
+    view = context.connection.view(needs_leader=True)
     known = view.services(project) if project in view.projects else {}
     if len(names) != 1 or names[0] in known:  # a custom scheduler may know other names
         services = long_running(view, project, names)
@@ -30,7 +31,18 @@ def _run(context: Context) -> None:
         for reason in skipped:
             context.warn(f"not restarted: {reason}")
         names = running
+        _require_managed(view, [service for service in services if service.service in names])
+    for name in names:
+        changes.pending(f"{project}/{name}", f"{project}/{name} was not restarted")
     change_services(context, Change(read_state(view, project), Wanted(restarted=tuple(names)), served=names))
+
+
+def _require_managed(view: ClusterView, services: list[ServiceStatus]) -> None:
+    """Refuse a restart that could not end, and would hold up the project's deployments."""
+    hosts = {instance.node for service in services for instance in service.instances}
+    stopped = [host for host, node in view.nodes.items() if host in hosts and node.state == "unmanaged"]
+    if stopped:
+        raise ManorError(f"nothing was restarted: verwalter does not run on {', '.join(stopped)}; see `manor status`")
 
 
 def _can_restart(service: ServiceStatus) -> bool:
@@ -50,4 +62,5 @@ main = Command(
     _run,
     _arguments,
     project=True,
+    interrupted=changes.NONE_MADE,
 )

@@ -15,6 +15,7 @@ from manor.cli.containers import (
     apply_input_option,
     process_flags,
     reachable_hosts,
+    require_root,
     script_command,
 )
 from manor.cli.run_containers import pin_written_volumes, run_attached, tracks_runs, wait_until_listed
@@ -92,6 +93,7 @@ def _plan_and_run(context: Context) -> int:
     if local is not None and (project not in view.projects or view.is_setup_only(project)):
         from manor.cli.first_run import deploy_for_run
 
+        _require_login(context, view)
         deploy_for_run(context, view, local, service)
         view = ClusterView.fetch(context.agent)
     graph = {} if options.no_deps else dependency_graph(view, project, local)
@@ -103,6 +105,8 @@ def _plan_and_run(context: Context) -> int:
         setup = deployed
         if local is not None and service in local.spec.services and not view.is_setup_only(project):
             _warn_of_local_changes(context, view, local, service, setup.image)
+    if dependencies.stopped:
+        _require_login(context, view)
     if dependencies.awaited:
         start_dependencies(context.agent, project, dependencies, context.warn)
         view = ClusterView.fetch(context.agent)
@@ -119,6 +123,12 @@ def _plan_and_run(context: Context) -> int:
     if deployed is not None and status == 0:
         pin_written_volumes(context, view, project, setup, plan.node)
     return status
+
+
+def _require_login(context: Context, view: ClusterView) -> None:
+    """Check the login on some node before anything is started. The container's own node is chosen only later."""
+    hosts = reachable_hosts(context)
+    require_root(context, [name for name, node in view.nodes.items() if name in hosts and node.state == "alive"][:1])
 
 
 def _select_service(context: Context, view: ClusterView) -> tuple[str, str]:

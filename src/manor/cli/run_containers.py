@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import subprocess
-import time
 from collections.abc import Sequence
 from typing import Final
 
 from manor.cli.containers import reachable_hosts, run_on_nodes
 from manor.cli.runner import Context
+from manor.client import changes
+from manor.client.snapshot import Snapshot
+from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.deployment.one_off import per_node_volumes
-from manor.deployment.scaling import POLL_S
 from manor.deployment.services import ClusterView, role_state
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.role_state import Setup
@@ -71,11 +73,13 @@ def wait_until_listed(context: Context, project: str, names: Sequence[str], *, i
 
     A short run may end before it is ever reported.
     """
-    deadline = time.monotonic() + _REPORTED_WITHIN_S
-    while time.monotonic() < deadline:
-        if any(run.name in names for run in ClusterView.fetch(context.agent).runs(project)) == is_listed:
-            return
-        time.sleep(POLL_S)
+
+    def listed(snapshot: Snapshot) -> Outcome[None]:
+        is_up_to_date = any(run.name in names for run in snapshot.view.runs(project)) == is_listed
+        return Done(None) if is_up_to_date else Waiting(f"a report on {', '.join(names)}", is_shown=True)
+
+    with contextlib.suppress(DeadlineExceeded):
+        context.connection.wait(listed, within_s=_REPORTED_WITHIN_S, needs_leader=False)
 
 
 def select_runs(view: ClusterView, project: str, names: Sequence[str]) -> tuple[list[RunInfo], list[str]]:
@@ -98,7 +102,9 @@ def stop_runs(context: Context, project: str, runs: Sequence[RunInfo], number: L
     arguments: dict[str, list[str]] = {}
     for run in runs:
         arguments.setdefault(run.node, [*options]).append(run.instance)
-    outputs = run_on_nodes(context, _LITHOS_CMD, arguments)
+    names = ", ".join(f"{project}/{run.name}" for run in runs)
+    with changes.attempt(names, f"{names} got {'the stop signal' if number is None else number.name}"):
+        outputs = run_on_nodes(context, _LITHOS_CMD, arguments)
     if number is None or number == LinuxSignal.SIGKILL:
         wait_until_listed(context, project, [run.name for run in runs], is_listed=False)
         effect = "stopped" if number is None else "killed"
@@ -110,20 +116,19 @@ def stop_runs(context: Context, project: str, runs: Sequence[RunInfo], number: L
 
 def stop_late_runs(context: Context, project: str, jobs: Sequence[str], stopped: Sequence[RunInfo]) -> None:
     """Stop the runs that began just before these jobs were paused, until the scheduler has none. Raises ManorError."""
-    deadline = time.monotonic() + _RUNS_END_WITHIN_S
     known = {run.name for run in stopped}
-    while True:
-        view = ClusterView.fetch(context.agent)
-        state = role_state(view.schedule, project)
+
+    def stop_and_check(snapshot: Snapshot) -> Outcome[None]:
+        state = role_state(snapshot.schedule, project)
         left = [run for run in (state.runs.values() if state else ()) if run.command in jobs and not run.abandoned]
         if not left:
-            return
-        if time.monotonic() > deadline:
-            raise ManorError(f"`{left[0].command}` is paused, but may still run on {left[0].host}; see `manor ps`")
-        late = [run for run in view.runs(project) if run.service in jobs and run.name not in known]
+            return Done(None)
+        late = [run for run in snapshot.view.runs(project) if run.service in jobs and run.name not in known]
         stop_runs(context, project, late)
         known.update(run.name for run in late)
-        time.sleep(POLL_S)
+        return Waiting(f"{left[0].command} to stop", [left[0].host], remedy="see `manor ps`")
+
+    context.connection.wait(stop_and_check, within_s=_RUNS_END_WITHIN_S)
 
 
 def warn_of_other_runs(context: Context, project: str, services: Sequence[str], stopped: Sequence[RunInfo]) -> None:

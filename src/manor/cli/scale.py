@@ -6,8 +6,10 @@ import argparse
 import re
 
 from manor.cli.changes import add_dry_run, add_hazard_options, change_services
+from manor.cli.containers import require_root
 from manor.cli.run_containers import select_runs, stop_late_runs, stop_runs, warn_of_other_runs
 from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
 from manor.config.errors import ManorError
 from manor.deployment.change import Change
 from manor.deployment.node_features import require_feature
@@ -18,8 +20,6 @@ from manor.deployment.services import ClusterView, long_running, role_state
 from manor.features import Feature
 from manor.model.rules.releases import declared_role
 from manor.model.schedule import COUNT_MAX
-
-_INTERRUPTED = "the counts that were set stay; see `manor ps`"
 
 
 def _count(text: str) -> tuple[str, int | None]:
@@ -43,7 +43,7 @@ def _service_arguments(parser: Parser) -> None:
 
 def _scale(context: Context) -> None:
     project, names = context.project.services([name for name, _ in context.options.counts])
-    view = ClusterView.fetch(context.agent)
+    view = context.connection.view(needs_leader=True)
     long_running(view, project, names)
     counts = {name: count for name, (_, count) in zip(names, context.options.counts, strict=True)}
     served = [name for name, count in counts.items() if count != 0]
@@ -52,7 +52,7 @@ def _scale(context: Context) -> None:
 
 def _stop(context: Context) -> None:
     project, names = context.project.services(context.options.names)
-    view = ClusterView.fetch(context.agent)
+    view = context.connection.view(needs_leader=True)
     runs, others = select_runs(view, project, names)
     jobs = _select_jobs(view, project, names)
     daemons = [name for name in others if name not in jobs]
@@ -71,11 +71,13 @@ def _stop(context: Context) -> None:
     counts = dict.fromkeys([*jobs, *(service.service for service in services)], 0)
     wanted = Wanted(counts=counts, stopped_runs=tuple(run.name for run in runs))
 
-    def pause_and_stop() -> None:
-        send_counts(context.agent, project, dict.fromkeys(jobs, 0))  # or the end of a run would start the next
-        stop_runs(context, project, runs)
+    def check_and_stop_runs() -> None:
+        if runs:
+            require_root(context, {run.node for run in runs})
+            send_counts(context.agent, project, counts)  # or the end of a run would start the next
+            stop_runs(context, project, runs)
 
-    change_services(context, Change(read_state(view, project), wanted), pause_and_stop)
+    change_services(context, Change(read_state(view, project), wanted), check_and_stop_runs)
     if jobs and names and not context.options.dry_run:
         stop_late_runs(context, project, jobs, runs)
     warn_of_other_runs(context, project, names, runs)
@@ -88,7 +90,7 @@ def _select_jobs(view: ClusterView, project: str, names: list[str]) -> list[str]
 
 def _start(context: Context) -> None:
     project, names = context.project.services(context.options.names)
-    view = ClusterView.fetch(context.agent)
+    view = context.connection.view(needs_leader=True)
     jobs = _select_jobs(view, project, names)
     daemons = [name for name in names if name not in jobs]
     services = long_running(view, project, daemons) if daemons or not names else []
@@ -104,7 +106,8 @@ def _start(context: Context) -> None:
         raise ManorError(f"`{project}` is not deployed yet; `manor deploy` starts it")
     if not stopped:
         print("nothing is stopped")
-    change_services(context, Change(read_state(view, project), Wanted(counts=dict.fromkeys(stopped)), served=names))
+    change = Change(read_state(view, project), Wanted(counts=dict.fromkeys(stopped)), served=names, ready=names)
+    change_services(context, change)
 
 
 scale = Command(
@@ -113,7 +116,7 @@ scale = Command(
     _scale,
     _scale_arguments,
     project=True,
-    interrupted=_INTERRUPTED,
+    interrupted=changes.NONE_MADE,
 )
 stop = Command(
     "stop",
@@ -122,7 +125,7 @@ stop = Command(
     _stop,
     _service_arguments,
     project=True,
-    interrupted=_INTERRUPTED,
+    interrupted=changes.NONE_MADE,
 )
 start = Command(
     "start",
@@ -130,5 +133,5 @@ start = Command(
     _start,
     _service_arguments,
     project=True,
-    interrupted=_INTERRUPTED,
+    interrupted=changes.NONE_MADE,
 )

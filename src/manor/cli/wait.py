@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-import time
+import math
 
 from manor.cli.down import remove_project
 from manor.cli.runner import Command, Context, Parser
+from manor.client.conditions.reports import require_reports, unreported_nodes
+from manor.client.conditions.services import changing_nodes
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Outcome, Waiting
 from manor.deployment.exits import ExitWatch
-from manor.deployment.scaling import POLL_S
-from manor.deployment.services import ClusterView, pick_services
+from manor.deployment.services import ClusterView, ServiceStatus, pick_services
 
 
 def _arguments(parser: Parser) -> None:
@@ -19,24 +22,37 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> int:
     project, names = context.project.services(context.options.names)
-    view = ClusterView.fetch(context.agent)
+    view = context.connection.view(needs_leader=True)
     watches = {service.service: ExitWatch() for service in pick_services(view.services(project), names, project)}
-    status = 0
-    while True:
+    statuses: list[int] = []
+
+    def print_exits(snapshot: Snapshot) -> Outcome[ClusterView]:
+        view = snapshot.view
+        snapshot.require_leader()
         services = view.services(project) if project in view.projects else {}
         for name, watch in list(watches.items()):
+            if name in services:
+                require_reports(view, _deciding_nodes(view, services[name]), f"it is unknown whether {name} runs")
             result = watch.observe(services.get(name), view.nodes)
             if result is not None:
                 print(f"{project}/{name}: {result.text}", flush=True)
-                status = status or result.status
+                statuses.append(result.status)
                 del watches[name]
-        if not watches:
-            break
-        time.sleep(POLL_S)
-        view = ClusterView.fetch(context.agent)
+        nodes = {node for name in watches for node in _deciding_nodes(view, services[name])}
+        return Waiting(f"{', '.join(watches)} to exit", nodes) if watches else Done(view)
+
+    view = context.connection.wait(print_exits, within_s=math.inf)
     if context.options.down_project and project in view.projects:
         remove_project(context.agent, project)
-    return status
+    return next(filter(None, statuses), 0)
+
+
+def _deciding_nodes(view: ClusterView, service: ServiceStatus) -> set[str]:
+    """Return the nodes that run a service or job, or may do so."""
+    nodes = {instance.node for instance in service.instances} | changing_nodes(view, service)
+    if service.state in ("job", "stopped"):
+        nodes.update(unreported_nodes(view, service.project), (run.node for run in service.runs or ()))
+    return nodes
 
 
 main = Command(

@@ -8,8 +8,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Final
 
 from manor.config.errors import ManorError
+
+NONE_MADE: Final = "nothing was changed"  # for `Command.interrupted`, if the command records all its changes
 
 
 @dataclass(frozen=True)

@@ -53,6 +53,7 @@ class Change:
     built: Release | None = None  # of a deployment, even if it runs already
     served: Collection[str] = ()  # if the release stays: the services whose routes must work afterwards
     kill: Callable[[ClusterView, str], None] | None = None  # see `Goal`
+    ready: Collection[str] = ()  # services that must be ready afterwards, even if they do not change
 
 
 def deployment_of(
@@ -297,8 +298,8 @@ def _goal(change: Change, options: ChangeOptions, *, is_repeated: bool) -> Goal:
         project=project,
         counts=wanted.counts,
         kill=change.kill,
-        ready=wanted.restarted,
-        done="the restart is over",
+        ready=(*wanted.restarted, *change.ready),
+        done="the restart is over" if wanted.restarted else "it was started already",
         served=change.served,
     )
 

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
+from manor.client.conditions.runs import DependenciesUp
+from manor.client.conditions.services import SETTLES_WITHIN_S
+from manor.client.connection import Connection
+from manor.client.wait import DeadlineExceeded
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
-from manor.deployment.scaling import POLL_S, is_stuck
+from manor.deployment.scaling import send_counts
 from manor.deployment.services import ClusterView, ServiceStatus, role_state
-from manor.deployment.updates import send_action
 from manor.http.client import Client
 from manor.model.rules.releases import declared_role
-from manor.model.rules.starts import STARTED_AFTER_MS
 
 
 @dataclass(frozen=True)
@@ -100,40 +101,25 @@ def plan_dependencies(graph: Graph, services: Mapping[str, ServiceStatus], servi
 def start_stopped(agent: Client, project: str, names: Collection[str], say: Callable[[str], None]) -> None:
     for name in names:
         say(f"starting {name}, which was stopped; it keeps running afterwards")
-        send_action(agent, project, action="scale", daemon=name, count="auto")
+    send_counts(agent, project, dict.fromkeys(names))
 
 
 def start_dependencies(agent: Client, project: str, plan: DependencyPlan, say: Callable[[str], None]) -> None:
     """Start the planned dependencies and wait for them. Raises ManorError if one that must be healthy is not."""
     start_stopped(agent, project, plan.stopped, say)
-    pending = {dependency.service for dependency in plan.awaited}
+    awaited = {dependency.service for dependency in plan.awaited}
     essential = {
         dependency.service for dependency in plan.awaited if dependency.is_required and dependency.must_be_healthy
     }
-    lenient = pending - {dependency.service for dependency in plan.awaited if not dependency.only_started}
-    if starting := sorted(pending.difference(plan.stopped)):
+    only_started = awaited - {dependency.service for dependency in plan.awaited if not dependency.only_started}
+    if starting := sorted(awaited.difference(plan.stopped)):
         say(f"waiting for {', '.join(starting)}; --no-deps skips this")
-    started_at = time.monotonic()
-    while pending:
-        services = ClusterView.fetch(agent).services(project)
-        for name in sorted(pending):
-            status = services[name]
-            if status.manual_count != 0 and (status.is_up or status.state == "stopped"):
-                pending.remove(name)
-            elif is_stuck(status, time.monotonic() - started_at) or (name in lenient and _runs_unready(status)):
-                problem = f"{name} is not ready: {status.error or status.state}"
-                if name in essential:
-                    raise ManorError(f"{problem}; see `manor logs {project}/{name}`, or add --no-deps")
-                say(f"warning: {problem}")
-                pending.remove(name)
-        if pending:
-            time.sleep(POLL_S)
-
-
-def _runs_unready(service: ServiceStatus) -> bool:
-    """Return whether an instance has had its time to become ready, and is still starting.
-
-    It may be waiting for the very command that depends on it.
-    """
-    starts = (instance.since for instance in service.instances if instance.state == "starting" and instance.since)
-    return any(time.time() * 1000 - since >= STARTED_AFTER_MS for since in starts)
+    condition = DependenciesUp(project, awaited, essential, only_started)
+    try:
+        Connection(agent, say).wait(condition, within_s=SETTLES_WITHIN_S)
+    except DeadlineExceeded as error:
+        if not essential.isdisjoint(condition.pending):
+            raise
+        condition.warnings.append(f"gave up waiting for {error.waiting}")
+    for warning in condition.warnings:
+        say(f"warning: {warning}")

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from msgspec import to_builtins
 from msgspec.structs import replace
 
+from manor.client.conditions.reports import unreported_nodes
+from manor.client.conditions.services import REPORTED_WITHIN_S
+from manor.client.snapshot import ClusterView
+from manor.client.wait import now
 from manor.delivery.progress import Display
 from manor.deployment.change import apply_changes, rollback_of
 from manor.deployment.formats import FORMAT_KEY
@@ -59,6 +64,19 @@ def set_counts(
     send_counts(agent, project, counts)
     for service in settled_services(agent, Goal(project=project, counts=counts)):
         report(service)
+
+
+class ReportWait:
+    """A wait until each node of a project has reported or is dead."""
+
+    def __init__(self, project: str) -> None:
+        self._project = project
+        self._deadline = math.inf
+
+    def is_over(self, view: ClusterView) -> bool:
+        is_waiting = bool(unreported_nodes(view, self._project))
+        self._deadline = min(self._deadline, now() + REPORTED_WITHIN_S) if is_waiting else math.inf
+        return not is_waiting or now() >= self._deadline
 
 
 def describe_changes(

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import time
+import math
+from functools import partial
 
-from manor.client.connection import act
+from manor.client.conditions.runs import run_ended
+from manor.client.connection import Connection, act
 from manor.config.errors import ManorError
-from manor.deployment.scaling import POLL_S
-from manor.deployment.services import ClusterView, role_state, schedule_of
+from manor.deployment.services import ClusterView, role_state
 from manor.features import Feature, has_feature
 from manor.http.client import Client
 
@@ -46,12 +47,5 @@ def claim_run(agent: Client, view: ClusterView, project: str, service: str, node
 
 def wait_for_run(agent: Client, busy: JobBusy) -> None:
     """Return once the other run has ended. Raises ManorError if the job is stopped or removed meanwhile."""
-    while True:
-        time.sleep(POLL_S)
-        state = role_state(schedule_of(agent.get("/v1/schedule")), busy.project)
-        if state is None or state.removed is not None:
-            raise ManorError(f"`{busy.project}` was removed meanwhile, so the job was not run")
-        if state.pause_of(busy.service) is not None and not busy.is_paused:
-            raise ManorError(f"`{busy.service}` was stopped meanwhile; to run it regardless, repeat the command")
-        if busy.run_id not in state.runs:
-            return
+    condition = partial(run_ended, busy.project, busy.service, busy.run_id, was_paused=busy.is_paused)
+    Connection(agent).wait(condition, within_s=math.inf)  # the job's own timeout ends its run

@@ -1,22 +1,24 @@
-"""Set the instance counts of services by hand, and tell when a service is stuck."""
+"""Set the instance counts of services by hand."""
 
 from __future__ import annotations
 
-import time
+import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+from manor.client import changes
+from manor.client.connection import Connection
+from manor.client.snapshot import Snapshot, schedule_of
+from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
+from manor.deployment.node_features import nodes_without
 from manor.deployment.services import ClusterView, ServiceStatus, manual_counts, role_state
 from manor.deployment.updates import send_action
+from manor.features import Feature
 from manor.http.client import Client
 from manor.model.reports import NodeReport
 from manor.model.schedule import found_at
 
-POLL_S: Final = 0.5
-SETTLES_WITHIN_S: Final = 300.0
-PLACED_WITHIN_S: Final = 30.0  # a node may first have to fetch the image
 IMAGES_WITHIN_S: Final = 120.0  # as long as an update waits for them
-RESTARTS_MAX: Final = 3
 
 
 def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None], say: Callable[[str], None]) -> None:
@@ -24,16 +26,16 @@ def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None
 
     The scheduler would skip them, and never moves an instance later.
     """
-    deadline = time.monotonic() + IMAGES_WITHIN_S
-    is_announced = False
-    while lacking := ", ".join(nodes_without_images(ClusterView.fetch(agent), project, counts)):
-        if time.monotonic() > deadline:
-            say(f"warning: the image has not reached {lacking}, which gets no new instance; see `manor status`")
-            return
-        if not is_announced:
-            say(f"waiting for the image to reach {lacking}")
-            is_announced = True
-        time.sleep(POLL_S)
+
+    def images_fetched(snapshot: Snapshot) -> Outcome[None]:
+        lacking = nodes_without_images(snapshot.view, project, counts)
+        return Waiting("the image", lacking) if lacking else Done(None)
+
+    try:
+        Connection(agent, say).wait(images_fetched, within_s=IMAGES_WITHIN_S, quiet_s=0)
+    except DeadlineExceeded as error:
+        lacking = ", ".join(error.waiting.nodes)
+        say(f"warning: the image has not reached {lacking}, which gets no new instance; see `manor status`")
 
 
 def nodes_without_images(view: ClusterView, project: str, counts: Mapping[str, int | None]) -> list[str]:
@@ -63,19 +65,37 @@ def _lacks_images(report: NodeReport | None, sandbox: str, images: set[str]) -> 
 
 
 def send_counts(agent: Client, project: str, counts: Mapping[str, int | None]) -> None:
-    """Override counts, or with None return to the file's."""
+    """Override counts, or with None return to the file's: all or none, if the scheduler can do that."""
+    wanted = {name: "auto" if count is None else count for name, count in counts.items()}
+    for name in counts:
+        changes.pending(f"{project}/{name}", f"{project}/{name} was not changed")
+    if len(counts) > 1 and _scales_atomically(agent, project):
+        with _recorded(project, counts):
+            send_action(agent, project, action="scale", counts=wanted)
+        return
     for name, count in counts.items():
-        send_action(agent, project, action="scale", daemon=name, count="auto" if count is None else count)
+        with _recorded(project, {name: count}):
+            send_action(agent, project, action="scale", daemon=name, count=wanted[name])
 
 
-def is_stuck(service: ServiceStatus, waited_s: float) -> bool:
-    if any(instance.cannot_start for instance in service.instances):
-        return True
-    is_crashing = any(
-        instance.state == "failing" and not instance.is_up and (instance.exited or instance.restarts >= RESTARTS_MAX)
-        for instance in service.instances
-    )
-    return is_crashing or waited_s > (PLACED_WITHIN_S if service.state == "unplaced" else SETTLES_WITHIN_S)
+def _scales_atomically(agent: Client, project: str) -> bool:
+    connection = Connection(agent)
+    is_built_in = role_state(schedule_of(connection.get("/v1/schedule")), project) is not None
+    return is_built_in and not nodes_without(connection, Feature.ATOMIC_SCALE)
+
+
+@contextlib.contextmanager
+def _recorded(project: str, counts: Mapping[str, int | None]) -> Iterator[None]:
+    with contextlib.ExitStack() as attempts:
+        for name, count in reversed(list(counts.items())):
+            attempts.enter_context(changes.attempt(f"{project}/{name}", f"{project}/{name} {_describe_count(count)}"))
+        yield
+
+
+def _describe_count(count: int | None) -> str:
+    if count == 0:
+        return "is marked as stopped until `manor start`"
+    return "is set to the file's count" if count is None else f"is set to {count} instance{'s' * (count != 1)}"
 
 
 def describe_manual_counts(

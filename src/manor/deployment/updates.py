@@ -5,15 +5,19 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from manor.client.connection import act
+from manor.client import changes
+from manor.client.conditions.services import SETTLES_WITHIN_S, restarted
+from manor.client.connection import Connection, act
+from manor.client.wait import DeadlineExceeded, WaitFailed
 from manor.delivery.progress import Display, show_row
 from manor.delivery.retry import retrying
 from manor.deployment.release import DeployFailed, Release
 from manor.http.client import Client, ClientError, NoAnswer
-from manor.model.responses import CurrentSchedule, RoleInfo
+from manor.model.responses import CurrentSchedule
 from manor.model.versions import version_key
 from manor.provision.clusters import QUICK_S
 
@@ -23,8 +27,6 @@ SEEN_POLL_S: Final = 0.1
 ROLLBACK_WITHIN_S: Final = 180.0
 UPDATE_WITHIN_S: Final = 1800.0  # of another deployment
 UPDATE_POLL_S: Final = 1.0
-RESTART_POLL_S: Final = 0.5
-_LISTED_WITHIN_S: Final = 60.0
 
 
 class ScheduleWatch:
@@ -135,34 +137,16 @@ def roll_back(agent: Client, role: str, version: str, update: Mapping[str, Any] 
 
 def restart_service(agent: Client, project: str, service: str, say: Callable[[str], None]) -> None:
     """Replace a service's instances, and wait for the end: a role has one update at a time. Raises DeployFailed."""
-    send_action(agent, project, action="restart", daemon=service)
-    shown = None
-    while True:
-        role = _wait_until_listed(agent, project)
-        if role.update is None:
-            break
-        if role.update.direction == "backward" or role.update.paused:
-            raise DeployFailed(f"the restart was stopped: {role.update.reason or 'by an operator'}")
-        if role.update.overdue == service and service in role.given_up:
-            raise DeployFailed(f"{service} {role.given_up[service]}; `manor rollback -p {project}` ends the restart")
-        if role.update.waits_for not in (None, shown):
-            shown = role.update.waits_for
-            say(f"waiting for {shown}")
-        time.sleep(RESTART_POLL_S)
-    if role.restart_error:
-        raise DeployFailed(f"the restart was rolled back: {role.restart_error}")
-
-
-def _wait_until_listed(agent: Client, project: str) -> RoleInfo:
-    """Return a project's role, waiting for a node that has just restarted and lists none. Raises DeployFailed."""
-    deadline = time.monotonic() + _LISTED_WITHIN_S
-    while True:
-        roles: dict[str, RoleInfo] = retrying(lambda: agent.get("/v1/roles", dict[str, RoleInfo]))
-        if project in roles:
-            return roles[project]
-        if time.monotonic() >= deadline:
-            raise DeployFailed(f"the cluster no longer lists `{project}`; see `manor status`")
-        time.sleep(RESTART_POLL_S)
+    name = f"{project}/{service}"
+    with changes.attempt(name, f"the restart of {name} continues"):
+        send_action(agent, project, action="restart", daemon=service)
+    try:
+        Connection(agent, say).wait(partial(restarted, project, service), within_s=SETTLES_WITHIN_S)
+    except WaitFailed as error:
+        if not isinstance(error, DeadlineExceeded):
+            changes.pending(name, f"{name} was not restarted")
+        raise DeployFailed(str(error)) from error
+    changes.made(name, f"{name} is restarted")
 
 
 def send_action(agent: Client, role: str, **action: object) -> None:

@@ -12,21 +12,22 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from manor.client.conditions.services import SETTLES_WITHIN_S, STAYS_UP_S, ServicesSettled
+from manor.client.connection import Connection
+from manor.client.snapshot import Snapshot
+from manor.client.wait import QUIET_S, DeadlineExceeded, Outcome, Say, WaitFailed, to_stderr
 from manor.config.errors import ManorError, visible
 from manor.delivery.retry import retrying
 from manor.deployment.ingress_changes import wait_for_withdrawal
 from manor.deployment.release import DeployFailed
 from manor.deployment.rollback import report_abandoned_jobs, report_rollback
-from manor.deployment.scaling import POLL_S, SETTLES_WITHIN_S, is_stuck
-from manor.deployment.served_routes import SCHEDULED_WITHIN_S, check_served, describe_served
+from manor.deployment.served_routes import check_served, describe_served
 from manor.deployment.services import ClusterView, ServiceStatus, schedule_of
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.shipped_notices import fetch_shipped_notices
-from manor.deployment.silent_nodes import ReportWait
 from manor.http.client import Client
 from manor.model.ingress.routes import Route
 
-SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
 _DATA_IN_PLACE: Final = "the data is in place"
 
 
@@ -57,7 +58,7 @@ def verify(session: Session, goals: Sequence[Goal], *, wait_for_verdict: bool = 
     _check_verdicts(session, goals, wait=wait_for_verdict)
     _check_replication(session, [goal.project for goal in goals if goal.replication])
     for goal in goals:
-        for service in settled_services(session.agent, goal):
+        for service in settled_services(session.agent, goal, session.note):
             session.display.say(_describe_count(goal, service))
     _check_routes(session, goals)
 
@@ -150,56 +151,38 @@ def _check_replication(session: Session, projects: Collection[str]) -> None:
         session.display.say(line)
 
 
-def settled_services(agent: Client, goal: Goal) -> Iterable[ServiceStatus]:
-    """Wait for the goal's services, and yield each of `counts` once it has settled. Raises ManorError."""
-    left = list(dict.fromkeys([*goal.counts, *goal.ready]))
-    started_at = time.monotonic()
-    reports = ReportWait(goal.project)
-    while left:
-        view = ClusterView.fetch(agent)
-        waited_s = time.monotonic() - started_at
-        services = view.services(goal.project) if goal.project in view.projects else {}
-        for name in list(left):
-            if name not in goal.counts:
-                if name not in services or _is_ready(goal, services[name], waited_s):
-                    left.remove(name)
-            elif name not in services:
-                raise ManorError(f"{goal.project}/{name} was removed meanwhile; see `manor ps`")
-            elif reports.is_over(view) and _has_count(agent, services[name], goal.counts[name], waited_s):
-                left.remove(name)
-                yield services[name]
-            elif goal.kill is not None:
-                goal.kill(view, name)
-        if left:
-            time.sleep(POLL_S)
+def settled_services(agent: Client, goal: Goal, say: Say = to_stderr) -> Iterable[ServiceStatus]:
+    """Wait for the goal's services, and return those of `counts`. Raises ManorError."""
+    if not goal.counts and not goal.ready:
+        return []
+    settled = ServicesSettled(goal.project, goal.counts, goal.ready)
+
+    def check(snapshot: Snapshot) -> Outcome[list[ServiceStatus]]:
+        if goal.kill is not None and goal.project in snapshot.view.projects:
+            for name in goal.counts:
+                goal.kill(snapshot.view, name)
+        return settled(snapshot)
+
+    try:
+        return Connection(agent, say).wait(check, within_s=SETTLES_WITHIN_S, quiet_s=STAYS_UP_S + QUIET_S)
+    except WaitFailed as error:
+        if settled.culprit is None:
+            raise
+        raise ManorError(_describe_unsettled(agent, goal, settled.culprit, error)) from error
 
 
-def _is_ready(goal: Goal, service: ServiceStatus, waited_s: float) -> bool:
-    """Return whether a service is ready, even if its predecessors still drain. Raises ManorError if it is stuck."""
-    if service.state in SETTLED_STATES or 0 < service.wanted == service.ready:
-        return True
-    if waited_s >= SCHEDULED_WITHIN_S and is_stuck(service, waited_s):  # the node may still list the old instances
-        name = f"{service.project}/{service.service}"
-        cause = service.error or service.state
-        raise ManorError(f"{goal.done}, but {name} is not ready: {cause}; see `manor logs {name}`")
-    return False
+def _describe_unsettled(agent: Client, goal: Goal, service: ServiceStatus, error: WaitFailed) -> str:
+    name = f"{service.project}/{service.service}"
+    cause = visible(str(error))
+    if isinstance(error, DeadlineExceeded) and service.error:
+        cause += f": {visible(service.error)}"
+    if service.service not in goal.counts:
+        return f"{goal.done}, but {name} is not ready: {cause}; see `manor logs {name}`"
+    from manor.deployment.last_lines import process_log_lines
 
-
-def _has_count(agent: Client, service: ServiceStatus, count: int | None, waited_s: float) -> bool:
-    """Return whether a service has settled at a count. Raises ManorError if it is stuck."""
-    is_set = service.manual_count == count
-    if is_set and service.state in SETTLED_STATES:
-        return True
-    if is_stuck(service, waited_s) and (is_set or waited_s > SETTLES_WITHIN_S):
-        from manor.deployment.last_lines import process_log_lines
-
-        nodes = {instance.node for instance in service.instances}
-        raise ManorError(
-            f"{service.service}: {service.ready} of {service.wanted} ready: {service.error or service.state}"
-            f"{process_log_lines(agent, service.project, nodes, [service.service])}\n"
-            "The new count stays set; see `manor ps` and `manor status`."
-        )
-    return False
+    nodes = {instance.node for instance in service.instances}
+    lines = process_log_lines(agent, service.project, nodes, [service.service])
+    return f"{service.service}: {service.ready} of {service.wanted} ready: {cause}{lines}\nSee `manor logs {name}`."
 
 
 def _describe_count(goal: Goal, service: ServiceStatus) -> str:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import time
-from typing import Final
+import contextlib
+from collections.abc import Iterator
 
 from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView
@@ -15,14 +15,13 @@ from manor.volume_operations.lookup import fetch_inventory, find_volume
 from manor.volume_operations.usage import require_used
 from manor.volumes.operation import Operation
 
-_STAYS_UP_S: Final = 3.0
-
 
 def verify_operation(access: VolumeAccess, operation: Operation) -> None:
     """Wait for the services of an operation's volumes, and check that they use the data. Raises ManorError."""
     volumes = fetch_inventory(access).volumes
     services = {service for key in operation.volumes if key in volumes for service in volumes[key].users}
-    _verify_users(access, operation.volumes, services)
+    with _advising_on_migrations(access, operation.volumes):
+        verify_services(access.agent, sorted(services), access.say)
     require_used(access, operation.steps)
 
 
@@ -35,31 +34,20 @@ def verify_volume(access: VolumeAccess, key: str) -> None:
         if other.lost and other.name != key and waiting:
             access.say(f"warning: {', '.join(sorted(waiting))} still waits for {other.name}, which is lost")
             services -= waiting
-    _verify_users(access, [key], services)
+    with _advising_on_migrations(access, [key]):
+        verify_services(access.agent, sorted(services), access.say)
 
 
-def _verify_users(access: VolumeAccess, keys: list[str], services: set[str]) -> None:
-    """Wait for the services. If the data may lack a migration, also see that they outlive their first queries."""
+@contextlib.contextmanager
+def _advising_on_migrations(access: VolumeAccess, keys: list[str]) -> Iterator[None]:
+    """If the data may lack a migration, add that to the error of a service."""
     advice = describe_pending(access.schedule(), keys)
     try:
-        verify_services(access.agent, sorted(services), access.say)
-        while advice and not _stay_up(access, services):
-            verify_services(access.agent, sorted(services), access.say)  # it fails once they are in a crash loop
+        yield
     except ManorError as error:
         if advice:
             raise ManorError(f"{error}{advice}") from error
         raise
-
-
-def _stay_up(access: VolumeAccess, services: set[str]) -> bool:
-    def observe() -> dict[tuple[str, str], tuple[int, bool]]:
-        instances = ClusterView.fetch(access.agent).instances
-        own = (instance for instance in instances if f"{instance.role}/{instance.daemon}" in services)
-        return {(instance.node, instance.name): (instance.restarts, instance.state == "ready") for instance in own}
-
-    before = observe()
-    time.sleep(_STAYS_UP_S)
-    return observe() == before and all(is_ready or not restarts for restarts, is_ready in before.values())
 
 
 def warn_unless_ready(access: VolumeAccess, services: list[str]) -> None:

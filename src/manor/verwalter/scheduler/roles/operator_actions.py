@@ -215,7 +215,22 @@ def _auto_update(this: RoleRound, action: Action) -> str:
     return f"automatic updates {'on' if on else 'off'}"
 
 
-def _scale(this: RoleRound, action: Action) -> str:
+def _scale(role_round: RoleRound, action: Action) -> str:
+    """Set the `count` of one `daemon`, or all `counts` or none of them."""
+    if "counts" not in action:
+        return _set_count(role_round, action)
+    counts = action["counts"]
+    if not isinstance(counts, Mapping) or not counts:
+        raise ActionRefused('`counts` has to be an object such as {"web": 3, "worker": "auto"}')
+    before = role_round.state.overrides
+    try:
+        return "; ".join(_set_count(role_round, {**action, "daemon": name, "count": counts[name]}) for name in counts)
+    except ActionRefused:
+        role_round.state.overrides = before
+        raise
+
+
+def _set_count(this: RoleRound, action: Action) -> str:
     name, count = action.get("daemon"), action.get("count")
     if name not in this.role.daemons and name in this.role.commands:
         return _switch_schedule(this, name, action)

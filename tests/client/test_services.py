@@ -1,0 +1,105 @@
+"""What the table of troubles does not show about the commands that change services."""
+
+import math
+
+import pytest
+
+from manor.client.conditions.services import restarted
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Failed, Unknown
+from manor.config.errors import ManorError
+from manor.deployment.scaling import send_counts
+from manor.deployment.verifier import verify_services
+from manor.features import Feature
+from manor.provision.clusters import Cluster
+from tests.client.test_troubles import cluster as cluster
+from tests.client.troubled_cluster import WORKER
+
+
+def agent():
+    return Cluster.open("default").any_agent()
+
+
+def test_counts_are_set_together_or_not_at_all(cluster):
+    with pytest.raises(ManorError, match="`task` is a job without a schedule"):
+        send_counts(agent(), "shop", {"app": 3, "task": 2})
+    assert cluster.view().services("shop")["app"].manual_count is None
+    assert cluster.manor("scale app=3 queue=0") == 0
+    assert [change["counts"] for change in cluster.changes] == [{"app": 3, "queue": 0}]
+
+
+@pytest.mark.parametrize("counts", [[], {}, "app", {"app": -1}])
+def test_malformed_counts_are_refused(cluster, counts):
+    assert agent().send_action({"role": "shop", "action": "scale", "counts": counts})["ok"] is False
+
+
+def test_an_older_leader_gets_one_count_after_another_and_a_failure_says_which_are_set(cluster):
+    cluster.features.remove(Feature.ATOMIC_SCALE)
+    cluster.advance(60)
+    cluster.after_change = lambda: setattr(cluster, "may_act", False)
+    assert cluster.manor("scale app=3 queue=0") == 5
+    assert cluster.output.splitlines()[:2] == [
+        "manor scale: shop/app is set to 3 instances",
+        "manor scale: shop/queue was not changed",
+    ]
+
+
+@pytest.mark.parametrize("words", ["scale app=2", "start app"])
+def test_a_service_that_is_ready_and_then_crashes_fails_the_command_and_its_repetition(cluster, words):
+    cluster.manor("stop app")
+    cluster.crashes_after_s = 2
+    for _ in range(2):
+        assert cluster.manor(words) == 1
+        assert "crash loop: exit status 3" in cluster.output
+
+
+def start_again(cluster):
+    """As a restore does."""
+    cluster.manor("stop app")
+    send_counts(agent(), "shop", {"app": None})
+
+
+def test_a_restore_fails_if_its_service_is_ready_and_then_crashes(cluster):
+    cluster.start_s, cluster.crashes_after_s = 0, 2
+    start_again(cluster)
+    with pytest.raises(ManorError, match="the data is in place, but shop/app is not ready: crash loop"):
+        verify_services(agent(), ["shop/app"], print)
+
+
+def test_a_restore_waits_as_long_as_the_start_period_and_no_longer(cluster):
+    cluster.start_s = 900
+    start_again(cluster)
+    verify_services(agent(), ["shop/app"], print)
+    assert cluster.states("app") == ["ready"]
+    cluster.start_s = math.inf
+    start_again(cluster)
+    with pytest.raises(ManorError, match=r"gave up after 1\d{3} s waiting for app to become ready on n3"):
+        verify_services(agent(), ["shop/app"], print)
+
+
+def test_a_service_that_has_long_been_up_is_not_observed_again(cluster):
+    assert cluster.manor("scale app=1") == 0
+    assert cluster.took_s == 0
+
+
+def test_kill_sends_no_signal_to_a_node_that_would_restart_the_service(cluster):
+    cluster.stop_verwalter(WORKER)
+    assert cluster.manor("kill app") == 1
+    assert cluster.signals == []
+    assert cluster.output.endswith("verwalter on n3 does not report, so app may still run there; see `manor status`")
+
+
+def test_a_restart_that_never_ends_has_a_deadline(cluster):
+    cluster.after_change = lambda: setattr(cluster, "_next_round_at", math.inf)
+    assert cluster.manor("restart app") == 1
+    assert "the restart of shop/app continues\nmanor restart: gave up after 1" in cluster.output
+
+
+def test_a_restart_is_not_over_because_its_project_is_missing_or_removed():
+    def outcome(roles):
+        return restarted("shop", "web", Snapshot.of({"/v1/roles": roles, "/v1/status": {"leader": {"hostname": "a"}}}))
+
+    with pytest.raises(Unknown, match="no longer lists `shop`"):
+        outcome({})
+    assert outcome({"shop": {}}) == Failed("`shop` was removed meanwhile")
+    assert outcome({"shop": {"restart_error": "it crashed"}}) == Failed("the restart was rolled back: it crashed")
