@@ -4,14 +4,15 @@ import math
 
 import pytest
 
-from manor.client.conditions.services import restarted
+from manor.client.conditions.services import project_stopped, restarted
 from manor.client.snapshot import Snapshot
-from manor.client.wait import Failed, Unknown
+from manor.client.wait import Done, Failed, Unknown
 from manor.config.errors import ManorError
 from manor.deployment.scaling import send_counts
 from manor.deployment.verifier import verify_services
 from manor.features import Feature
 from manor.provision.clusters import Cluster
+from tests.cli.test_commands import nodes, schedule
 from tests.client.test_troubles import cluster as cluster
 from tests.client.troubled_cluster import WORKER
 
@@ -103,3 +104,15 @@ def test_a_restart_is_not_over_because_its_project_is_missing_or_removed():
         outcome({})
     assert outcome({"shop": {}}) == Failed("`shop` was removed meanwhile")
     assert outcome({"shop": {"restart_error": "it crashed"}}) == Failed("the restart was rolled back: it crashed")
+
+
+def test_a_removed_project_does_not_wait_for_another_in_its_sandbox():
+    shared = schedule()
+    shared["roles"]["removed"]["sandbox"] = "shop"
+
+    def outcome(*running):
+        responses = {"/v1/schedule": {"data": shared}, "/v1/nodes": {"a": nodes(*running)["a"]}}
+        return project_stopped("removed", Snapshot.of(responses))
+
+    assert outcome("shop/web-a.0") == Done(None)
+    assert str(outcome("shop/web-a.0", "shop/old-a.0")) == "removed to stop on a"

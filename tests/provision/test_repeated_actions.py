@@ -51,3 +51,8 @@ def test_a_later_failure_says_that_the_action_may_have_lasted(later, shown):
     with pytest.raises(Refused) as raised:
         restart(agent)
     assert str(raised.value) == f"it may not last (sent again: {shown})"
+
+
+def test_an_action_without_a_response_is_not_reported_as_refused_later():
+    with pytest.raises(NoConnection, match=r"it is off \(sent again: not the leader\)"):
+        restart(agent_with(NoConnection("it is off"), Refused("not the leader", 503, {"code": "not-leader"})))

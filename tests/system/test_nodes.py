@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import socket
+import subprocess
 
 import pytest
 
@@ -97,6 +98,21 @@ def boot_without_a_leader(operator):
     operator.wait_for_nodes(node1="alive", node2="alive", node3="alive")
     operator.manor("start", "db")
     assert operator.database("cat /data/starts").count("start") == starts + 2
+
+
+def kill_without_verwalter(operator):
+    """The command names the node, and sends no signal while lithos would only start the database again."""
+    starts = operator.database("cat /data/starts")
+    operator.cluster.run("node3", "systemctl", "stop", "verwalter")
+    operator.wait_for_nodes(node1="alive", node2="alive", node3="unmanaged")
+    options = {"cwd": operator.directory, "env": operator.environment, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(["manor", "kill", "db"], **options) as kill:
+        assert "manor kill: waiting for verwalter to report on node3\n" in kill.stderr
+        assert operator.cluster.file("node3", "/var/lib/manor/volumes/shop/data/starts").read_text() == starts
+        operator.cluster.run("node3", "systemctl", "start", "verwalter")
+        errors = kill.stderr.read()
+    assert kill.returncode == 0, errors
+    operator.manor("start", "db")
 
 
 def inspect(operator):
@@ -287,6 +303,7 @@ def abandon_and_promote(operator):
 
 STEPS = (
     boot_without_a_leader,
+    kill_without_verwalter,
     inspect,
     restart_daemons,
     reboot,

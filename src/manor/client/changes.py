@@ -39,7 +39,7 @@ def attempt(subject: str, text: str) -> Iterator[None]:
     try:
         yield
     except (KeyboardInterrupt, ManorError) as error:
-        if isinstance(error, KeyboardInterrupt) or _may_have_arrived(error):
+        if isinstance(error, KeyboardInterrupt) or may_have_arrived(error):
             made(subject, f"not confirmed, but the request may have arrived: {text}")
         raise
     made(subject, text)
@@ -63,7 +63,8 @@ def describe() -> list[str]:
     return list(dict.fromkeys(record.text for record in records))
 
 
-def _may_have_arrived(error: ManorError) -> bool:
+def may_have_arrived(error: ManorError) -> bool:
+    """Return whether a request may have had its effect, although it has failed."""
     from manor.http.client import NoConnection, Refused  # commands that need no cluster start without it
 
     if isinstance(error, Refused):

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 
 from manor.client import wait as waiting
+from manor.client.changes import may_have_arrived
 from manor.client.snapshot import ClusterView, Snapshot
 from manor.client.wait import EVERY_S, QUICK_S, QUIET_S, Done, Outcome, Say, Unknown, now, poll, retry, to_stderr
-from manor.delivery.retry import RESTART_WITHIN_S, is_unconfirmed
+from manor.delivery.retry import RESTART_WITHIN_S, is_temporary, is_unconfirmed
 from manor.http.client import Client, ClientError, NoAnswer, NoConnection, Refused
 from manor.model.responses import CurrentSchedule
 
@@ -59,24 +60,24 @@ class Connection:
         """
         self._responses.clear()
         request = {**action, "request_id": secrets.token_hex(8)}
-        unconfirmed: list[Refused] = []
+        failures: list[ClientError] = []
 
         def send() -> dict[str, Any]:
             try:
                 return self.agent.send_action(request) or {}
-            except Refused as error:
-                if is_unconfirmed(error):
-                    unconfirmed.append(error)
+            except ClientError as error:
+                failures.append(error)
                 raise
 
         try:
             response = self._retry(send)
         except ClientError as error:
-            if unconfirmed and not is_unconfirmed(error):
-                raise _with_later_failure(unconfirmed[-1], str(error)) from error
+            earlier = _last(failures, is_unconfirmed) or _last(failures, may_have_arrived)
+            if earlier is not None and earlier is not error and (is_unconfirmed(earlier) or is_temporary(error)):
+                raise _with_later_failure(earlier, str(error)) from error
             raise
-        if unconfirmed and response.get("ok") is False:
-            raise _with_later_failure(unconfirmed[-1], str(response.get("error")))
+        if response.get("ok") is False and (unconfirmed := _last(failures, is_unconfirmed)):
+            raise _with_later_failure(unconfirmed, str(response.get("error")))
         return response
 
     def wait(
@@ -160,5 +161,10 @@ def act(agent: Client, **action: Any) -> dict[str, Any]:
     return Connection(agent).act(**action)
 
 
-def _with_later_failure(unconfirmed: Refused, failure: str) -> Refused:
-    return Refused(f"{unconfirmed} (sent again: {failure})", unconfirmed.status, unconfirmed.document)
+def _last(failures: Sequence[ClientError], matches: Callable[[ClientError], bool]) -> ClientError | None:
+    return next(filter(matches, reversed(failures)), None)
+
+
+def _with_later_failure(earlier: ClientError, failure: str) -> ClientError:
+    text = f"{earlier} (sent again: {failure})"
+    return Refused(text, earlier.status, earlier.document) if isinstance(earlier, Refused) else NoConnection(text)

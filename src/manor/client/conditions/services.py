@@ -166,13 +166,14 @@ def project_stopped(project: str, snapshot: Snapshot) -> Outcome[None]:
     view = snapshot.view
     snapshot.require_leader()
     sandbox = str(found_at(view.schedule, "roles", project, "sandbox") or project)
-    running = [host for host, node in view.nodes.items() if _runs_containers(node, sandbox)]
+    others = {instance.name for instance in view.instances if instance.role != project}  # roles may share a sandbox
+    running = [host for host, node in view.nodes.items() if _containers(node, sandbox) - others]
     require_reports(view, [*running, *unreported_nodes(view, project)], f"{project} may still run there")
     return Waiting(f"{project} to stop", running, remedy="see `manor status`") if running else Done(None)
 
 
-def _runs_containers(node: NodeInfo, sandbox: str) -> bool:
+def _containers(node: NodeInfo, sandbox: str) -> set[str]:
     if node.state == "dead" or node.report is None:
-        return False
+        return set()
     containers = [*(node.report.instances or ()), *(node.report.commands or ())]
-    return any(name.startswith(f"{sandbox}/") for name in containers)
+    return {name for name in containers if name.startswith(f"{sandbox}/")}
