@@ -38,7 +38,7 @@ class Shop:
 
     def __init__(self, after=(), max_wait_s=30, **web):
         self.play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 1}}")
-        self.programs = {}
+        self.programs = {}  # by instance name or image
         self.held = []  # in each round in which `web` has no ready instance: whether it is paused
         edit_input(self.play, self._report)
         names = [*PORTS, "worker"]
@@ -62,7 +62,8 @@ class Shop:
             instance = report["instances"][name]
             service = started.image.partition(".")[0]
             age_ms = max(0, self.play.now - started.since)
-            instance.update(self.programs.get(started.image, Program()).report(age_ms, self.play.now))
+            program = self.programs.get(name) or self.programs.get(started.image, Program())
+            instance.update(program.report(age_ms, self.play.now))
             if service == "db":
                 instance["database"] = "db"
             if service in PORTS and instance["state"] == "ready":
@@ -181,6 +182,14 @@ def test_a_crash_interrupts_no_upgrade_of_another_service():
     shop.deploy(web=Program(exits=99), worker=Program(start_s=8))
     assert shop.run(30, until=lambda: shop.failure) >= 8
     assert shop.finish() == "v1"
+
+
+def test_a_replica_that_exits_interrupts_no_upgrade_by_another():
+    shop = Shop(instances=2)
+    shop.programs["shop/web-b.1"] = Program(exits=1)
+    shop.deploy(web=Program(start_s=5))
+    assert shop.finish() == "v2"
+    assert ("n1", "shop/web-b.1") in running(shop.play)
 
 
 def test_a_service_that_overlaps_may_exit_once():

@@ -2,6 +2,7 @@
 
 One exit is enough, except:
 
+- Each of several instances must have exited: one may hold a lock for an upgrade, and make the others fail.
 - A run does not count if it began while the update had a dependency or a database down. Any other server may be an
   undeclared dependency, but it may also wait for this daemon, so it excuses only `RESTARTS_MAX` runs.
 - An instance may restart `RESTARTS_MAX` times if it has served. So may one that can be upgrading its data, if it is a
@@ -47,6 +48,8 @@ def note_exits(role: RoleRound) -> None:
         if excused:
             update.excused_starts[daemon] = excused
         failed = _failed_instances(role, update, daemon)
+        if len(failed) < sum(role.placed(daemon, update.target).values()):
+            continue
         if sum(map(_count_exits, failed)) > excused + _tolerated_exits(role, update, daemon, failed):
             fault = "keeps exiting" if daemon in update.served else "exited before it was ready"
             role.disproved[daemon] = f"{fault}, with status {failed[0].get('exit_status')}"
@@ -93,8 +96,13 @@ def _failed_instances(role: RoleRound, update: Update, daemon: str) -> list[_Ins
     return [
         instance
         for _, instance in reported_instances(role, daemon, update.target)
-        if (must_listen if instance.get("exit_status") == 0 else instance.get("crashed_after_ms"))
+        if instance.get("crashed_after_ms") or (must_listen and _has_exited_with_0(instance))
     ]
+
+
+def _has_exited_with_0(instance: _Instance) -> bool:
+    """Return whether it did so by itself. The status alone can be that of an earlier instance of the same name."""
+    return instance["state"] == COMPLETED or (instance.get("exit_status") == 0 and bool(instance.get("restarts")))
 
 
 def _count_starts(instance: _Instance) -> int:
