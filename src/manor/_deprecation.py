@@ -18,7 +18,14 @@ def resolve_name(module: str, name: str, stacklevel: int = 3) -> object:
     other, _, new_name = replacement.rpartition(":")
     home = f"manor.{other}" if other else module
     warnings.warn(f"{module}.{name} is deprecated; use {home}.{new_name}", DeprecationWarning, stacklevel=stacklevel)
-    return getattr(import_module(home), new_name)
+    return _as_released(getattr(import_module(home), new_name))
+
+
+def _as_released(value: object) -> object:
+    """Return a function or class of `deployment` in the form that takes the released types, and all else unchanged."""
+    if not callable(value) or not getattr(value, "__module__", "").startswith("manor.deployment."):
+        return value
+    return import_module("manor.deployment.released_types").with_released_types(value)
 
 
 def find_moved_module(name: str) -> ModuleSpec | None:
@@ -53,7 +60,7 @@ class _ForwardingLoader:
         class Forwarded(ModuleType):
             def __getattr__(self, name: str) -> object:
                 if name in vars(target):
-                    return vars(target)[name]
+                    return _as_released(vars(target)[name])
                 if name == "__all__":
                     return [public for public in vars(target) if not public.startswith("_")]
                 return resolve_name(target.__name__, name)

@@ -101,3 +101,4 @@ class PlannedCluster:
             self._releases.put("shop", release.version, encode_release(release.metadata))
             self._play.runtime.setdefault("shop", {})[release.version] = release.metadata
         self._settle()
+        return releases

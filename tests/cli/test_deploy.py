@@ -24,8 +24,9 @@ from manor.deployment.deprecated import start_rollbacks
 from manor.deployment.release import DeployFailed
 from manor.http.client import Client, NoConnection, Refused
 from manor.model.output_page import OutputPage
-from manor.model.responses import Problem, Problems
+from manor.model.responses import Problem, Problems, RoleInfo
 from manor.provision import clusters
+from tests.compose.unbuilt_release import release_with
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +39,7 @@ def test_an_update_begins_when_the_scheduler_has_seen_the_release() -> None:
     role = {"version": "v1", "versions": ["v1"]}
     answers = [role, role, {"version": "v1", "versions": ["v2", "v1"]}]
     agent = cast(Client, SimpleNamespace(get=lambda _: {"site": answers.pop(0)}))
-    release = deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v2")
+    release = release_with({}, name="site", version="v2")
     assert updates.seen_release(agent, release)["versions"] == ["v2", "v1"]
     assert answers == []
 
@@ -46,7 +47,7 @@ def test_an_update_begins_when_the_scheduler_has_seen_the_release() -> None:
 def test_versions_count_up_within_a_day() -> None:
     now = datetime(2026, 12, 17, tzinfo=UTC)
     assert upload.next_version({}, now) == "v20261217.1"
-    present = {"site": {"version": "v20261217.2", "versions": ["v20261217.9", "v20261216.30"]}, "db": {"version": None}}
+    present = {"site": RoleInfo(version="v20261217.2", versions=["v20261217.9", "v20261216.30"]), "db": RoleInfo()}
     assert upload.next_version(present, now) == "v20261217.10"
 
 
@@ -201,7 +202,7 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
 
 
 def test_only_a_conflict_says_that_a_release_differs(monkeypatch: pytest.MonkeyPatch) -> None:
-    release = deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v2")
+    release = release_with({}, name="site", version="v2")
     answers: list[Refused | None] = [None, Refused("other metadata", 409, {}), Refused("a full disk", 507, {})]
 
     def send(*_: object) -> None:
@@ -209,9 +210,9 @@ def test_only_a_conflict_says_that_a_release_differs(monkeypatch: pytest.MonkeyP
             raise answer
 
     monkeypatch.setattr(Client, "send", send)
-    assert [release_diff.differs(Client("a"), release, {"version": "v1"}) for _ in range(2)] == [False, True]
+    assert [release_diff.differs(Client("a"), release, RoleInfo(version="v1")) for _ in range(2)] == [False, True]
     with pytest.raises(Refused, match="a full disk"):
-        release_diff.differs(Client("a"), release, {"version": "v1"})
+        release_diff.differs(Client("a"), release, RoleInfo(version="v1"))
 
 
 @pytest.mark.parametrize("text", ["daemons: [web]\n", "commands: web\n"])
@@ -274,7 +275,7 @@ class BusyCluster:
         return {"ok": True}
 
     def deploy(self, version):
-        release = deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, version)
+        release = release_with({}, name="site", version=version)
         updates.begin(self, release, LinesDisplay())
 
 
@@ -323,7 +324,7 @@ def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action():
     agent = SimpleNamespace(
         get=lambda _: {"site": {"version": "v1", "update": next(states)}}, send_action=lambda _: responses.pop(0)
     )
-    updates.begin(agent, deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v3"), LinesDisplay())
+    updates.begin(agent, release_with({}, name="site", version="v3"), LinesDisplay())
     assert responses == []
 
 

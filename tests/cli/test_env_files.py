@@ -11,6 +11,7 @@ from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
+from manor.deployment.safeguard import OnHazard, Safeguard
 
 
 @pytest.fixture(autouse=True)
@@ -29,8 +30,9 @@ def review(keys, name="staging", given=("staging.env",), deployed=()):
     project = load_project(Path.cwd(), os.environ, Selection(name=name, env_files=files), Diagnostics())
     options = DeployOptions(project_name=name, env_file=files, strict=True)
     lines = []
+    display = SimpleNamespace(say=lines.append)
     try:
-        deploy._review_env_files(options, project, deployed, SimpleNamespace(say=lines.append))
+        deploy._review_env_files(options, project, deployed, Safeguard(None, Path(), OnHazard.REFUSE, display), display)
     except DeployFailed:
         return lines, True
     return lines, False

@@ -7,6 +7,7 @@ from manor.deployment.change import apply_changes, deployment_of
 from manor.deployment.options import ChangeOptions
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import CallbackDisplay, Session
+from manor.deployment.stored_release import fetch_role
 from manor.model.views.guarantees import STOP_FIRST, Effect
 from manor.model.views.overview import describe_project
 from manor.provision.clusters import Cluster, ClusterFile
@@ -27,9 +28,9 @@ class Shop:
         self.release = unbuilt_release(self._directory, text, image)
         lines = []
         session = Session(self.cluster, CallbackDisplay(lines.append), Cluster("live", self._directory, ClusterFile()))
-        role = session.reads.get("/v1/roles").get("shop", {})
+        role = fetch_role(session.reads, "shop")
         change = deployment_of(session.reads, self.release, role, (), dry_run=dry_run)
-        apply_changes(session, [change], ChangeOptions(dry_run=dry_run, no_follow=not follow))
+        self.versions = apply_changes(session, [change], ChangeOptions(dry_run=dry_run, no_follow=not follow))
         return "\n".join(lines)
 
 
@@ -79,4 +80,4 @@ def test_a_project_counts_its_own_versions(shop):
     day = shop.release.version.removesuffix(".1")
     shop.cluster.other_roles = {"blog": {"version": f"{day}.7"}}
     shop.deploy("v2")
-    assert shop.release.version.rpartition(".")[2] in ("2", "1")  # the latter after midnight
+    assert shop.versions["shop"].rpartition(".")[2] in ("2", "1")  # the latter after midnight

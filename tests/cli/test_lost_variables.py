@@ -9,12 +9,12 @@ import pytest
 from manor.compose import encryption
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.lost_variables import record_sources
-from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
-from manor.deployment.release import Release
 from manor.deployment.safeguard import OnHazard, Safeguard
+from manor.deployment.stored_release import fetch_role
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from tests.cli.test_safeguard import Cluster
+from tests.compose.unbuilt_release import release_with
 
 DEFAULTED = "environment: {DATABASE: '${DB:-/srv/dev.db}'}"
 OPTIONAL = "env_file: [{path: prod.env, required: false}]"
@@ -51,14 +51,12 @@ def prepare(tmp_path_factory, monkeypatch):
             for name, value in shell.items():
                 patch.setenv(name, value)
             deployment = ComposeDeployment(DeployOptions(env_file=given))
-        deployment.prepare(cluster, cluster.role, None if is_down else "v1", cluster)
-        release = Release("shop", ProjectRole(image="web"), Path(), "web", deployment.native.release)
-        deployment.review_variables(release)
+        deployment.prepare(cluster, fetch_role(cluster, "shop"), None if is_down else "v1", cluster)
+        release = deployment.review_variables(release_with(deployment.native.release))
         safeguard = Safeguard(cluster, directory, OnHazard.WARN, cluster)
         safeguard.check_project(deployment.native, is_named=True)
         safeguard.record_variables(record_sources(deployment.project))
-        safeguard.check_releases([release])
-        return release
+        return safeguard.check_releases([release])[0]
 
     return prepare
 
@@ -161,7 +159,8 @@ def test_a_value_that_moves_to_a_file_is_recorded_although_nothing_changes(prepa
 )
 def test_without_a_record_the_fingerprints_tell(prepare, keys, before, after, lacking):
     running = prepare(keys, before)
-    del running.metadata["origin"]["variables"]
+    origin = msgspec.structs.replace(running.spec.origin, variables=None)
+    running = running.with_spec(msgspec.structs.replace(running.spec, origin=origin))
     hazards = prepare(keys, after, running).hazards
     assert [hazard.partition(",")[0] for hazard in hazards] == [f"this deployment lacks {lacking}"] * bool(lacking)
     repeated = prepare(keys, before, running)

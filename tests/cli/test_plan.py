@@ -10,9 +10,10 @@ import pytest
 from manor import cli
 from manor.cli import deploy, scale
 from manor.deployment import change, planner, updates, upload
+from manor.deployment.from_images import release_of
 from manor.deployment.plan import Order, Wanted
 from manor.deployment.project_state import ProjectState
-from manor.deployment.release import release_of
+from manor.deployment.safeguard import Safeguard
 from manor.deployment.scaling import send_counts
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.vagga.steps.image_config import image_volume_name
@@ -220,7 +221,7 @@ def test_a_hazard_of_the_source_counts_only_if_the_release_changes(project, monk
         return replace(release_of(*arguments), **findings)
 
     monkeypatch.setattr(deploy, "release_of", release_with_findings)
-    findings = {"hazards": ["DB is lost"]}
+    findings = {"hazards": ("DB is lost",)}
     assert "shop: DB is lost" in project.manor("deploy --no-build --strict", status=1)
     assert "shop: DB is lost" in project.manor("deploy --no-build")
     assert "nothing has changed" in project.manor("deploy --no-build --strict")
@@ -259,6 +260,27 @@ def test_a_terminal_shows_the_plan_and_asks_about_a_hazard(project, monkeypatch,
     output = project.manor("rollback", status)
     assert "would stop mounting the volume `other`" in output and "Continue anyway?" in output
     assert bool(project.cluster.changes) == (status == 0)
+
+
+@pytest.mark.parametrize(("reply", "status"), [("y\n", 0), ("n\n", 1)])
+def test_a_deployment_asks_once_about_all_hazards(project, monkeypatch, reply, status):
+    project.build(volume="other")
+    monkeypatch.setattr(Safeguard, "_source_hazards", lambda *_, **__: iter(["this checkout is older"]))
+    monkeypatch.delenv("CI")
+    monkeypatch.setattr(os, "isatty", lambda _: True)
+    monkeypatch.setattr(sys, "stdin", io.StringIO(reply))
+    shown, _ = project.manor("deploy --no-build", status).split("Deploy anyway?")
+    assert shown.count("warning: this checkout is older") == shown.count("warning: shop: `app` would start on") == 1
+    assert bool(project.cluster.changes) == (status == 0)
+
+
+@pytest.mark.parametrize(("option", "builds"), [("--strict", 0), ("--yes", 1)])
+def test_a_script_learns_of_a_hazard_of_the_source_before_the_build(project, monkeypatch, option, builds):
+    monkeypatch.setattr(Safeguard, "_source_hazards", lambda *_, **__: iter(["this checkout is older"]))
+    monkeypatch.setattr(deploy, "build_roles", lambda *_: print("building"))
+    before, *after = project.manor(f"deploy {option}", 1 - builds).split("building")
+    assert "warning: this checkout is older" in before
+    assert len(after) == builds and "older" not in "".join(after)
 
 
 def test_a_release_that_the_node_does_not_show_is_not_called_safe():

@@ -1,14 +1,13 @@
 """The URLs that `manor deploy` prints."""
 
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import check_routes, describe_ports, site_urls
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release import DeployFailed
 from manor.model.responses import CertificateInfo
+from tests.compose.unbuilt_release import release_with
 
 
 def test_a_domain_that_gets_no_certificate_is_shown_with_http():
@@ -19,7 +18,7 @@ def test_a_domain_that_gets_no_certificate_is_shown_with_http():
 
 def test_published_ports_are_listed_by_service():
     daemons = {"web": {"publish": ["8000:80", "5353:53/udp"]}, "db": {}}
-    release = Release("shop", ProjectRole(image=""), Path(), "", {"role": {"daemons": daemons}})
+    release = release_with({"role": {"daemons": daemons}})
     assert describe_ports(release) == ["shop/web is published on port 8000, port 5353/udp"]
 
 
@@ -30,7 +29,7 @@ def agent_with_ports(count):
 
 
 def test_the_ports_of_other_projects_count_towards_the_limit_of_the_cluster():
-    release = Release("shop", ProjectRole(image=""), Path(), "", {"role": {"daemons": {"web": {"listen": [80, 81]}}}})
+    release = release_with({"role": {"daemons": {"web": {"listen": [80, 81]}}}})
     assert check_routes(agent_with_ports(4532), [release], {}) == []
     with pytest.raises(DeployFailed, match="2 ports, and 1 of the cluster's 4534 are free"):
         check_routes(agent_with_ports(4533), [release], {})
@@ -40,7 +39,7 @@ def test_the_ports_of_images_count_towards_the_limit():
     def check(listen):
         exposed = {"exposed_ports": [f"{port}/udp" for port in range(1, 256)]}
         metadata = {"role": {"daemons": {"a": None, "b": {"listen": listen}}}, "daemons": {"a": exposed, "b": exposed}}
-        return check_routes(agent_with_ports(0), [Release("shop", ProjectRole(image=""), Path(), "", metadata)], {})
+        return check_routes(agent_with_ports(0), [release_with(metadata)], {})
 
     assert check(["80", "80/tcp"]) == []
     with pytest.raises(DeployFailed, match="257 ports"):

@@ -9,9 +9,12 @@ from manor.config.errors import ConfigError
 from manor.config.loader import load_data
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import encode_release
-from manor.deployment.release import DeployFailed, declare_role, release_of
+from manor.deployment.from_images import release_of
+from manor.deployment.release import DeployFailed
+from manor.deployment.sandbox_check import declare_role
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
+from manor.model.responses import RoleInfo
 from manor.model.rules.releases import declared_role
 from manor.vagga.steps.image_config import GENERATED_MARK
 
@@ -37,7 +40,7 @@ def assemble(directory, text=None, web=""):
 
 
 def declare(release, default=ENABLED, **present):
-    declare_role(SimpleNamespace(get=lambda *_: default), release, present, LinesDisplay())
+    release = declare_role(SimpleNamespace(get=lambda *_: default), release, RoleInfo(**present), LinesDisplay())
     return release.metadata.get("role")
 
 

@@ -4,7 +4,6 @@ import io
 import os
 import subprocess
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
@@ -16,10 +15,10 @@ from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
 from manor.delivery.origin import origin_of
 from manor.deployment.checkout import read_origin, without_credentials
-from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release import DeployFailed
 from manor.deployment.safeguard import OnHazard, Safeguard, choose_reaction
 from manor.model.responses import Status
+from tests.compose.unbuilt_release import release_with
 
 ACME = "https://ci:token@git.example.com/acme/shop.git"
 
@@ -74,8 +73,8 @@ class Cluster:
     def check_built(self, *volumes):
         metadata = {"daemons": {"db": {"named_volumes": list(volumes)}}}
         self.said = []
-        self.safeguard.check_releases([Release("shop", ProjectRole(image="db"), Path(), "db", metadata)])
-        return "\n".join(self.said), metadata
+        (release,) = self.safeguard.check_releases([release_with(metadata)])
+        return "\n".join(self.said), release.metadata
 
 
 @pytest.fixture
@@ -223,7 +222,7 @@ def test_old_nodes_get_no_backup_option_that_they_reject(acme, option):
 
     def check(backup):
         metadata = {"daemons": {}, "role": {"backups": {"data": {"command": ["dump"], **backup}}}}
-        release = Release("shop", ProjectRole(image="db"), Path(), "db", metadata)
+        release = release_with(metadata)
         Safeguard(cluster, acme, OnHazard.WARN, cluster).check_releases([release])
 
     check({"schedule": "every 1h"})

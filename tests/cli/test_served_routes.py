@@ -16,6 +16,7 @@ from manor.deployment.verifier import Goal, verify
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest, options_digest, routes_digest
+from tests.compose.unbuilt_release import release_with
 
 ROUTES = declared_routes("shop/web", {"publish": ["8000:80"], "domains": ["shop.test:80"]})
 PORT, URL = "shop/web is published on port 8000", "https://shop.test"
@@ -95,16 +96,16 @@ def port_taken():
 
 
 def test_repeating_the_deployment_fails_again(port_taken, monkeypatch):
-    for step in ("declare_role", "check_routes"):
-        monkeypatch.setattr(deploy, step, lambda *_: False)
+    monkeypatch.setattr(deploy, "declare_role", lambda _, release, *__: release)
+    monkeypatch.setattr(deploy, "check_routes", lambda *_: [])
     monkeypatch.setattr(change, "differs", lambda *_: False)
     metadata = {"role": {"daemons": {"web": {"publish": ["8000:80"]}}}}
-    release = SimpleNamespace(name="shop", metadata=metadata, has_new_needs=False)
+    release = release_with(metadata)
 
     def repeat(*, dry_run):
         return deploy._roll_out(DeployOptions(dry_run=dry_run), Session(port_taken, LinesDisplay()), [release])
 
-    assert repeat(dry_run=True) == 0
+    assert repeat(dry_run=True) == {}
     with pytest.raises(DeployFailed, match="no node serves port 8000"):
         repeat(dry_run=False)
 

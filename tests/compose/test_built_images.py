@@ -3,23 +3,27 @@
 import os
 import shutil
 import subprocess
+from dataclasses import replace
 from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from manor.delivery.progress import QuietDisplay
+from manor.delivery.project_section import ProjectSection
 from manor.deployment.build_images import build as build_images
 from manor.deployment.executables import require_executables
 from manor.deployment.file_times import image_times, mounted_paths
 from manor.deployment.formats import with_anonymous_volumes
+from manor.deployment.from_images import release_of
 from manor.deployment.lacking_files import find_lacking_files
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import DeployFailed, release_of
+from manor.deployment.release import DeployFailed
 from manor.deployment.shipped_notices import record_file_counts, review_shipped_files
 from manor.deployment.start_times import record_base_images
 from manor.deployment.unknown_accounts import require_accounts
-from manor.deployment.volume_notices import review_volumes
+from manor.deployment.volume_notices import describe_volumes, record_seeds
+from manor.model.release import ReleaseSpec
 from tests.compose.test_compiler import Compiled
 from tests.vagga.conftest import project, tiny  # noqa: F401 (fixtures)
 from tests.vagga.oci_images import layer, write_layout
@@ -45,10 +49,10 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
         project.out("_build", "--layered", "--force", "shop-web")
         release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
         mounted = mounted_paths(compiled.native.containers["shop-web"]["setup"], project.root)
-        release.mounted = {release.image_name: mounted}
-        records = msgspec.to_builtins(compiled.native.sources.records())
-        release.metadata["project"] = {"name": "shop", "kind": "compose", "mounts": records}
-        record_file_counts(release, compiled.native.sources)
+        section = ProjectSection(name="shop", kind="compose", mounts=compiled.native.sources.records())
+        spec = msgspec.structs.replace(release.spec, project=section)
+        release = replace(release, spec=spec, mounted={release.image_name: mounted})
+        release = record_seeds(record_file_counts(release, compiled.native.sources))
         (shared,) = release.layers()
         times = release.times_of(shared) | image_times(release.root_of(release.image_name), mounted)
         assert (times[b".manor/mounts/0/index.html"], times[b"static/site.css"]) == (page_time, 0)
@@ -58,30 +62,30 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
     web = first.metadata["daemons"]["web"]
     assets, kept = web["named_volumes"]
     assert assets == "assets" and len(web["shipped_volumes"]) == 1
-    (notice,) = review_volumes(spec, first, {}, ())
+    (notice,) = describe_volumes(spec, first, ReleaseSpec(), ())
     assert f"/var/lib/app is kept in the volume `{kept}`" in notice and "keep-image-volumes: false" in notice
 
     spec, checked_out_again = build(b"old", 2000)
-    assert list(review_volumes(spec, checked_out_again, first.metadata, [assets, kept])) == []
+    assert list(describe_volumes(spec, checked_out_again, first.spec, [assets, kept])) == []
     assert checked_out_again.metadata == first.metadata
 
     for name in ("open.db", "open.db-wal", "closed.db"):
         (project.root / "pages" / name).write_text("rows")
     spec, changed = build(b"new", 2000)
-    (notice,) = review_volumes(spec, changed, first.metadata, [assets, kept])
+    (notice,) = describe_volumes(spec, changed, first.spec, [assets, kept])
     assert "warning: the volume `assets` hides files in /static" in notice
-    was_shipped = {"daemons": {"web": {"shipped_volumes": [assets]}}}
+    was_shipped = ReleaseSpec.read({"daemons": {"web": {"shipped_volumes": [assets]}}})
     frozen, journal = review_shipped_files(changed, was_shipped, [assets])
     assert "`assets` keeps its files and gets no updates" in frozen
     assert "pages/open.db is shipped without the changes in its -wal file" in journal
 
-    (hazard,) = find_lacking_files(changed.metadata, first.metadata, ())
+    (hazard,) = find_lacking_files(changed.spec, first.spec, ())
     assert "lacks 2 of the 3 files that the running release has in `pages`" in hazard.message
-    assert not any(find_lacking_files(changed.metadata, first.metadata, web["shipped_volumes"]))  # its node keeps them
+    assert not any(find_lacking_files(changed.spec, first.spec, web["shipped_volumes"]))  # its node keeps them
     subprocess.run(["sh", "-ec", "git init -q; git add -f pages"], check=True)
     _, tracked = build(b"new", 2000)
-    assert not any(find_lacking_files(changed.metadata, tracked.metadata, ()))
-    assert not any(find_lacking_files(tracked.metadata, first.metadata, ()))
+    assert not any(find_lacking_files(changed.spec, tracked.spec, ()))
+    assert not any(find_lacking_files(tracked.spec, first.spec, ()))
 
 
 @pytest.mark.system
@@ -96,7 +100,7 @@ def test_a_scheduled_job_is_warned_of_its_anonymous_volumes(project, monkeypatch
         (project.root / name).write_text(text)
     project.out("_build", "--layered", "shop-job")
     release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
-    notices = review_volumes(compiled.project, release, {}, ())
+    notices = describe_volumes(compiled.project, release, ReleaseSpec(), ())
     assert sorted(notice.split("`")[1] for notice in notices if "lost after each run" in notice) == paths
 
 
@@ -113,7 +117,7 @@ def test_before_deploy_gets_the_volumes_that_its_service_has_named(
     (project.root / "vagga.yaml").unlink(missing_ok=True)
     write_layout(project.root / "image", [layer("app")], Cmd=["/app"], Volumes={"/of-image": {}})
     role = {"daemons": {"web": {"instances": instances}}}
-    running = {"container_format": container_format, "daemons": {"web": {}}, "role": role}
+    running = ReleaseSpec.read({"container_format": container_format, "daemons": {"web": {}}, "role": role})
     compose = "services: {web: {image: 'oci:image', volumes: [/own], x-manor: {before-deploy: /app}}}"
     compiled = Compiled(project.root, compose, with_anonymous_volumes=with_anonymous_volumes(running))
     for name, text in compiled.files.items():
@@ -122,7 +126,7 @@ def test_before_deploy_gets_the_volumes_that_its_service_has_named(
     release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
     of_command = release.metadata["commands"]["web-before-deploy"].get("named_volumes", ())
     assert len(set(of_command) & set(release.metadata["daemons"]["web"]["named_volumes"])) == shared
-    notices = review_volumes(compiled.project, release, running, ())
+    notices = describe_volumes(compiled.project, release, running, ())
     assert sum("`before-deploy` does not see" in notice for notice in notices) == 2 - shared
 
 
@@ -142,10 +146,8 @@ def test_a_changed_setting_keeps_the_base_image(project, monkeypatch, flags):  #
             (project.root / name).write_text(text)
         project.out("_build", *flags, "shop-web")
         release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
-        record_base_images(release, release.metadata)
-        assert "base_image" not in release.metadata["daemons"]["web"]
-        record_base_images(release, {})
-        return release.metadata["daemons"]["web"]
+        assert record_base_images(release, release.spec).spec.daemons["web"].base_image is None
+        return record_base_images(release, ReleaseSpec()).metadata["daemons"]["web"]
 
     first, changed, upgraded = build(b"16", "right"), build(b"16", "wrong"), build(b"17", "wrong")
     assert first["image"] != changed["image"]

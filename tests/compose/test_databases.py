@@ -4,16 +4,16 @@ import pytest
 
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.deployment.databases import record_databases, review_databases, review_dumps
-from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.databases import limit_databases, record_databases, review_dumps
+from manor.deployment.release import DeployFailed
 from manor.volumes.hazards import find_hazards
+from tests.compose.unbuilt_release import release_with
 from tests.volumes.test_hazards import release as with_mounts
 
 COMPOSE = "services:\n  db: {image: x, environment: {PGDATA: /data/pg}}\n  web: {image: x}\n"
 
 
-def build(directory, declared, text=COMPOSE, has_scripts=False):
+def build(directory, declared, text=COMPOSE, has_scripts=False, **fields):
     (directory / "compose.yaml").write_text(text)
     project = load_project(directory, {}, Selection(name="shop"), Diagnostics())
     image = directory / "image"
@@ -23,22 +23,23 @@ def build(directory, declared, text=COMPOSE, has_scripts=False):
         executable = name if has_scripts else program
         config = f"executable: /{executable}\nvolumes: {{/data: !Volume {{name: {name}-data}}}}"
         (image / f"config/{name}.yaml").write_text(config)
-    daemons = {name: {"image": "i", "config": f"/config/{name}.yaml"} for name in declared}
-    release = Release("shop", ProjectRole(image="i"), image, "i", {"daemons": daemons, "role": {"daemons": declared}})
-    return project, release
+    daemons = {name: {"image": "i", "config": f"/config/{name}.yaml", **fields} for name in declared}
+    return project, release_with({"daemons": daemons, "role": {"daemons": declared}}, image)
 
 
-def review(directory, declared):
-    return list(review_databases(*build(directory, declared)))
+def review(directory, declared, **options):
+    """Return the daemons' options afterwards, and the warnings."""
+    warnings = []
+    release = limit_databases(*build(directory, declared, **options), warnings.append)
+    return release.metadata["role"]["daemons"], warnings
 
 
 @pytest.mark.parametrize(("new", "is_hazard"), [("/data/pg15", True), ("/elsewhere", True), ("/data/./pg/", False)])
 def test_another_data_directory_is_a_hazard(tmp_path, new, is_hazard):
     def metadata(directory):
-        project, release = build(tmp_path, {"db": {}}, COMPOSE.replace("/data/pg", directory), has_scripts=True)
-        release.metadata["daemons"]["db"] |= {"named_volumes": ["a"], "volume_mounts": {"/data": {"volume": "a"}}}
-        record_databases(project, release)
-        return release.metadata
+        text = COMPOSE.replace("/data/pg", directory)
+        mounts = {"named_volumes": ["a"], "volume_mounts": {"/data": {"volume": "a"}}}
+        return record_databases(*build(tmp_path, {"db": {}}, text, has_scripts=True, **mounts)).metadata
 
     found = [hazard.consequence for hazard in find_hazards("shop", metadata("/data/pg"), metadata(new), {"a"})]
     expected = f"`db` would load its database from {new} instead of `pg` in the volume `a`, which has its current data"
@@ -58,29 +59,26 @@ def test_another_data_directory_is_a_hazard(tmp_path, new, is_hazard):
     ids=["default", "option", "file", "both", "include", "unreadable"],
 )
 def test_a_release_records_the_file_that_redis_loads(tmp_path, arguments, settings, loaded):
-    project, release = build(tmp_path, {"db": {}})
+    project, release = build(tmp_path, {"db": {}}, volume_mounts={"/data": {"volume": "a"}})
     (tmp_path / "image/mounted").write_text(settings)
     (tmp_path / "image/config/db.yaml").write_text(
         f"executable: /bin/redis-server\narguments: [{arguments}]\nworkdir: /data\n"
         "volumes: {/data: !Volume {name: a}, /etc/redis.conf: !ImagePath /mounted}"
     )
-    mount = {"volume": "a"}
-    release.metadata["daemons"]["db"]["volume_mounts"] = {"/data": mount}
-    record_databases(project, release)
+    mount = record_databases(project, release).metadata["daemons"]["db"]["volume_mounts"]["/data"]
     assert mount.get("databases") == loaded
 
 
 @pytest.mark.parametrize(("subpath", "warnings"), [("uploads", 1), ("db", 0)])
-def test_a_dump_of_a_part_of_a_volume_is_announced(tmp_path, subpath, warnings):
-    _, release = build(tmp_path, {})
-    release.metadata |= with_mounts(db="all/db:/data", web=f"all/{subpath}:/files")
-    release.metadata["role"]["backups"] = {"all": {"command": ["pg_dumpall"]}}
+def test_a_dump_of_a_part_of_a_volume_is_announced(subpath, warnings):
+    document = with_mounts(db="all/db:/data", web=f"all/{subpath}:/files")
+    release = release_with(document | {"role": {"backups": {"all": {"command": ["pg_dumpall"]}}}})
     assert len(list(review_dumps(release))) == warnings
 
 
 def test_only_the_database_loses_start_first(tmp_path):
     declared = {"db": {"update-order": "start-first"}, "web": {"update-order": "start-first", "instances": "3"}}
-    (warning,) = review(tmp_path, declared)
+    declared, (warning,) = review(tmp_path, declared)
     assert "compose.yaml:2:3: warning: `db` stops before its successor starts" in warning
     assert declared == {"db": {}, "web": {"update-order": "start-first", "instances": "3"}}
 
@@ -93,9 +91,10 @@ def test_replicas_of_a_database_are_refused(tmp_path, instances):
 
 def test_nothing_is_refused_for_what_a_script_might_start(tmp_path):
     declared = {"db": {"instances": "2", "update-order": "start-first"}}
-    assert list(review_databases(*build(tmp_path, declared, has_scripts=True))) == []
+    assert review(tmp_path, declared, has_scripts=True) == (declared, [])
 
 
 @pytest.mark.parametrize("instances", ["1", {"per-node": "1"}])
 def test_one_database_on_a_node_is_left_alone(tmp_path, instances):
-    assert review(tmp_path, {"db": {"instances": instances}}) == []
+    declared = {"db": {"instances": instances}}
+    assert review(tmp_path, declared) == (declared, [])

@@ -8,15 +8,17 @@ import pytest
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release, read_release, without_mounts
 from manor.deployment.compose_project import ComposeDeployment
-from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release import DeployFailed
 from manor.deployment.release_diff import differs
 from manor.deployment.safeguard import OnHazard, Safeguard
+from manor.deployment.stored_release import fetch_role
 from manor.http.client import Refused
 from manor.lithos.formats.default_sandbox import DefaultSandbox
-from manor.model.views.compose import ImageSource, ProjectRelease
+from manor.model.release import ImageSource, ReleaseSpec
+from manor.model.responses import RoleInfo
 from manor.vagga.steps.image_config import image_volume_name
 from tests.cli.test_safeguard import Cluster
+from tests.compose.unbuilt_release import release_with
 from tests.vagga.oci_images import layer, write_layout
 
 COMPOSE = """
@@ -56,7 +58,7 @@ def prepare(cluster, running, **changes):
     cluster.responses["/v1/delivery/base/shop/v1"], cluster.said = base, []
     options = {"file": [], "env_file": [], "profile": [], "project_name": "shop", "show": None, "remove_orphans": False}
     deployment = ComposeDeployment(argparse.Namespace(**options | changes))
-    deployment.prepare(cluster, cluster.role, "v1", cluster)
+    deployment.prepare(cluster, fetch_role(cluster, "shop"), "v1", cluster)
     Safeguard(cluster, Path.cwd(), OnHazard.WARN, cluster).check_project(deployment.native, is_named=True)
     return "\n".join(cluster.said)
 
@@ -113,7 +115,7 @@ def test_the_release_names_its_project_and_that_alone_is_no_change(cluster, tmp_
     document = read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")
     assert document["project"] == {"name": "shop", "kind": "compose"}
     assert (document["encrypted"], document["daemons"]["pulled"]["hostname"]) == ({}, {})  # as older clients write
-    assert ProjectRelease.read(document).daemons["built"].source == ImageSource(build=".")
+    assert ReleaseSpec.read(document).daemons["built"].source == ImageSource(build=".")
 
     earlier = {key: value for key, value in without_mounts(document).items() if key != "project"}
     stored = Releases(tmp_path / "runtime")
@@ -127,7 +129,5 @@ def test_the_release_names_its_project_and_that_alone_is_no_change(cluster, tmp_
             if body != encode_release(earlier):
                 raise Refused("exists with other metadata", 409, {})
 
-    release = Release("shop", ProjectRole(image="image"), tmp_path, "image", document)
-    assert not differs(OlderNode(), release, {"version": "v1"})
-    document["external_volumes"] = ["named"]
-    assert differs(OlderNode(), release, {"version": "v1"})
+    assert not differs(OlderNode(), release_with(document), RoleInfo(version="v1"))
+    assert differs(OlderNode(), release_with(document | {"external_volumes": ["named"]}), RoleInfo(version="v1"))

@@ -15,6 +15,7 @@ from manor.deployment.build_images import build_roles
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.default_sandbox import DefaultSandbox
+from manor.model.responses import RoleInfo
 from tests.cli.test_safeguard import Cluster
 from tests.vagga.conftest import project  # noqa: F401 (fixtures)
 from tests.vagga.moving_registry import moving_registry
@@ -47,7 +48,7 @@ class Team:
             pull=pull, no_build=no_build, keep_tags=keep_tags,
         )  # fmt: skip
         compose = ComposeDeployment(options)
-        role = compose.prepare(self.cluster, {"versions": ["v1"]}, None if is_removed else "v1", self.cluster)
+        role = compose.prepare(self.cluster, RoleInfo(versions=["v1"]), None if is_removed else "v1", self.cluster)
 
         def build():
             build_roles(options, root, {"shop": role}, QuietDisplay(Mock()), compose.vagga_file)

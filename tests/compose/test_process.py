@@ -2,24 +2,25 @@
 
 import pytest
 import yaml
+from msgspec.structs import replace
 
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError
 from manor.config.loader import load
-from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, record_hostnames
-from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import Release
+from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, hostname_record
 from manor.deployment.start_times import extend_up_timeout, limit_patience
 from manor.lithos.process_config import ContainerConfig
-from manor.model.responses import InstanceInfo
+from manor.model.release import ReleaseSpec
+from manor.model.responses import InstanceInfo, RoleInfo
 from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.steps.image_config import lithos_config
 from manor.vagga.steps.image_overrides import ImageConfig
 from tests.compose.test_compiler import Compiled, directory  # noqa: F401
 from tests.compose.test_local import manor, prepare  # noqa: F401
+from tests.compose.unbuilt_release import release_with
 from tests.vagga.conftest import own_network, project  # noqa: F401
 
 # ruff: noqa: F811
@@ -127,8 +128,8 @@ def test_an_update_has_time_for_the_checks_of_an_image(directory):
     metadata = yaml.safe_load(
         "{daemons: {app: {image: i, config: /config/app.yaml}}, role: {update: {up-timeout: '120'}}}"
     )
-    extend_up_timeout(Release("shop", ProjectRole(image="i"), directory / "image", "i", metadata))
-    assert metadata["role"]["update"]["up-timeout"] == "660"
+    release = extend_up_timeout(release_with(metadata, directory / "image"))
+    assert release.metadata["role"]["update"]["up-timeout"] == "660"
 
 
 def test_a_host_name_that_earlier_releases_took_is_only_ignored(directory):
@@ -151,7 +152,7 @@ def test_only_a_service_that_writes_to_a_volume_may_start_without_a_time_limit(d
         (directory / f"config/{name}.yaml").write_text(text)
         daemons[name] = {"image": "i", "config": f"/config/{name}.yaml", "patient": True}
     daemons["native"] = {"image": "i", "config": "/config/db.yaml"}
-    limit_patience(Release("shop", ProjectRole(image="i"), directory, "i", {"daemons": daemons}))
+    daemons = limit_patience(release_with({"daemons": daemons}, directory)).metadata["daemons"]
     assert (daemons["db"]["patient"], daemons["nginx"]["patient"]) == (True, False)
     assert "patient" not in daemons["native"]
 
@@ -179,9 +180,11 @@ def test_services_from_before_host_names_keep_that_of_their_node(directory):
         text = f"services: {{mq: {{image: x, hostname: {hostname}}}, cache: {{image: x}}, new: {{image: x}}}}"
         (directory / "compose.yaml").write_text(text)
         spec = load_project(directory, {}, Selection(name="shop"), Diagnostics()).spec
-        kept = find_kept_hostnames(agent or Agent(), "shop", spec, {"volumes": volumes, "versions": ["v1"]}, running)
-        release = {"daemons": {"mq": {"named_volumes": ["data"]}, "cache": {}, "new": {}}}
-        record_hostnames(release, spec, kept)
+        running = ReleaseSpec.read(running)
+        role = RoleInfo(volumes=volumes or {}, versions=["v1"])
+        kept = find_kept_hostnames(agent or Agent(), "shop", spec, role, running)
+        release = ReleaseSpec.read({"daemons": {"mq": {"named_volumes": ["data"]}, "cache": {}, "new": {}}})
+        release = release.map_services(lambda name, record: replace(record, hostname=hostname_record(spec, name, kept)))
         return kept, release, list(describe_kept_hostnames(release, running))
 
     old = {"daemons": {"mq": {"named_volumes": ["data"]}, "cache": {}}}

@@ -5,6 +5,7 @@ import subprocess
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from manor.compose.passwords import hash_password
 from manor.compose.service import NOT_ENCRYPTED_YET
@@ -213,10 +214,9 @@ def test_the_limit_on_ports_is_for_the_whole_project(tmp_path):
 def test_a_deployment_checks_the_port_that_the_cluster_routes_to(tmp_path, exposed, target):
     text = "services: {web: {image: web, x-manor: {routes: [{domain: a.test}]}}}"
     release = unbuilt_release(tmp_path, text)
-    release.metadata["daemons"]["web"]["exposed_ports"] = exposed
+    release = release.with_daemons({"web": replace(release.spec.daemons["web"], exposed_ports=exposed)})
     cluster = PlannedCluster(tmp_path / "runtime", is_written=False, is_database=False)
-    release.version = "v1"
-    cluster.deliver_all(None, None, [release])
+    cluster.deliver_all(None, None, [release.with_version("v1")])
     assert routes_of(release) == scheduled_routes(cluster.view().schedule)
     assert [route.target for route in routes_of(release)] == [target]
 

@@ -6,6 +6,7 @@ from manor.compose.orphans import find_orphans
 from manor.deployment.dependencies import Dependency, needed_services
 from manor.deployment.setup_release import restrict_release
 from manor.model.declaration import PerNode
+from manor.model.release import ReleaseSpec
 from manor.model.rules.releases import declared_role
 from tests.compose.test_compiler import Compiled, directory  # noqa: F401
 
@@ -31,7 +32,7 @@ volumes:
 def test_only_dependencies_and_their_jobs_run(directory):
     release = yaml.load(Compiled(directory, COMPOSE).files["release.yaml"], yaml.BaseLoader)
     assert release["daemons"]["web"]["after_started"] == ["db"]
-    restrict_release(release, {"db", "seed"})
+    release = restrict_release(ReleaseSpec.read(release), {"db", "seed"}).document
     role = declared_role(release["role"], release["daemons"], release["commands"])
     counts = {name: daemon.instances for name, daemon in role.daemons.items()}
     assert counts == {"web": 0, "agent": PerNode(per_node=0), "db": 2}

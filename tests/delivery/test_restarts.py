@@ -14,11 +14,11 @@ from manor.delivery.manifest import build
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import DEFAULT_TRANSPORT, Options, push
 from manor.deployment import upload
-from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import Release
 from manor.deployment.release_diff import differs
 from manor.http.client import Client, NoConnection
+from manor.model.responses import RoleInfo
 from manor.trust.keys import generate_key
+from tests.compose.unbuilt_release import release_with
 from tests.delivery.test_push import make_image
 from tests.verwalter.cluster import Cluster, until, with_sandbox
 
@@ -139,12 +139,12 @@ def test_a_deployment_survives_a_lost_connection_at_each_request(cluster, tmp_pa
 
     monkeypatch.setattr(upload, "open_upload_channel", open_channel)
     agent = Restarting(f"{cluster.address[entry]}:{cluster.port}")
-    release = Release("site", ProjectRole(image="v21"), image, "v21", {"daemons": {}}, "v21")
+    release = release_with({"daemons": {}}, image, "v21", name="site", version="v21")
     release.other_images["v21.other"] = other
     assert isinstance(Connection(agent).get("/v1/roles"), dict)
     upload.deliver(None, release, LinesDisplay())
     assert_delivered(cluster, image, "v21")
-    assert not differs(agent, release, {"version": "v21"})
+    assert not differs(agent, release, RoleInfo(version="v21"))
 
 
 def built(tmp_path, name, *below):
@@ -187,9 +187,7 @@ def test_a_layer_that_is_collected_during_the_upload_is_sent_again(cluster, tmp_
     until(lambda: holders() == 3, "the reports")
     monkeypatch.setattr(upload, "open_upload_channel", lambda _cluster: (agent, DEFAULT_TRANSPORT))
     monkeypatch.setattr(upload, "push", push_and_collect)
-    upload.deliver(
-        None, Release("site", ProjectRole(image="v22"), image, "v22", {"daemons": {}}, "v22"), LinesDisplay()
-    )
+    upload.deliver(None, release_with({"daemons": {}}, image, "v22", name="site", version="v22"), LinesDisplay())
     assert_delivered(cluster, image, "v22")
     assert all((cluster.directory / name / "images/old.1/name").exists() for name in cluster.names)
 

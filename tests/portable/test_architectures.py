@@ -10,7 +10,8 @@ from manor.delivery.build_protocol import VERSION, BuildHost
 from manor.deployment.architectures import choose_architecture, project_architecture, record_if_rebuilt
 from manor.deployment.node_build import NodeBuild, choose_node
 from manor.deployment.release import DeployFailed
-from manor.model.responses import NodeInfo, NodeReport
+from manor.model.release import ReleaseSpec
+from manor.model.responses import NodeInfo, NodeReport, RoleInfo
 
 MIXED = {"a": "amd64", "b": "arm64", "c": "arm64"}
 ON_AMD64 = {"daemons": {"web": {"architecture": "amd64"}}}
@@ -30,7 +31,7 @@ ON_AMD64 = {"daemons": {"web": {"architecture": "amd64"}}}
     ],
 )
 def test_a_project_stays_where_it_runs_or_takes_the_majority(nodes, running, used, expected):
-    assert choose_architecture(nodes, running, used) == expected
+    assert choose_architecture(nodes, ReleaseSpec.read(running), used) == expected
 
 
 def constraint(text):
@@ -44,7 +45,7 @@ def choose(directory, web, volumes=None, running=None):
     facts = {name: {"cpu_architecture": MIXED[name], "labels": {"gpu": name == "a"}} for name in MIXED}
     nodes = {name: NodeInfo(report=NodeReport(id=name, hostname=name, at=0, machine=facts[name])) for name in MIXED}
     project = load_project(directory, {}, Selection(name="shop"), Diagnostics())
-    return project_architecture(project, nodes, {"volumes": volumes}, running or {})
+    return project_architecture(project, nodes, RoleInfo(volumes=volumes or {}), ReleaseSpec.read(running or {}))
 
 
 @pytest.mark.parametrize(
@@ -72,9 +73,8 @@ def test_services_that_are_tied_to_two_architectures_are_refused(tmp_path):
 
 @pytest.mark.parametrize(("image", "expected"), [("web.1", None), ("web.2", "amd64")])
 def test_an_older_project_gets_its_record_with_the_next_change(image, expected):
-    release = {"daemons": {"web": {"image": image}}}
-    record_if_rebuilt(release, {"daemons": {"web": {"image": "web.1"}}}, {"a": "amd64"})
-    assert release["daemons"]["web"].get("architecture") == expected
+    release, running = (ReleaseSpec.read({"daemons": {"web": {"image": name}}}) for name in (image, "web.1"))
+    assert record_if_rebuilt(release, running, {"a": "amd64"}).daemons["web"].architecture == expected
 
 
 class Agent:

@@ -1,21 +1,20 @@
 """Real daemons acknowledge only what a majority has stored, and recover from a full disk by themselves."""
 
 import signal
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from manor.cli.project import ProjectRole
 from manor.client.connection import act
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.publish_release import publish_release
-from manor.deployment.release import Release
 from manor.deployment.release_diff import differs
 from manor.http.client import Client, Refused
 from manor.kernel import mounts
+from manor.model.responses import RoleInfo
 from manor.trust.keys import generate_key
+from tests.compose.unbuilt_release import release_with
 from tests.verwalter.cluster import ALONE, running_cluster, until
 
 pytestmark = pytest.mark.system
@@ -33,7 +32,7 @@ def pair(tmp_path):
 
 
 def release(image, version="v2.1"):
-    return Release("site", ProjectRole(image=""), Path(), "", {"daemons": {"web": {"image": image}}}, version)
+    return release_with({"daemons": {"web": {"image": image}}}, name="site", version=version)
 
 
 def test_an_action_that_only_the_leader_has_is_not_acknowledged(pair):
@@ -71,13 +70,13 @@ def test_two_deployers_never_share_a_version_name(pair):
     pair.write("beta", "runtime/site/v2.1.yaml", "daemons: {web: {image: theirs}}\n")
     with pytest.raises(NameTaken):
         publish_release(agent, release("ours"), LinesDisplay(), renumber=False)
-    publish_release(agent, ours := release("ours"), LinesDisplay(), renumber=True)
+    ours = publish_release(agent, release("ours"), LinesDisplay(), renumber=True)
     assert [path.stem for path in stored.glob("v*") if "ours" in path.read_text()] == [ours.version] == ["v2.2"]
     pair.kill("beta")
     with pytest.raises(Refused, match="only 1 of 2 nodes"):
         agent.send("PUT", "/v1/delivery/runtime/site/v3?majority=1", b"{}")
-    assert not differs(agent, ours, {"version": "v2.2"})
-    assert differs(agent, ours, {"version": "v3"}), "this node has not received the running release yet"
+    assert not differs(agent, ours, RoleInfo(version="v2.2"))
+    assert differs(agent, ours, RoleInfo(version="v3")), "this node has not received the running release yet"
     assert not (stored / "v3.yaml").exists()
 
 

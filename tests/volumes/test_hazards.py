@@ -1,10 +1,11 @@
 """Which changes of release take data away from a service."""
 
 import pytest
+from msgspec import to_builtins
 
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release, without_mounts
-from manor.deployment.release import describe_mounts
+from manor.deployment.from_images import find_volume_mounts
 from manor.lithos.formats.container import DataVolume, ImagePath, Tmpfs
 from manor.volumes.hazards import find_hazards
 
@@ -19,7 +20,7 @@ def release(**services):
             name, _, subpath = source.partition("/")
             volume = DataVolume(name=name, subpath=subpath or None, read_only="ro" in flags)
             daemon.setdefault("shipped_volumes" if "ship" in flags else "named_volumes", []).append(name)
-            daemon.setdefault("volume_mounts", {}).update(describe_mounts({path: volume}))
+            daemon.setdefault("volume_mounts", {}).update(to_builtins(find_volume_mounts({path: volume})))
     return {"daemons": daemons}
 
 
@@ -85,7 +86,9 @@ def test_older_releases_are_compared_by_names(case):
 )
 def test_another_kind_of_mount_may_hide_a_directory(path, other, expected):
     covered = release(web="a:/d")
-    covered["daemons"]["web"]["volume_mounts"] = describe_mounts({"/d": DataVolume(name="a"), path: other})
+    covered["daemons"]["web"]["volume_mounts"] = to_builtins(
+        find_volume_mounts({"/d": DataVolume(name="a"), path: other})
+    )
     assert found(release(web="a:/d"), covered) == expected
     assert found(covered, covered) == []
 

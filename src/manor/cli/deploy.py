@@ -31,23 +31,26 @@ from manor.deployment.change import apply_changes, deployment_of
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.directory_lock import lock_generated_files
 from manor.deployment.executables import require_executables
-from manor.deployment.host_access import record_host_access
+from manor.deployment.from_images import release_of
 from manor.deployment.lost_variables import record_sources
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
-from manor.deployment.overlap_room import stop_first_without_room
+from manor.deployment.overlap_room import fit_updates
 from manor.deployment.plan import Plan
 from manor.deployment.preflight import check_native_roles, check_project, require_right_to_deploy
 from manor.deployment.published_routes import check_routes
-from manor.deployment.release import DeployFailed, Release, declare_role, release_of
-from manor.deployment.safeguard import Safeguard, choose_reaction, confirm_hazards
+from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.safeguard import OnHazard, Safeguard, choose_reaction
+from manor.deployment.sandbox_check import declare_role
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import schedule_of
 from manor.deployment.session import Session
 from manor.deployment.shared_secrets import find_shared_secrets
 from manor.deployment.start_times import limit_patience, record_base_images
-from manor.deployment.updates import destination
+from manor.deployment.stored_release import fetch_role, fetch_roles
 from manor.http.client import Client
+from manor.model.release import ReleaseSpec
+from manor.model.responses import RoleInfo
 from manor.vagga.builder_choice import BuilderKind, add_builder_option
 
 
@@ -93,9 +96,8 @@ def deploy(options: DeployOptions, display: Display) -> int:
     manifest = find_project(Path.cwd())
     if manifest is None or not manifest[1].roles or options.file:
         with ExitStack() as lock:
-            return deploy_compose(
-                options, options.cluster or (manifest[1].cluster if manifest else None), display, lock
-            )
+            deploy_project(options, options.cluster or (manifest[1].cluster if manifest else None), display, lock)
+        return 0
     directory, project = manifest
     if options.show or options.project_name or options.profile or options.env_file or options.remove_orphans:
         raise NoProject(f"{directory / FILE} names roles, so no Compose file is read; name one with -f")
@@ -115,12 +117,15 @@ def deploy(options: DeployOptions, display: Display) -> int:
     safeguard = _safeguard(options, reads, directory, display)
     safeguard.check_roles(roles)
     build_roles(options, directory, roles, display)
-    releases = [release_of(directory, name, role) for name, role in roles.items()]
-    for release in releases:  # the files of `--show` must give the release that their Compose file gave
-        limit_patience(release)
-        record_base_images(release, {})
-    safeguard.check_releases(releases)
-    return _roll_out(options, session, releases)
+    releases = [_assemble_native(directory, name, role) for name, role in roles.items()]
+    _roll_out(options, session, safeguard.check_releases(releases), safeguard.unconfirmed)
+    return 0
+
+
+def _assemble_native(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
+    """Return a role's release. The files of `--show` must give the one that their Compose file gave."""
+    release = limit_patience(release_of(directory, name, role))
+    return record_base_images(release, ReleaseSpec())
 
 
 def _check_options(options: DeployOptions, cluster: Cluster, agent: Client, roles: list[str], display: Display) -> None:
@@ -146,10 +151,14 @@ def _refuse_unplaceable(options: DeployOptions, lines: list[str], display: Displ
 
 def _safeguard(options: DeployOptions, reads: Connection, directory: Path, display: Display) -> Safeguard:
     reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask)
+    if reaction is OnHazard.ASK:
+        reaction = OnHazard.ASK_LATER
     return Safeguard(reads, directory, reaction, display, options.env_file or ())
 
 
-def _review_env_files(options: DeployOptions, project: Project, deployed: Sequence[str], display: Display) -> None:
+def _review_env_files(
+    options: DeployOptions, project: Project, deployed: Sequence[str], safeguard: Safeguard, display: Display
+) -> None:
     """Name the env files, and warn of another environment's secrets. Raises DeployFailed to stop the deployment."""
     files = list(dict.fromkeys(shown_path(file) for file in project.env_files))
     if files:
@@ -158,24 +167,22 @@ def _review_env_files(options: DeployOptions, project: Project, deployed: Sequen
     if shared is None:
         return
     if shared.is_hazard:
-        reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask)
-        confirm_hazards([shared.message], reaction, display.say, is_deployment=True)
+        safeguard.confirm([shared.message])
     else:
         display.say(f"warning: {shared.message}")
 
 
-def deploy_compose(
+def deploy_project(
     options: DeployOptions,
     cluster_name: str | None,
     display: Display,
     lock: ExitStack,
-    adjust: Callable[[Release], None] = lambda _: None,
-) -> int:
-    """Build and deploy a Compose project, and return the exit status.
+    adjust: Callable[[BuiltRelease], BuiltRelease] = lambda release: release,
+) -> str | None:
+    """Build and deploy a Compose project, and return the version of its new release, if there is one.
 
-    `adjust` may change the release once it is built.
+    `adjust` returns the release to deploy instead of the built one.
     """
-    options = DeployOptions.of(options)  # released callers pass parsed arguments
     if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
         pull = options.roles[0] == "always"
         options = replace(options, roles=options.roles[1:], pull=pull, keep_tags=not pull)
@@ -190,7 +197,7 @@ def deploy_compose(
     if options.show:
         shown = compose.show(options.show, cluster_name or DEFAULT)
         sys.stdout.buffer.write(f"{shown}\n".encode(errors="surrogateescape"))  # UTF-8 files, whatever the locale
-        return 0
+        return None
     try:
         cluster = choose_cluster(cluster_name)
         agent = cluster.any_agent()
@@ -200,73 +207,86 @@ def deploy_compose(
     session = Session(agent, display, cluster)
     if options.rollback:
         roll_back_projects(session, [compose.name], options)
-        return 0
+        return None
     lock.enter_context(lock_generated_files(compose.root, display))
     reads = session.reads
-    deployed_role = reads.get("/v1/roles").get(compose.name) or {}
-    role = compose.prepare(reads, deployed_role, destination(deployed_role), display)
+    deployed_role = fetch_role(reads, compose.name)
+    role = compose.prepare(reads, deployed_role, deployed_role.destination, display)
     assert compose.native is not None
     _check_options(options, cluster, agent, [compose.name], display)
     _refuse_unplaceable(options, check_project(reads, compose.project, compose.native), display)
-    deployed = [name for name, listed in reads.get("/v1/roles").items() if destination(listed)]
-    _review_env_files(options, compose.project, deployed, display)
+    deployed = [name for name, listed in fetch_roles(reads).items() if listed.destination]
     safeguard = _safeguard(options, reads, compose.project.directory, display)
+    _review_env_files(options, compose.project, deployed, safeguard, display)
     compose_file = visible(Path(compose.project.file).name)
     safeguard.check_project(compose.native, is_named=bool(options.project_name), compose_file=compose_file)
     safeguard.record_variables(record_sources(compose.project))
+    with ExitStack() as node_build:
+        release = _build_project(options, session, compose, role, node_build)
+        release = adjust(release)
+        if release.deliver_images is None:
+            require_executables(compose.project, release)
+        releases = safeguard.check_releases([release])
+        versions = _roll_out(options, session, releases, safeguard.unconfirmed, compose.kept_orphans, lock.close)
+    return versions.get(compose.name)
+
+
+def _build_project(
+    options: DeployOptions, session: Session, compose: ComposeDeployment, role: ProjectRole, node_build: ExitStack
+) -> BuiltRelease:
+    """Build a Compose project here or on a node, which keeps the images until `node_build` is closed."""
+    assert compose.native is not None
+    display = session.display
     if options.no_build and (options.builder == BuilderKind.NODE or sys.platform != "linux"):
         raise DeployFailed("--no-build needs images on this computer; leave it out: a node builds only what changed")
     if not options.no_build and needs_node(compose.native.containers, options.builder):
         from manor.deployment.node_build import open_node_build
 
-        with open_node_build(agent, compose, display) as on_node:
-            release = compose.build_release(lambda: on_node.build(role, refresh=options.pull), display)
-            release.deliver_images = on_node.deliver
-            adjust(release)
-            safeguard.check_releases([release])
-            return _roll_out(options, session, [release], compose, lock.close)
+        on_node = node_build.enter_context(open_node_build(session.agent, compose, display))
+        release = compose.build_release(lambda: on_node.build(role, refresh=options.pull), display)
+        return replace(release, deliver_images=on_node.deliver)
 
     def build_here() -> ProjectRole:
         build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file)
         return role
 
     try:
-        releases = [compose.build_release(build_here, display)]
+        return compose.build_release(build_here, display)
     except DeployFailed:
         from manor.deployment.unknown_accounts import require_accounts
 
         require_accounts(compose.project, compose.native, compose.vagga_file)
         raise
-    adjust(releases[0])
-    require_executables(compose.project, releases[0])
-    safeguard.check_releases(releases)
-    return _roll_out(options, session, releases, compose, lock.close)
+
+
+def _fit_to_cluster(reads: Connection, release: BuiltRelease, display: Display) -> BuiltRelease:
+    """Take the last steps of assembling a release, which depend on the cluster as it is after the build."""
+    role = fetch_role(reads, release.name)
+    release = declare_role(reads, release, role, display)
+    return fit_updates(reads, release, role, display.say)
 
 
 def _roll_out(
     options: DeployOptions,
     session: Session,
-    releases: list[Release],
-    compose: ComposeDeployment | None = None,
+    built: Sequence[BuiltRelease],
+    unconfirmed: Sequence[str] = (),
+    orphans: Sequence[str] = (),
     unlock: Callable[[], None] = lambda: None,
-) -> int:
-    """Check the built releases against the cluster, and deploy them. `unlock` frees their directory."""
+) -> dict[str, str]:
+    """Check built releases against the cluster, and deploy them. `unlock` frees their directory.
+
+    Return the new versions by role.
+    """
     reads = session.reads
-    roles = reads.get("/v1/roles")
-    for release in releases:
-        if compose is not None and compose.native is not None:
-            record_host_access(release, compose.native.configs)
-        role = roles.get(release.name) or {}
-        declare_role(reads, release, role, session.display)
-        for warning in stop_first_without_room(reads, release, role):
-            session.display.say(warning)
+    releases = [_fit_to_cluster(reads, release, session.display) for release in built]
+    roles = fetch_roles(reads)
     check_routes(reads, releases, roles)
     for release in releases:
         if release.name in roles:
             schedule = schedule_of(reads.get("/v1/schedule"))
-            daemons = set(release.metadata.get("daemons") or ())
-            jobs = set(release.metadata.get("commands") or ())
-            for warning in describe_manual_counts(schedule, release.name, daemons, jobs):
+            spec = release.spec
+            for warning in describe_manual_counts(schedule, release.name, set(spec.daemons), set(spec.commands)):
                 session.display.say(warning)
 
     def back_up(plans: Sequence[Plan]) -> None:
@@ -278,13 +298,11 @@ def _roll_out(
             assert session.cluster is not None
             back_up_roles(VolumeAccess(session.cluster, session.agent, session.display.say), changing)
 
-    orphans = () if compose is None else compose.kept_orphans
     changes = [
-        deployment_of(reads, release, roles.get(release.name) or {}, orphans, dry_run=options.dry_run)
+        deployment_of(reads, release, roles.get(release.name, RoleInfo()), orphans, dry_run=options.dry_run)
         for release in releases
     ]
-    apply_changes(session, changes, options, on_accepted=back_up, on_delivered=unlock)
-    return 0
+    return apply_changes(session, changes, options, unconfirmed=unconfirmed, on_accepted=back_up, on_delivered=unlock)
 
 
 main = Command(

@@ -12,7 +12,7 @@ from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay, QuietDisplay
 from manor.deployment.dependencies import dependency_graph, needed_services, start_stopped
 from manor.deployment.options import DeployOptions
-from manor.deployment.release import Release
+from manor.deployment.release import BuiltRelease
 from manor.deployment.services import ClusterView, manual_counts
 from manor.deployment.setup_release import restrict_release, started_services, wait_for_jobs
 from manor.model.schedule import found_at
@@ -55,18 +55,17 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
         no_follow=True,
         remove_orphans=True,
     )
-    releases = []
 
-    def restrict(release: Release) -> None:
+    def restrict(release: BuiltRelease) -> BuiltRelease:
         latest = ClusterView.fetch(context.agent)
         if local.name in latest.projects and not latest.is_setup_only(local.name):
             raise _DeployedMeanwhile
-        restrict_release(release.metadata, started)
-        releases.append(release)
+        return release.with_spec(restrict_release(release.spec, started))
 
     with contextlib.redirect_stdout(sys.stderr), contextlib.ExitStack() as lock:  # standard output is the container's
+        display = QuietDisplay(LinesDisplay())
         try:
-            deploy.deploy_compose(options, context.options.cluster, QuietDisplay(LinesDisplay()), lock, restrict)
+            version = deploy.deploy_project(options, context.options.cluster, display, lock, restrict)
         except _DeployedMeanwhile:
             return
-    wait_for_jobs(context.agent, local.name, releases[0].version or None, context.warn)
+    wait_for_jobs(context.agent, local.name, version, context.warn)

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from manor.compose.parser.model import Data, Project
+from manor.model.release import ReleaseSpec, ServiceRecord
 
 SETUP_KEY: Final = "setup_services"  # in a release that `manor run` made: the services that it starts
 
@@ -51,18 +52,20 @@ def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:
 
 
 def volume_conflicts(
-    release: Data, current: Data, orphans: dict[str, str], existing: Collection[str] = ()
+    release: ReleaseSpec, current: ReleaseSpec, orphans: dict[str, str], existing: Collection[str] = ()
 ) -> Iterator[str]:
     """Yield a line for each volume that a new service would share with an orphan.
 
     A renamed database must not start on the volume that its former self still writes to.
     """
+    release = ReleaseSpec.read(release)  # released callers pass documents
+    current = ReleaseSpec.read(current)
 
-    def with_data(process: Data) -> set[str]:
-        return {*process.get("named_volumes", ()), *set(process.get("shipped_volumes", ())).intersection(existing)}
+    def with_data(service: ServiceRecord) -> set[str]:
+        return {*service.named_volumes, *set(service.shipped_volumes).intersection(existing)}
 
-    for name in release["daemons"].keys() - (current.get("daemons") or {}).keys():
-        volumes = with_data(release["daemons"][name])
-        for orphan, kind in orphans.items():
-            for volume in volumes & with_data(current[kind][orphan]):
+    for name in release.daemons.keys() - current.daemons.keys():
+        volumes = with_data(release.daemons[name])
+        for orphan in orphans:
+            for volume in volumes & with_data(current.services[orphan]):
                 yield f"the new service `{name}` and the removed service `{orphan}` would share the volume `{volume}`"

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from manor.compose.mounts import volume_name
 from manor.compose.parser.model import Diagnostics, Project
@@ -12,7 +14,8 @@ from manor.compose.scheduling import declare_placement
 from manor.compose.service import Service
 from manor.deployment.release import DeployFailed
 from manor.model.declaration import holds
-from manor.model.responses import NodeInfo
+from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.model.responses import NodeInfo, RoleInfo
 from manor.model.rules.nodes import ARCHITECTURE_FACT, machine_labels
 
 
@@ -34,14 +37,14 @@ def node_architectures(nodes: Mapping[str, NodeInfo]) -> dict[str, str]:
 
 
 def project_architecture(
-    project: Project, nodes: Mapping[str, NodeInfo], role: Mapping[str, Any], running: Mapping[str, Any]
+    project: Project, nodes: Mapping[str, NodeInfo], role: RoleInfo, running: ReleaseSpec
 ) -> str | None:
     """Return the architecture to build for, or None to record none.
 
     Volumes and constraints decide, then `platform`, then `choose_architecture`. Raises DeployFailed.
     """
     by_node = node_architectures(nodes)
-    volumes = role.get("volumes") or {}
+    volumes = role.volumes
     available = set(by_node.values())
     if len(available | _recorded(running)) > 1:
         pins = [*_volume_pins(project, by_node, volumes, running), *_constraint_pins(project, nodes)]
@@ -57,19 +60,19 @@ def project_architecture(
         requested = available & {word for platform in platforms for word in platform}
         if len(requested) == 1:
             return requested.pop()
-    return choose_architecture(by_node, running, {*(role.get("nodes") or ()), *volumes.values()})
+    return choose_architecture(by_node, running, {*role.nodes, *volumes.values()})
 
 
 def _volume_pins(
-    project: Project, nodes: Mapping[str, str], hosts: Mapping[str, str], running: Mapping[str, Any]
+    project: Project, nodes: Mapping[str, str], hosts: Mapping[str, str], running: ReleaseSpec
 ) -> Iterator[_Pin]:
     for name, service in project.spec.services.items():
-        process = _processes(running).get(name, {})
+        process = running.services.get(name, ServiceRecord())
         declared = (mount.source for mount in service.volumes if mount.source in project.spec.volumes)
         volumes = {volume_name(project, key) for key in declared}
-        volumes.update(process.get("named_volumes", ()), process.get("shipped_volumes", ()))
+        volumes.update(process.named_volumes, process.shipped_volumes)
         for volume in sorted(volumes & hosts.keys()):
-            if architecture := nodes.get(hosts[volume], process.get("architecture")):  # a dead node reports none
+            if architecture := nodes.get(hosts[volume], process.architecture):  # a dead node reports none
                 yield _Pin(architecture, (name, "volumes"), f"its volume `{volume}` is on {hosts[volume]}")
 
 
@@ -86,31 +89,31 @@ def _constraint_pins(project: Project, nodes: Mapping[str, NodeInfo]) -> Iterato
                 yield _Pin(allowed.pop(), key, "its constraints allow no other node")
 
 
-def choose_architecture(nodes: Mapping[str, str], running: Mapping[str, Any], used: Collection[str]) -> str | None:
+def choose_architecture(nodes: Mapping[str, str], running: ReleaseSpec, used: Collection[str]) -> str | None:
     """Return the running release's architecture, else the most common among the `used` nodes, else among all.
 
     None if all nodes are alike and the running release has no record: adding one would make it a new release.
     """
     counts = Counter(nodes.values())
     recorded = _recorded(running)
-    if not counts or (len(counts) == 1 and _processes(running) and not recorded):
+    if not counts or (len(counts) == 1 and running.services and not recorded):
         return None
     in_use = Counter(nodes[name] for name in used if name in nodes)
     return max(sorted(counts), key=lambda name: (name in recorded, in_use[name], counts[name]))
 
 
-def record_architecture(release: dict[str, Any], architecture: str) -> None:
-    for process in _processes(release).values():
-        process["architecture"] = architecture
+def record_architecture(release: ReleaseSpec, architecture: str) -> ReleaseSpec:
+    return release.map_services(lambda _, record: replace(record, architecture=architecture))
 
 
-def record_if_rebuilt(release: dict[str, Any], running: Mapping[str, Any], nodes: Mapping[str, str]) -> None:
+def record_if_rebuilt(release: ReleaseSpec, running: ReleaseSpec, nodes: Mapping[str, str]) -> ReleaseSpec:
     """Record the architecture in a release that is new anyway, before a node of another architecture joins."""
-    new_images = {process.get("image") for process in _processes(release).values()}
-    old_images = {process.get("image") for process in _processes(running).values()}
+    new_images = {record.image for record in release.services.values()}
+    old_images = {record.image for record in running.services.values()}
     available = set(nodes.values())
-    if new_images != old_images and not _recorded(release) and len(available) == 1:
-        record_architecture(release, available.pop())
+    if new_images == old_images or _recorded(release) or len(available) != 1:
+        return release
+    return record_architecture(release, available.pop())
 
 
 def describe_restriction(nodes: Mapping[str, str], architecture: str | None) -> str | None:
@@ -120,9 +123,5 @@ def describe_restriction(nodes: Mapping[str, str], architecture: str | None) -> 
     return f"a project is built for one architecture, here {architecture}, so it does not run on {', '.join(excluded)}"
 
 
-def _recorded(release: Mapping[str, Any]) -> set[str]:
-    return {process["architecture"] for process in _processes(release).values() if process.get("architecture")}
-
-
-def _processes(release: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    return {**(release.get("daemons") or {}), **(release.get("commands") or {})}
+def _recorded(release: ReleaseSpec) -> set[str]:
+    return {record.architecture for record in release.services.values() if record.architecture}

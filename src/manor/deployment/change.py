@@ -9,19 +9,17 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
 
 import msgspec
 
 from manor.client.connection import Connection
 from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_row, show_step
-from manor.delivery.project_section import PROJECT_KEY
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan import Action, Plan, Wanted
 from manor.deployment.project_state import ProjectState, fetch_metadata, fetch_state, read_state
-from manor.deployment.published_routes import has_routes, is_in_roles_file, routes_of
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.published_routes import has_routes, routes_of
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.release_diff import describe_uploads, differs
 from manor.deployment.rollback import (
     dismiss_rollback,
@@ -34,11 +32,13 @@ from manor.deployment.safeguard import OnHazard, choose_reaction, confirm_hazard
 from manor.deployment.scaling import send_counts, wait_for_images
 from manor.deployment.services import ClusterView, schedule_of
 from manor.deployment.session import Session
-from manor.deployment.shipped_notices import has_shipped_volumes
 from manor.deployment.silent_nodes import warn_of_silent_nodes
-from manor.deployment.updates import begin, destination, restart_service, unsettled_version, update_target
+from manor.deployment.stored_release import fetch_role, fetch_roles
+from manor.deployment.updates import begin, restart_service
 from manor.deployment.verifier import Goal, report_unverified, verify
 from manor.http.client import Client, ClientError
+from manor.model.documents import convert_leniently
+from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 from manor.model.views.migrations import pending_jobs
 
@@ -49,39 +49,43 @@ class Change:
 
     state: ProjectState
     wanted: Wanted
-    role: Mapping[str, Any] = field(default_factory=dict)  # of `/v1/roles`, for a deployment or rollback
-    built: Release | None = None  # of a deployment, even if it runs already
+    role: RoleInfo = field(default_factory=RoleInfo)  # for a deployment or rollback
+    built: BuiltRelease | None = None  # of a deployment, even if it runs already
     served: Collection[str] = ()  # if the release stays: the services whose routes must work afterwards
     kill: Callable[[ClusterView, str], None] | None = None  # see `Goal`
     ready: Collection[str] = ()  # services that must be ready afterwards, even if they do not change
 
+    def __post_init__(self) -> None:
+        if isinstance(self.role, Mapping):  # released callers pass a document
+            object.__setattr__(self, "role", convert_leniently(self.role, RoleInfo))
+
 
 def deployment_of(
-    reads: Connection, release: Release, role: Mapping[str, Any], orphans: Collection[str], *, dry_run: bool = False
+    reads: Connection, release: BuiltRelease, role: RoleInfo, orphans: Collection[str], *, dry_run: bool = False
 ) -> Change:
     """Return the change that deploys a built release."""
     if release.has_new_needs or differs(reads.agent, release, role):
-        wanted = Wanted(release=release.metadata, orphans=tuple(orphans), hazards=tuple(release.hazards))
+        wanted = Wanted(release=release.spec, orphans=tuple(orphans), hazards=release.hazards)
     else:
         wanted = Wanted(migrations=pending_jobs(schedule_of(reads.get("/v1/schedule")), release.name))
-        if not (dry_run and PROJECT_KEY in release.metadata):
+        if not (dry_run and release.spec.project):
             return Change(ProjectState(name=release.name), wanted, role, release)
-        wanted = msgspec.structs.replace(wanted, same_release=release.metadata)
-    state = fetch_state(reads, release.name, role, release.metadata)
+        wanted = msgspec.structs.replace(wanted, same_release=release.spec)
+    state = fetch_state(reads, release.name, role, release.spec)
     return Change(state, wanted, role, release)
 
 
 def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run: bool = False) -> Change:
     """Return the change that rolls back to a version, by default the one that served before. Raises DeployFailed."""
-    role = reads.get("/v1/roles").get(project) or {}
-    target = rollback_target(project, role, version)
-    if is_current(role, target):
+    role = fetch_role(reads, project)
+    target = rollback_target(project, msgspec.to_builtins(role), version)
+    if is_current(msgspec.to_builtins(role), target):
         return Change(ProjectState(name=project), Wanted(rollback_to=target), role)
-    metadata = fetch_metadata(reads, project, target)
-    state = fetch_state(reads, project, role, metadata)
-    is_unchecked = bool(state.volumes) and not (metadata and state.release)
-    leader_checks = is_unchecked and not dry_run and leader_checks_volumes(reads, role)
-    return Change(state, Wanted(release=metadata, rollback_to=target, leader_checks=leader_checks), role)
+    spec = ReleaseSpec.read(fetch_metadata(reads, project, target))
+    state = fetch_state(reads, project, role, spec)
+    is_unchecked = bool(state.volumes) and not (spec and state.release)
+    leader_checks = is_unchecked and not dry_run and leader_checks_volumes(reads, msgspec.to_builtins(role))
+    return Change(state, Wanted(release=spec, rollback_to=target, leader_checks=leader_checks), role)
 
 
 def apply_changes(
@@ -89,22 +93,25 @@ def apply_changes(
     changes: Sequence[Change],
     options: ChangeOptions,
     *,
+    unconfirmed: Sequence[str] = (),
     on_accepted: Callable[[Sequence[Plan]], None] = lambda _: None,
     on_delivered: Callable[[], None] = lambda: None,
-) -> None:
-    """Plan, show, execute and verify. Nothing changes before all plans are accepted. Raises ManorError.
+) -> dict[str, str]:
+    """Plan, show, execute and verify, and return the new versions by project. Raises ManorError.
 
-    `on_accepted` runs the steps that need a login on the nodes. `on_delivered` is called once the built images are no
-    longer needed, before any wait for the cluster.
+    Nothing changes before all plans are accepted. There is one question, which includes the `unconfirmed` hazards that
+    were found before the build. `on_accepted` runs the steps that need a login on the nodes. `on_delivered` is
+    called once the built images are no longer needed, before any wait for the cluster.
     """
     if options.dry_run:
         changes = [_with_restarted_release(session.reads, change) for change in changes]
     plans = [_plan(change) for change in changes]
-    _show(session, changes, plans, options)
+    _show(session, changes, plans, options, unconfirmed)
     if options.dry_run:
-        return
+        return {}
     on_accepted(plans)
-    _deliver(session, changes, options.version)
+    published = _deliver(session, changes, plans, options.version)
+    changes = [replace(change, built=published.get(change.state.name, change.built)) for change in changes]
     on_delivered()
     for change, plan in zip(changes, plans, strict=True):
         _execute(session, change, plan, options)
@@ -114,7 +121,12 @@ def apply_changes(
     goals = [_goal(change, options, is_repeated=is_repeated) for change in changes]
     if options.no_follow:
         report_unverified(session, goals)
-        return
+    else:
+        _verify(session, changes, goals, options)
+    return {name: release.version for name, release in published.items()}
+
+
+def _verify(session: Session, changes: Sequence[Change], goals: Sequence[Goal], options: ChangeOptions) -> None:
     try:
         verify(session, goals, wait_for_verdict=options.wait_for_verdict)
     except DeployFailed as error:
@@ -144,7 +156,7 @@ def _with_restarted_release(reads: Connection, change: Change) -> Change:
     state = change.state
     if not change.wanted.restarted or state.slot is None:
         return change
-    release = fetch_metadata(reads, state.name, state.slot.version)
+    release = ReleaseSpec.read(fetch_metadata(reads, state.name, state.slot.version))
     return replace(change, state=msgspec.structs.replace(state, release=release))
 
 
@@ -156,10 +168,17 @@ def _plan(change: Change) -> Plan:
     return make_plan(change.state, change.wanted)
 
 
-def _show(session: Session, changes: Sequence[Change], plans: Sequence[Plan], options: ChangeOptions) -> None:
+def _show(
+    session: Session,
+    changes: Sequence[Change],
+    plans: Sequence[Plan],
+    options: ChangeOptions,
+    unconfirmed: Sequence[str],
+) -> None:
     """Print the hazards, and the steps in a dry run or before a question. Raises DeployFailed unless they may run."""
     reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask)
     hazards = [visible(f"{plan.project}: {hazard.message}") for plan in plans for hazard in plan.hazards]
+    hazards = [*unconfirmed, *hazards]
     for change, plan in zip(changes, plans, strict=True):
         if plan.is_empty and change.wanted.rollback_to is not None:
             show_row(session.display, plan.project, f"{change.wanted.rollback_to} is the current release already")
@@ -175,13 +194,11 @@ def _show(session: Session, changes: Sequence[Change], plans: Sequence[Plan], op
 
 
 def _show_guarantees(session: Session, change: Change, plan: Plan, *, always: bool) -> None:
-    from manor.deployment.guarantees import are_news, describe_guarantees, record_shown
+    from manor.deployment.guarantees import are_news, describe_guarantees
 
     if always or are_news(change.state, plan.guarantees):
         for line in describe_guarantees(plan.project, plan.guarantees):
             session.display.say(visible(line))
-    if change.built is not None:
-        record_shown(change.state, change.built.metadata, plan.guarantees)
 
 
 def _advise_after_failure(agent: Client, change: Change) -> list[str]:
@@ -191,11 +208,11 @@ def _advise_after_failure(agent: Client, change: Change) -> list[str]:
     if release is None or change.wanted.release is None or not change.state.declares_itself:
         return []
     try:
-        role = msgspec.convert(agent.get("/v1/roles").get(release.name) or {}, RoleInfo)
+        role = fetch_role(agent, release.name)
     except ClientError:  # the failure itself matters more
         return []
     failure = role.failed_versions.get(release.version)
-    return [] if failure is None else list(advise_on_overlap(change.state, release.metadata, failure))
+    return [] if failure is None else list(advise_on_overlap(change.state, release.spec, failure))
 
 
 def _describe(agent: Client, changes: Sequence[Change], plans: Sequence[Plan]) -> Iterator[str]:
@@ -207,22 +224,30 @@ def _describe(agent: Client, changes: Sequence[Change], plans: Sequence[Plan]) -
         yield from (f"{plan.project}: {line}" for line in plan.describe())
 
 
-def _deliver(session: Session, changes: Sequence[Change], version: str | None) -> None:
-    releases = [change.built for change in changes if change.built and change.wanted.release is not None]
-    if not releases:
-        return
+def _deliver(
+    session: Session, changes: Sequence[Change], plans: Sequence[Plan], version: str | None
+) -> dict[str, BuiltRelease]:
+    """Upload and publish the new releases, and return them with their versions, by project."""
+    new = [(change, plan) for change, plan in zip(changes, plans, strict=True) if change.built and plan.release]
+    if not new:
+        return {}
+    from manor.deployment.guarantees import record_shown
     from manor.deployment.upload import deliver_all, next_version
 
     assert session.cluster is not None
-    roles = session.reads.get("/v1/roles")
-    numbered = {release.name: roles.get(release.name) or {} for release in releases}
-    if any(role and role.get("declared_by") != "release" for role in numbered.values()):
+    roles = fetch_roles(session.reads)
+    numbered = {plan.project: roles[plan.project] for _, plan in new if plan.project in roles}
+    if any(role.declared_by != "release" for role in numbered.values()):
         numbered = roles  # roles.yaml may link roles, and versions of one name then roll back together
     name = version or next_version(numbered, datetime.now(UTC))
-    for release in releases:
-        release.version = name
-        show_step(session.display, release.name, "uploading")
-    deliver_all(session.cluster, session.agent, releases, roles, session.display, renumber=not version)
+    releases = []
+    for change, plan in new:
+        assert change.built is not None
+        spec = record_shown(change.state, change.built.spec, plan.guarantees)
+        releases.append(change.built.with_spec(spec).with_version(name))
+        show_step(session.display, plan.project, "uploading")
+    published = deliver_all(session.cluster, session.agent, releases, roles, session.display, renumber=not version)
+    return {release.name: release for release in published}
 
 
 def _execute(session: Session, change: Change, plan: Plan, options: ChangeOptions) -> None:
@@ -232,7 +257,7 @@ def _execute(session: Session, change: Change, plan: Plan, options: ChangeOption
         start_rollback(
             agent,
             plan.project,
-            change.role,
+            msgspec.to_builtins(change.role),
             plan.release.rollback_to,
             display,
             is_named=options.version is not None,
@@ -246,7 +271,7 @@ def _execute(session: Session, change: Change, plan: Plan, options: ChangeOption
     elif change.wanted.migrations:
         from manor.deployment.migrations import finish_migrations, start_migrations
 
-        start_migrations(session, plan.project, str(destination(change.role)))
+        start_migrations(session, plan.project, str(change.role.destination))
         if not options.no_follow:
             finish_migrations(session, plan.project, change.wanted.migrations)
     counts = change.wanted.counts  # also those that seem set: only the leader knows, and repeating one is harmless
@@ -265,19 +290,18 @@ def _confirm_leader_hazards(session: Session, project: str, options: ChangeOptio
     confirm_hazards(lines, reaction, session.note, is_deployment=False)
 
 
-def _report_unchanged(session: Session, roles: Mapping[str, Mapping[str, Any]]) -> None:
+def _report_unchanged(session: Session, roles: Mapping[str, RoleInfo]) -> None:
     """Say that these roles run the built release already, unless it is still being rolled out."""
-    if not roles or any(map(update_target, roles.values())):
+    if not roles or any(role.update_target for role in roles.values()):
         return
     end_rows(session.display)
     session.display.say("nothing has changed")
     for name, role in roles.items():
-        ready = role.get("ready", 0)
-        if role.get("waits_for"):
-            session.warn(f"{name} still waits for {role['waits_for']}; see `manor status`")
-        elif ready < role.get("wanted", 0):
-            session.warn(f"{name} has only {ready} of {role['wanted']} instances ready; see `manor status`")
-        dismiss_rollback(session.agent, name, role, session.display)
+        if role.waits_for:
+            session.warn(f"{name} still waits for {role.waits_for}; see `manor status`")
+        elif role.ready < role.wanted:
+            session.warn(f"{name} has only {role.ready} of {role.wanted} instances ready; see `manor status`")
+        dismiss_rollback(session.agent, name, msgspec.to_builtins(role), session.display)
 
 
 def _goal(change: Change, options: ChangeOptions, *, is_repeated: bool) -> Goal:
@@ -304,19 +328,19 @@ def _goal(change: Change, options: ChangeOptions, *, is_repeated: bool) -> Goal:
     )
 
 
-def _deployment_goal(change: Change, release: Release, options: ChangeOptions, *, is_repeated: bool) -> Goal:
+def _deployment_goal(change: Change, release: BuiltRelease, options: ChangeOptions, *, is_repeated: bool) -> Goal:
     role = change.role
     version = None
     if change.wanted.release is not None:
         version = release.version
     elif change.wanted.migrations:
-        version = destination(role)
+        version = role.destination
     elif is_repeated:
-        version = unsettled_version(role)
+        version = role.unsettled_version
     judged = version
-    is_worse = (role.get("verdict") or {}).get("outcome") == "worse"
+    is_worse = role.verdict is not None and role.verdict.outcome == "worse"
     if judged is None and is_repeated and (is_worse or options.wait_for_verdict):
-        judged = role["version"]
+        judged = role.version
     watch_s = None
     if options.wait_for_verdict:
         from manor.deployment.verdicts import watch_seconds
@@ -325,10 +349,10 @@ def _deployment_goal(change: Change, release: Release, options: ChangeOptions, *
     return Goal(
         project=release.name,
         version=version,
-        shipped_since=release.begun if version and has_shipped_volumes(release) else None,
+        shipped_since=release.begun if version and release.spec.shipped_volumes else None,
         judged=judged,
         watch_s=watch_s,
-        replication=bool((release.metadata.get("role") or {}).get("volumes")),
+        replication=bool(release.spec.declared("volumes")),
         had_routes=has_routes(change.state.release),
-        routes=() if is_in_roles_file(role) else routes_of(release),
+        routes=() if role.is_in_roles_file else routes_of(release),
     )

@@ -28,15 +28,16 @@ from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import RouteCheck, Service, Target
 from manor.compose.yaml_output import dump
-from manor.delivery.origin import origin_of
 from manor.delivery.progress import Display
 from manor.delivery.project_section import MountRecord, ProjectSection
 from manor.deployment import architectures
-from manor.deployment.databases import record_databases, review_databases, review_dumps
+from manor.deployment.databases import limit_databases, record_databases, review_dumps
 from manor.deployment.directory_lock import make_directories
 from manor.deployment.external_volumes import external_volumes_after
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import describe_new_behavior, require_current_nodes, with_anonymous_volumes
+from manor.deployment.from_images import release_of
+from manor.deployment.host_access import record_host_access
 from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, hostname_record
 from manor.deployment.image_pins import ImagePins
 from manor.deployment.image_sources import image_source, known_images
@@ -46,20 +47,19 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.mount_records import fetch_pins, known_mounts
 from manor.deployment.node_features import nodes_without
 from manor.deployment.options import DeployOptions
-from manor.deployment.published_routes import is_in_roles_file, refuse_routes_of_orphans, route_problems
-from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
-from manor.deployment.safeguard import volumes_of
+from manor.deployment.published_routes import refuse_routes_of_orphans, route_problems
+from manor.deployment.release import ENABLE, BuiltRelease, DeployFailed, fetch_default_sandbox
 from manor.deployment.shipped_notices import record_file_counts, review_shipped_files
 from manor.deployment.start_times import extend_up_timeout, limit_patience, record_base_images
-from manor.deployment.stored_release import fetch_release_file
-from manor.deployment.volume_notices import preview_volumes, review_volumes
+from manor.deployment.stored_release import fetch_release
+from manor.deployment.volume_notices import describe_volumes, preview_volumes, record_seeds
 from manor.features import Feature
 from manor.http.client import Client
 from manor.kernel.files import write_whole
 from manor.model.allowances import Allowances
+from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.reports import CONTAINER_FORMAT
-from manor.model.responses import NodeInfo
-from manor.model.views.compose import ProjectRelease, ServiceRecord
+from manor.model.responses import NodeInfo, RoleInfo
 
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
@@ -88,7 +88,7 @@ class ComposeDeployment:
         self._no_build = options.no_build
         self._keeps_tags = self._no_build or options.keep_tags
         self._tags: CurrentTags | None = None  # set by `prepare`: `--show` asks no registry
-        self._removed: dict[str, Any] = {}  # the last release, if none runs
+        self._removed = ReleaseSpec()  # the last release, if none runs
         self._pins: ImagePins | None = None  # set by `prepare`
         self._announced: list[str] = []  # the notices that came before the build
         self._diagnostics = Diagnostics()
@@ -108,6 +108,12 @@ class ComposeDeployment:
         self._mounted: dict[str, dict[str, Path]] = {}  # by daemon or command
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
             self._facts = msgspec.json.decode((self._generated / "cluster.json").read_bytes(), type=_ClusterFacts)
+        self._running = ReleaseSpec.read(self._facts.current)
+
+    @property
+    def _last(self) -> ReleaseSpec:
+        """The running release, or the last one of a removed project, whose volumes may have outlived it."""
+        return self._running or self._removed
 
     @property
     def restricted_to(self) -> str | None:
@@ -137,22 +143,22 @@ class ComposeDeployment:
         encryptor = self._facts.encryptor
         encryptor.known = encryptor.used | encryptor.known
         encryptor.used = {}
-        running = ProjectRelease.read(facts.current)
+        running = self._running
         target = Target(
             encrypt=encryptor.encrypt,
             architecture=facts.architecture,
             own_sandbox=facts.own_sandbox,
             allowances=facts.allowances,
             volumes=facts.volumes,
-            mounted_volumes=volumes_of(facts.current) | volumes_of(facts.current, "shipped_volumes"),
+            mounted_volumes=running.named_volumes | running.shipped_volumes,
             mounts=facts.mounts,
             kept_hostnames=facts.kept_hostnames,
             check_routes=check_routes,
             empty_mounts={name: daemon.empty_mounts for name, daemon in running.daemons.items()},
             run_id=str(time.time_ns()),
-            with_anonymous_volumes=with_anonymous_volumes(facts.current or self._removed),
+            with_anonymous_volumes=with_anonymous_volumes(self._last),
         )
-        known = replace(known_images(facts.current or self._removed), refresh=self._pull)
+        known = replace(known_images(self._last), refresh=self._pull)
         if self._tags is not None:
             known = replace(known, pull_problem=partial(self._tags.pull_problem, architecture=facts.architecture))
         try:
@@ -162,46 +168,47 @@ class ComposeDeployment:
             self._print_warnings()
         for process, container in native.images.items():
             self._mounted[process] = mounted_paths(native.containers[container]["setup"], self.root)
-        self._describe(native).write_to(native.release)
+        native = replace(native, release=dict(self._describe(native).document))
         self._orphans = find_orphans(native.release, facts.current)
         if not self._remove_orphans:
             keep_orphans(native.release, facts.current, self._orphans)
         return native
 
-    def _describe(self, native: NativeProject) -> ProjectRelease:
-        """Return the facts that later deployments, other commands and the web UI need without the Compose file."""
+    def _describe(self, native: NativeProject) -> ReleaseSpec:
+        """Return the compiled release with what other commands and the web UI need to know of the Compose file."""
         assert native.sources is not None
         facts = self._facts
+        compiled = ReleaseSpec.read(native.release)
 
-        def record(name: str) -> ServiceRecord:
-            is_daemon = name in native.release["daemons"]
-            return ServiceRecord(
+        def describe(name: str, record: ServiceRecord) -> ServiceRecord:
+            is_daemon = name in compiled.daemons
+            return msgspec.structs.replace(
+                record,
                 source=image_source(self.project, name),
                 hostname=hostname_record(self.project.spec, name, facts.kept_hostnames) if is_daemon else None,
                 architecture=facts.restricted_to,
             )
 
-        return ProjectRelease(
+        return msgspec.structs.replace(
+            compiled.map_services(describe),
             project=ProjectSection(name=str(self.name), kind="compose", mounts=native.sources.records()),
             container_format=CONTAINER_FORMAT,
             encrypted=facts.encryptor.used,
-            external_volumes=external_volumes_after(self.project, facts.current or self._removed),
-            daemons={str(name): record(name) for name in native.release["daemons"]},
-            commands={str(name): record(name) for name in native.release["commands"]},
+            external_volumes=external_volumes_after(self.project, self._last),
         )
 
     def prepare(
-        self, agent: Client | Connection, present: Mapping[str, Any], version: str | None, display: Display
+        self, agent: Client | Connection, present: RoleInfo, version: str | None, display: Display
     ) -> ProjectRole:
         """Compile for this cluster and write the files to build from. `present` is the role, running `version`."""
         self._fetch_facts(agent, present, version)
         nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
         self._choose_architecture(nodes, present, display)
         self._tags = CurrentTags(self.root)
-        native = self.compile(None if is_in_roles_file(present) else partial(route_problems, agent, [self.name]))
+        native = self.compile(None if present.is_in_roles_file else partial(route_problems, agent, [self.name]))
         self.native = native
         require_current_nodes(nodes)
-        if changes := describe_new_behavior(self._facts.current):
+        if changes := describe_new_behavior(self._running):
             display.say(f"{self.name}: {changes}")
         if self._orphans:
             self._nodes_without_lock = nodes_without(agent, Feature.ONE_WRITER)
@@ -218,7 +225,7 @@ class ComposeDeployment:
             "release.yaml": dump(native.release).encode(),
         }.items():
             write_whole(self._generated / name, content, mode=0o600)
-        earlier = {} if self._pull else self._facts.current or self._removed
+        earlier = ReleaseSpec() if self._pull else self._last
         self._pins = ImagePins(native, earlier, self._generated / "pulled.json")
         if not (self._pull or self._keeps_tags):
             self._follow_tags(self._pins, self._tags, display)
@@ -229,54 +236,67 @@ class ComposeDeployment:
         build_credentials(self.project).export()
         return ProjectRole(**native.role | {"release": str((self._generated / "release.yaml").relative_to(self.root))})
 
-    def release(self, role: ProjectRole, display: Display) -> Release:
+    def release(self, role: ProjectRole, display: Display) -> BuiltRelease:
         """Assemble the release from the built images."""
         return self.build_release(lambda: role, display)
 
-    def build_release(self, build: Callable[[], ProjectRole], display: Display) -> Release:
+    def build_release(self, build: Callable[[], ProjectRole], display: Display) -> BuiltRelease:
         """Assemble the release from the images of `build`, which runs again if a cached tag turns out to have moved."""
-        release = release_of(self.root, self.name, build())
-        while self._pins is not None and (moved := self._pins.record(release)):
+        release = self._build_pinned(build, display)
+        self._refuse_shared_volumes(release.spec)
+        services = release.spec.services
+        mounted = {services[name].image: paths for name, paths in self._mounted.items()}
+        release = replace(release, explain=partial(explain_finding, self.project), mounted=mounted)
+        if self.native is not None and self.native.sources is not None:
+            release = record_file_counts(release, self.native.sources)
+            release = record_host_access(release, self.native.configs)
+        release = record_seeds(release)
+        self._announce_built_volumes(release, display)
+        release = release.with_spec(
+            architectures.record_if_rebuilt(release.spec, self._running, self._node_architectures)
+        )
+        release = record_databases(self.project, release)
+        release = limit_databases(self.project, release, display.say)
+        for warning in review_dumps(release):
+            display.say(warning)
+        release = extend_up_timeout(release)
+        release = limit_patience(release)
+        release = record_base_images(release, self._running)
+        return self.review_variables(release)
+
+    def _build_pinned(self, build: Callable[[], ProjectRole], display: Display) -> BuiltRelease:
+        if self._pins is None:
+            return release_of(self.root, self.name, build())
+        while True:
+            release, moved = self._pins.record_digests(release_of(self.root, self.name, build()))
+            if not moved:
+                break
             if self._no_build:
                 problem = f"the last build may have another {moved[0]} than the cluster runs"
                 raise DeployFailed(f"{problem}; leave out --no-build, or add --pull to deploy it anyway")
             display.say(f"{self.name}: building again, from the {', '.join(moved)} that the cluster runs")
             self._write_containers()
-            release = release_of(self.root, self.name, build())
-        if self._pins is not None and (names := self._pins.kept_names):
+        if names := self._pins.kept_names:
             display.say(f"{self.name}: using the cluster's {', '.join(names)}; --pull fetches newer images")
-        release.explain = partial(explain_finding, self.project)
-        facts = self._facts
-        self._refuse_shared_volumes(release.metadata)
-        processes = release.metadata["daemons"] | release.metadata["commands"]
-        release.mounted = {processes[name]["image"]: paths for name, paths in self._mounted.items()}
-        if self.native is not None and self.native.sources is not None:
-            record_file_counts(release, self.native.sources)
-        notices = review_volumes(self.project, release, facts.current, facts.volumes or ())
-        unshipped = review_shipped_files(release, facts.current, facts.volumes or ())
-        for notice in (*notices, *unshipped, *self._hostname_notices(release.metadata)):
-            if notice not in self._announced:
-                display.say(notice)
-        architectures.record_if_rebuilt(release.metadata, facts.current, self._node_architectures)
-        record_databases(self.project, release)
-        for warning in (*review_databases(self.project, release), *review_dumps(release)):
-            display.say(warning)
-        extend_up_timeout(release)
-        limit_patience(release)
-        record_base_images(release, facts.current)
-        self.review_variables(release)
         return release
 
-    def review_variables(self, release: Release) -> None:
-        """Compare the sources of the variables with those of the last release, whose volumes may have outlived it."""
-        last = self._facts.current or self._removed
-        origin = origin_of(last)
+    def _announce_built_volumes(self, release: BuiltRelease, display: Display) -> None:
+        existing = self._facts.volumes or ()
+        notices = describe_volumes(self.project, release, self._running, existing)
+        unshipped = review_shipped_files(release, self._running, existing)
+        for notice in (*notices, *unshipped, *self._hostname_notices(release.spec)):
+            if notice not in self._announced:
+                display.say(notice)
+
+    def review_variables(self, release: BuiltRelease) -> BuiltRelease:
+        """Compare the sources of the variables with those of the last release."""
+        origin = self._last.origin
         if origin is None or origin.variables is None:
-            fingerprints = ProjectRelease.read(last).encrypted or {}
-            release.hazards = guess_lost_variables(self.project, fingerprints, self._facts.encryptor)
-        else:
-            release.hazards = find_lost_variables(origin.variables, self.project)
-            release.has_new_needs = not release.hazards and is_outdated(origin.variables, self.project)
+            guessed = guess_lost_variables(self.project, self._last.encrypted or {}, self._facts.encryptor)
+            return replace(release, hazards=tuple(guessed))
+        lost = find_lost_variables(origin.variables, self.project)
+        has_new_needs = not lost and is_outdated(origin.variables, self.project)
+        return replace(release, hazards=tuple(lost), has_new_needs=has_new_needs)
 
     def _follow_tags(self, pins: ImagePins, tags: CurrentTags, display: Display) -> None:
         diagnostics = Diagnostics()
@@ -294,36 +314,35 @@ class ComposeDeployment:
             self._pins.apply()
         write_whole(self.vagga_file, dump({"containers": self.native.containers}).encode(), mode=0o600)
 
-    def _removed_release(self, agent: Client | Connection, present: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the newest release of a project that does not run, whose volumes may have outlived it."""
-        return fetch_release_file(agent, self.name, next(iter(present.get("versions") or ()), None))
-
     def _announce_volumes(self, native: NativeProject, display: Display) -> None:
         """Print the notices about volumes, and add the images' new volumes to those that the safeguard checks."""
-        current = self._facts.current
         declared = find_image_volumes(
             native.containers, self.root, self._generated / "volumes.json", refresh=self._pull
         )
         expected = {name: mounts.data_volumes(declared[native.images[name]]) for name, mounts in native.mounts.items()}
         daemons = {}
-        for name in filter(expected.__contains__, native.release["daemons"]):
-            named = {volume.name for volume in expected[name].values() if volume.name and not volume.ship}
-            shipped = {volume.name for volume in expected[name].values() if volume.ship}
-            daemons[name] = native.release["daemons"][name] | {"named_volumes": named, "shipped_volumes": shipped}
-            native.volumes.update({volume: {} for volume in named - native.volumes.keys()})
-        self._refuse_shared_volumes({"daemons": daemons})
+        for name, daemon in ReleaseSpec.read(native.release).daemons.items():
+            if name not in expected:  # an orphan
+                continue
+            volumes = expected[name].values()
+            named = [volume.name for volume in volumes if volume.name and not volume.ship]
+            shipped = [volume.name for volume in volumes if volume.name and volume.ship]
+            daemons[name] = msgspec.structs.replace(daemon, named_volumes=named, shipped_volumes=shipped)
+            native.volumes.update({volume: {} for volume in named if volume not in native.volumes})
+        preview = ReleaseSpec(daemons=daemons)
+        self._refuse_shared_volumes(preview)
         assert native.sources is not None
         self._announced = [
             *describe_guesses(self.project, native.sources),
-            *preview_volumes(self.project, native, expected, current, self._facts.volumes or ()),
-            *self._hostname_notices({"daemons": daemons}),
+            *preview_volumes(self.project, native, expected, self._running, self._facts.volumes or ()),
+            *self._hostname_notices(preview),
         ]
         for notice in self._announced:
             display.say(notice)
 
-    def _refuse_shared_volumes(self, release: dict[str, Any]) -> None:
+    def _refuse_shared_volumes(self, release: ReleaseSpec) -> None:
         """Raise DeployFailed if a renamed service could run beside its former self on a volume."""
-        conflicts = volume_conflicts(release, self._facts.current, self._orphans, self._facts.volumes or ())
+        conflicts = volume_conflicts(release, self._running, self._orphans, self._facts.volumes or ())
         conflict = next(conflicts, None)
         if conflict is None:
             return
@@ -333,17 +352,18 @@ class ComposeDeployment:
             old = ", ".join(self._nodes_without_lock[:5])
             raise DeployFailed(f"{conflict}, and manor on {old} is too old to prevent that; run `manor setup`")
 
-    def _hostname_notices(self, release: Mapping[str, Any]) -> list[str]:
-        return [f"{self.name}: {notice}" for notice in describe_kept_hostnames(release, self._facts.current)]
+    def _hostname_notices(self, release: ReleaseSpec) -> list[str]:
+        return [f"{self.name}: {notice}" for notice in describe_kept_hostnames(release, self._running)]
 
-    def _fetch_facts(self, agent: Client | Connection, present: Mapping[str, Any], version: str | None) -> None:
+    def _fetch_facts(self, agent: Client | Connection, present: RoleInfo, version: str | None) -> None:
         default = fetch_default_sandbox(agent)
-        if default.public_key is None or not (default.roles_from_releases or present):
+        if default.public_key is None or not (default.roles_from_releases or present != RoleInfo()):
             self.compile()  # errors in the file come first
             raise DeployFailed(f"this cluster does not accept Compose projects yet; an administrator runs `{ENABLE}`")
         base = agent.get(f"/v1/delivery/base/{self.name}" + (f"/{version}" if version else ""))
-        known = self._facts.encryptor.used | (ProjectRelease.read(base["release"]).encrypted or {})
-        self._removed = {} if base["release"] else self._removed_release(agent, present)
+        running = self._running = ReleaseSpec.read(base["release"])
+        known = self._facts.encryptor.used | (running.encrypted or {})
+        self._removed = ReleaseSpec() if running else fetch_release(agent, self.name, present.newest_version)
         pins = fetch_pins(agent, self.project)
         self._facts = _ClusterFacts(
             encryptor=Encryptor(
@@ -352,17 +372,17 @@ class ComposeDeployment:
             architecture=None if base["machine"] == os.uname().machine else ARCHITECTURES.get(base["machine"]),
             own_sandbox=self.name in default.own_sandboxes,
             allowances=default.allowances_of(self.name),
-            volumes=sorted({*pins, *(present.get("volumes") or ())}),
-            mounts=known_mounts(pins, base["release"], self._removed),
-            kept_hostnames=find_kept_hostnames(agent, self.name, self.project.spec, present, base["release"]),
+            volumes=sorted({*pins, *present.volumes}),
+            mounts=known_mounts(pins, running, self._removed),
+            kept_hostnames=find_kept_hostnames(agent, self.name, self.project.spec, present, running),
             current=base["release"],
         )
 
-    def _choose_architecture(self, nodes: Mapping[str, NodeInfo], present: Mapping[str, Any], display: Display) -> None:
+    def _choose_architecture(self, nodes: Mapping[str, NodeInfo], present: RoleInfo, display: Display) -> None:
         facts = self._facts
         by_node = architectures.node_architectures(nodes)
         self._node_architectures = by_node
-        chosen = facts.restricted_to = architectures.project_architecture(self.project, nodes, present, facts.current)
+        chosen = facts.restricted_to = architectures.project_architecture(self.project, nodes, present, self._running)
         if chosen is not None:
             facts.architecture = None if chosen == ARCHITECTURES.get(os.uname().machine) else chosen
         if restriction := architectures.describe_restriction(by_node, chosen):

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from manor.compose.parser.model import Project
-from manor.delivery.releases import MOUNTS_KEY
 from manor.delivery.source import shared_layers
-from manor.deployment.release import DeployFailed, Release
-from manor.deployment.volume_notices import built_daemons
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.lithos.databases.commands import Command
 from manor.lithos.databases.servers import data_paths, databases_started_by, path_in_image
 from manor.lithos.databases.start_scripts import commands_in_scripts
@@ -23,24 +23,24 @@ from manor.volumes.mounts import read_mounts
 _FILE_BYTES_MAX: Final = 256 * 1024  # Redis's sample config has over 100 KiB
 
 
-def record_databases(project: Project, release: Release) -> None:
+def record_databases(project: Project, release: BuiltRelease) -> BuiltRelease:
     """Add each server's data directory to its mounts, so that a change of it is a hazard."""
-    for name, daemon, root, config in built_daemons(release):
-        if name not in project.spec.services or MOUNTS_KEY not in daemon:
+    changed = {}
+    for name, daemon, root, config in release.built(release.spec.daemons):
+        if name not in project.spec.services or not daemon.volume_mounts:
             continue
         read = partial(_read_file, root, config)
         commands = commands_in_scripts(_command(project, name, config), read)
-        directories = {str(path) for command in commands for path in data_paths(command, read)}
-        if not directories:
-            continue
-        for mount in daemon[MOUNTS_KEY].values():
-            mount["databases"] = sorted(directories)
+        directories = tuple(sorted({str(path) for command in commands for path in data_paths(command, read)}))
+        mounts = {path: replace(mount, databases=directories) for path, mount in daemon.volume_mounts.items()}
+        changed[name] = replace(daemon, volume_mounts=mounts)
+    return release.with_daemons(changed)
 
 
-def review_databases(project: Project, release: Release) -> Iterator[str]:
-    """Make databases with `start-first` stop first, and yield the warnings. Raises DeployFailed for replicas."""
-    for name, declared in release.metadata["role"]["daemons"].items():
-        if not declared or name not in project.spec.services:
+def limit_databases(project: Project, release: BuiltRelease, warn: Callable[[str], None]) -> BuiltRelease:
+    """Take `start-first` from databases, which no node would obey. Raises DeployFailed for replicas."""
+    for name, declared in release.spec.declared("daemons").items():
+        if name not in project.spec.services:
             continue
         has_replicas = _most_instances(declared.get("instances")) > 1
         if not has_replicas and declared.get("update-order") != "start-first":
@@ -53,17 +53,18 @@ def review_databases(project: Project, release: Release) -> Iterator[str]:
             from manor.model.rules.one_writer import scaling_refusal
 
             raise DeployFailed(f"{at}: {scaling_refusal(name, volume)}")
-        del declared["update-order"]
-        yield (
+        release = release.with_spec(release.spec.with_update_order(name, None))
+        warn(
             f"{at}: warning: `{name}` stops before its successor starts, because two database servers would corrupt"
             f" the volume `{volume}`; remove `order: start-first` from it"
         )
+    return release
 
 
-def review_dumps(release: Release) -> Iterator[str]:
+def review_dumps(release: BuiltRelease) -> Iterator[str]:
     """Yield a warning for each volume whose backup command cannot see all that is written to it."""
     services = read_mounts(release.metadata)
-    for volume, backup in (release.metadata["role"].get("backups") or {}).items():
+    for volume, backup in release.spec.declared("backups").items():
         mounts = [mount for service in services.values() for mount in service.by_path.values()]
         written = {mount.subpath for mount in mounts if mount.volume == volume and not mount.read_only}
         writers = [name for name, service in services.items() if service.may_write(volume)]
@@ -81,18 +82,14 @@ def _most_instances(instances: Any) -> int:
     return int(instances or 1)
 
 
-def _database_volume(project: Project, release: Release, name: str) -> str | None:
+def _database_volume(project: Project, release: BuiltRelease, name: str) -> str | None:
     """Return the named volume on which a service's command names a database server."""
-    daemon = release.metadata["daemons"][name]
-    root = release.root_of(daemon["image"])
-    if root is None:
-        return None
-    config = release.read_config(root, daemon["config"]).value
-    command = _command(project, name, config)
-    for database in databases_started_by(command, config.volumes, partial(_read_file, root, config)):
-        volume = config.volumes[database.mount_point]
-        if isinstance(volume, DataVolume):
-            return volume.name
+    for _, _, root, config in release.built({name: release.spec.daemons[name]}):
+        command = _command(project, name, config)
+        for database in databases_started_by(command, config.volumes, partial(_read_file, root, config)):
+            volume = config.volumes[database.mount_point]
+            if isinstance(volume, DataVolume):
+                return volume.name
     return None
 
 

@@ -15,21 +15,21 @@ from manor.client.snapshot import ClusterView
 from manor.client.wait import now
 from manor.delivery.progress import Display
 from manor.deployment.change import apply_changes, rollback_of
-from manor.deployment.formats import FORMAT_KEY
+from manor.deployment.deprecated_assembly import FORMAT_KEY, built_daemons
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan import Wanted
 from manor.deployment.planner import make_plan
 from manor.deployment.project_state import ProjectState
-from manor.deployment.release import Release
+from manor.deployment.release import BuiltRelease
 from manor.deployment.release_diff import describe_uploads
 from manor.deployment.scaling import send_counts
 from manor.deployment.services import ServiceStatus
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.stored_release import fetch_release_file
 from manor.deployment.verifier import Goal, settled_services, verify, verify_services
-from manor.deployment.volume_notices import built_daemons
 from manor.http.client import Client
 from manor.lithos.formats.container import DataVolume
+from manor.model.release import ReleaseSpec
 from manor.model.versions import Version
 from manor.provision.clusters import Cluster
 from manor.volumes.mounts import name_volumes
@@ -80,7 +80,7 @@ class ReportWait:
 
 
 def describe_changes(
-    agent: Client, release: Release, version: str | None, manual_counts: Mapping[str, int | None] = {}
+    agent: Client, release: BuiltRelease, version: str | None, manual_counts: Mapping[str, int | None] = {}
 ) -> Iterator[str]:
     yield from describe_uploads(agent, release)
     current = fetch_release_file(agent, release.name, version)
@@ -97,8 +97,10 @@ def _describe(
     version: str | None, old: Mapping[str, object], new: Mapping[str, object], counts: Mapping[str, int | None]
 ) -> Iterator[str]:
     """Return the lines of a plan without its volumes and update orders, which need the cluster's state."""
-    state = ProjectState(name="", version=version, release=old, manual_counts=counts, declares_itself=False)
-    plan = make_plan(state, Wanted(release=new))
+    state = ProjectState(
+        name="", version=version, release=ReleaseSpec.read(old), manual_counts=counts, declares_itself=False
+    )
+    plan = make_plan(state, Wanted(release=ReleaseSpec.read(new)))
     assert plan.release is not None
     release = replace(plan.release, replaces=None) if old else plan.release
     return replace(plan, release=release, volumes=()).describe()
@@ -114,7 +116,7 @@ def volumes_replaced(name: str, left: Collection[str], empty: Collection[str]) -
     )
 
 
-def adopted_volumes(release: Release, current: Mapping[str, Any]) -> set[str]:
+def adopted_volumes(release: BuiltRelease, current: Mapping[str, Any]) -> set[str]:
     """Return the new volumes that take over an anonymous one of the running release, and so do not start empty."""
     adopted: set[str] = set()
     for name, daemon, _, config in built_daemons(release):

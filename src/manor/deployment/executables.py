@@ -9,26 +9,24 @@ import posixpath
 import stat
 from pathlib import Path, PurePosixPath
 
-from manor.compose.orphans import SETUP_KEY
 from manor.compose.parser.model import Project
 from manor.config.errors import Position, visible
 from manor.delivery.layers import locate
 from manor.delivery.source import shared_layers
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.process_config import ContainerConfig
 
 
-def require_executables(project: Project, release: Release) -> None:
+def require_executables(project: Project, release: BuiltRelease) -> None:
     """Raise DeployFailed if a service or job of a release that was built here cannot be executed."""
-    if SETUP_KEY in release.metadata:  # it starts only some of them
+    spec = release.spec
+    if spec.setup_services is not None:  # it starts only some of them
         return
-    declared = release.metadata["role"]["daemons"]
-    for name, process in (release.metadata["daemons"] | release.metadata["commands"]).items():
-        root = release.root_of(process["image"])
-        if root is None or str((declared.get(name) or {}).get("instances")) == "0":
-            continue
-        problem = _find_problem(root, release.read_config(root, process["config"]).value)
+    stopped = {name for name, daemon in spec.declared("daemons").items() if str(daemon.get("instances")) == "0"}
+    started = {name: record for name, record in spec.services.items() if name not in stopped}
+    for name, _, root, config in release.built(started):
+        problem = _find_problem(root, config)
         if problem is not None:
             raise DeployFailed(f"{_find_position(project, name)}: {name}: {visible(problem)}")
 

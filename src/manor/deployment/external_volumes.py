@@ -3,27 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
 from manor.compose.mounts import external_volumes, volume_name
 from manor.compose.parser.model import Project
 from manor.deployment.stored_release import fetch_release
 from manor.http.client import Client
+from manor.model.release import ReleaseSpec
 
-EXTERNAL_KEY: Final = "external_volumes"  # in a release
 
-
-def external_volumes_after(project: Project, earlier: Mapping[str, Any]) -> list[str]:
+def external_volumes_after(project: Project, earlier: ReleaseSpec) -> list[str]:
     """Return the project's external volumes, with those of its `earlier` release that no active service mounts."""
     mounted = {volume_name(project, key) for key in project.spec.volumes}
-    unmounted = set(earlier.get(EXTERNAL_KEY) or ()) - mounted
+    unmounted = set(earlier.external_volumes) - mounted
     return sorted(str(name) for name in unmounted.union(external_volumes(project)))
-
-
-def record_external_volumes(release: dict[str, Any], project: Project) -> None:
-    """Write the project's external volumes into a release. Kept for existing callers."""
-    if names := external_volumes(project):
-        release[EXTERNAL_KEY] = names
 
 
 def fetch_external_volumes(agent: Client, name: str, role: Mapping[str, Any]) -> list[str]:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from manor.deployment.release import DeployFailed
+from manor.model.release import ReleaseSpec
 from manor.model.reports import CONTAINER_FORMAT
 from manor.model.responses import NodeInfo
 
-FORMAT_KEY: Final = "container_format"  # in a release; absent in format 1
 NAMES_MAX: Final = 5
 
 _CHANGES: Final = (
@@ -33,16 +33,15 @@ def require_current_nodes(nodes: Mapping[str, NodeInfo], needed: int = CONTAINER
         )
 
 
-def with_anonymous_volumes(release: Mapping[str, Any]) -> list[str]:
+def with_anonymous_volumes(release: ReleaseSpec) -> list[str]:
     """Return the daemons whose image's VOLUMEs have no names: those with several instances, or all in format 1."""
-    daemons = list(release.get("daemons") or ())
-    if release.get(FORMAT_KEY, 1) == 1:
-        return daemons
-    declared = (release.get("role") or {}).get("daemons") or {}
-    return [name for name in daemons if (declared.get(name) or {}).get("instances") not in (None, 0, 1)]
+    if release.container_format == 1:
+        return list(release.daemons)
+    declared = release.declared("daemons")
+    return [name for name in release.daemons if declared.get(name, {}).get("instances") not in (None, 0, 1)]
 
 
-def describe_new_behavior(running: Mapping[str, Any]) -> str | None:
+def describe_new_behavior(running: ReleaseSpec) -> str | None:
     """Return a notice of what changes if an older manor compiled the running release, else None."""
-    is_outdated = running.get("daemons") and running.get(FORMAT_KEY, 1) == 1
+    is_outdated = running.daemons and running.container_format == 1
     return _CHANGES if is_outdated else None

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
-from manor.delivery.origin import ORIGIN, origin_of
 from manor.deployment.project_state import ProjectState
+from manor.model.release import ReleaseSpec
 from manor.model.responses import FailedVersion
 from manor.model.views.guarantees import (
     NODES_TO_FAIL_OVER,
@@ -31,15 +31,15 @@ def are_news(state: ProjectState, guarantees: Sequence[Guarantee]) -> bool:
     """Return whether the guarantees differ from those that the running release was deployed with."""
     if state.version is None:
         return True
-    origin = origin_of(state.release)
+    origin = state.release.origin
     return origin is not None and origin.guarantees != _digest(state, guarantees)
 
 
-def record_shown(state: ProjectState, metadata: dict[str, Any], guarantees: Sequence[Guarantee]) -> None:
-    """Store the guarantees' digest in a release, for `are_news`."""
-    origin = origin_of(metadata)
-    if origin is not None:
-        metadata[ORIGIN] = msgspec.to_builtins(msgspec.structs.replace(origin, guarantees=_digest(state, guarantees)))
+def record_shown(state: ProjectState, metadata: ReleaseSpec, guarantees: Sequence[Guarantee]) -> ReleaseSpec:
+    """Return a release whose origin has the guarantees' digest, for `are_news`. Its content stays the same."""
+    if metadata.origin is None or not guarantees:
+        return metadata
+    return replace(metadata, origin=replace(metadata.origin, guarantees=_digest(state, guarantees)))
 
 
 def _digest(state: ProjectState, guarantees: Sequence[Guarantee]) -> str:
@@ -72,11 +72,11 @@ def describe_guarantees(project: str, guarantees: Sequence[Guarantee]) -> Iterat
             yield f"  {'':{width}}    {remedy}"
 
 
-def advise_on_overlap(state: ProjectState, release: Mapping[str, Any], failure: FailedVersion) -> Iterator[str]:
+def advise_on_overlap(state: ProjectState, release: ReleaseSpec, failure: FailedVersion) -> Iterator[str]:
     """Yield a line for each worker that failed beside its predecessor, which Docker Compose would have stopped."""
     if failure.cannot_start:
         return
     failed = {entry.rpartition("-")[0] for entry in failure.entries}
-    for worker in find_doubled_workers(release, facts_of(state)):
+    for worker in find_doubled_workers(release.document, facts_of(state)):
         if worker in failed and state.instances.get(worker):
             yield f"The new `{worker}` started beside the old one. If only one may run at a time, add {STOP_FIRST}."

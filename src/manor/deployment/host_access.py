@@ -4,25 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import msgspec
+from msgspec.structs import replace
 
-from manor.delivery.project_section import PROJECT_KEY, read_project_section
-from manor.deployment.release import Release
+from manor.deployment.release import BuiltRelease
 from manor.lithos.formats.field_types import HOST_GATEWAY
 from manor.lithos.process_config import ContainerConfig
 
 
-def record_host_access(release: Release, configs: Mapping[str, ContainerConfig]) -> None:
+def record_host_access(release: BuiltRelease, configs: Mapping[str, ContainerConfig]) -> BuiltRelease:
     """List the services that use the host's network or gateway in the release's `project` section, for the guarantees.
 
     `configs` is by service.
     """
-    section = read_project_section(release.metadata.get(PROJECT_KEY))
+    if release.spec.project is None:
+        return release
     host_network = sorted(str(name) for name, config in configs.items() if config.host_network)
     host_gateway = sorted(str(name) for name, config in configs.items() if _names_gateway(config))
-    if section is not None and (host_network or host_gateway):
-        section = msgspec.structs.replace(section, host_network=host_network, host_gateway=host_gateway)
-        release.metadata[PROJECT_KEY] = msgspec.to_builtins(section)
+    section = replace(release.spec.project, host_network=host_network, host_gateway=host_gateway)
+    return release.with_spec(replace(release.spec, project=section))
 
 
 def _names_gateway(config: ContainerConfig) -> bool:

@@ -7,32 +7,26 @@ name that it keeps, which holds until the Compose file's `hostname` changes.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
-
-import msgspec
 
 from manor.client.connection import Connection
 from manor.compose.process import HOSTNAME
 from manor.compose.spec import ProjectSpec
 from manor.deployment.stored_release import fetch_release
 from manor.http.client import Client
-from manor.model.responses import InstanceInfo
-from manor.model.views.compose import HostnameRecord, ProjectRelease, ServiceRecord
-
-HOSTNAME_KEY: Final = "hostname"  # of a daemon in a release
+from manor.model.release import HostnameRecord, ReleaseSpec, ServiceRecord
+from manor.model.responses import InstanceInfo, RoleInfo
 
 
 def find_kept_hostnames(
-    agent: Client | Connection, name: str, project: ProjectSpec, role: Mapping[str, Any], running: Mapping[str, Any]
+    agent: Client | Connection, name: str, project: ProjectSpec, role: RoleInfo, running: ReleaseSpec
 ) -> dict[str, str]:
     """Return the name that each service keeps. `role` is the project in `/v1/roles`, and `running` its release."""
-    volumes = role.get("volumes") or {}
-    daemons = ProjectRelease.read(running).daemons or _removed_daemons(agent, name, role)
+    daemons = running.daemons or _removed_daemons(agent, name, role)
     kept = {}
     for service in daemons.keys() & project.services.keys():
         daemon = daemons[service]
-        nodes = {volumes[volume] for volume in daemon.named_volumes if volume in volumes}
-        if not running.get("daemons") and not nodes:
+        nodes = {role.volumes[volume] for volume in daemon.named_volumes if volume in role.volumes}
+        if not running.daemons and not nodes:
             continue  # its data was removed too
         record = daemon.hostname
         if record is not None:
@@ -49,18 +43,12 @@ def hostname_record(project: ProjectSpec, service: str, kept: Mapping[str, str])
     return HostnameRecord(stated=str(project.services[service].hostname or ""), kept=kept.get(service))
 
 
-def record_hostnames(release: dict[str, Any], project: ProjectSpec, kept: Mapping[str, str]) -> None:
-    """Write each daemon's host name into a release. Kept for existing callers."""
-    for name, daemon in release["daemons"].items():
-        daemon[HOSTNAME_KEY] = msgspec.to_builtins(hostname_record(project, name, kept))
-
-
-def describe_kept_hostnames(release: Mapping[str, Any], running: Mapping[str, Any]) -> Iterator[str]:
+def describe_kept_hostnames(release: ReleaseSpec, running: ReleaseSpec) -> Iterator[str]:
     """Yield a notice for each stateful service that keeps its host name for the first time."""
-    for name, daemon in release["daemons"].items():
-        kept = daemon.get(HOSTNAME_KEY, {}).get("kept")
-        is_known = HOSTNAME_KEY in (running.get("daemons") or {}).get(name, {})
-        if kept and daemon.get("named_volumes") and not is_known:
+    for name, daemon in release.daemons.items():
+        kept = daemon.hostname and daemon.hostname.kept
+        is_known = running.daemons.get(name, ServiceRecord()).hostname is not None
+        if kept and daemon.named_volumes and not is_known:
             yield f"`{name}` keeps the host name `{kept}`, which its data may depend on; change `hostname` to rename it"
 
 
@@ -69,8 +57,6 @@ def _nodes_of(agent: Client | Connection, role: str, daemon: str) -> set[str]:
     return {instance.node for instance in instances if (instance.role, instance.daemon) == (role, daemon)}
 
 
-def _removed_daemons(agent: Client | Connection, name: str, role: Mapping[str, Any]) -> dict[str, ServiceRecord]:
+def _removed_daemons(agent: Client | Connection, name: str, role: RoleInfo) -> Mapping[str, ServiceRecord]:
     """Return the daemons of a project that was removed and has left volumes."""
-    if not role.get("volumes") or not role.get("versions"):
-        return {}
-    return fetch_release(agent, name, role["versions"][0]).daemons
+    return fetch_release(agent, name, role.newest_version).daemons if role.volumes else {}

@@ -10,9 +10,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.compose.compiler import NativeProject
 from manor.compose.current_tags import CurrentTags
@@ -20,8 +21,9 @@ from manor.compose.image_steps import image_sources
 from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged
 from manor.config.errors import ManorError
-from manor.deployment.release import Release
+from manor.deployment.release import BuiltRelease
 from manor.kernel.files import write_whole
+from manor.model.release import ReleaseSpec
 from manor.vagga.inputs.image_digests import PulledImage, read_pulled
 
 DIGESTS_KEY: Final = "image_digests"  # of a daemon or command in a release
@@ -32,7 +34,7 @@ _ByTag = dict[tuple[str, str], PulledImage]  # by `PulledImage.key`
 class ImagePins:
     """The pins of one deployment that follows the release `earlier`. Dictionaries are by base container."""
 
-    def __init__(self, native: NativeProject, earlier: Mapping[str, Any], cache: Path) -> None:
+    def __init__(self, native: NativeProject, earlier: ReleaseSpec, cache: Path) -> None:
         self._native = native
         self._cache = cache
         bases = {process: native.containers[name]["setup"][0].value for process, name in native.images.items()}
@@ -78,22 +80,27 @@ class ImagePins:
     def pinned_names(self) -> list[str]:
         return sorted({pin.name for applied in self._applied.values() for pin in applied.values()})
 
-    def record(self, release: Release) -> list[str]:
-        """Write the digests into a built release. Returns the tags for which it may not have the cluster's image."""
-        processes = release.metadata["daemons"] | release.metadata["commands"]
+    def record(self, release: BuiltRelease) -> list[str]:
+        """Return only the tags of `record_digests`. Kept for existing callers."""
+        return self.record_digests(release)[1]
+
+    def record_digests(self, release: BuiltRelease) -> tuple[BuiltRelease, list[str]]:
+        """Return the release with its images' digests, and the tags for which it may not have the cluster's image."""
+        services = release.spec.services
         unpinned = {}
         for name, base in self._base_of.items():
-            root = release.root_of(processes[name]["image"])
+            root = release.root_of(services[name].image)
             assert root is not None
             built = [image for image in read_pulled(root.parent) if image.reference in self._references[base]]
             unpinned[base] = [image for image in built if image.key not in self._applied[base]]
             if built:  # the cluster's records stay as they are, because Docker and skopeo name other digests
                 digests = [self._wanted[base].get(image.key, image) for image in built]
-                processes[name][DIGESTS_KEY] = msgspec.to_builtins(digests)
+                services[name] = replace(services[name], image_digests=msgspec.to_builtins(digests))
         if unpinned != self._unpinned:
             self._unpinned = unpinned
             write_whole(self._cache, msgspec.json.encode(unpinned), mode=0o600)
-        return sorted({pin.name for base in self._wanted for pin in self._needed(base).values()})
+        moved = sorted({pin.name for base in self._wanted for pin in self._needed(base).values()})
+        return release.with_spec(release.spec.map_services(lambda name, _: services[name])), moved
 
     def _step(self, base: str) -> Tagged:
         step: Tagged = self._native.containers[base]["setup"][0]
@@ -113,9 +120,8 @@ class ImagePins:
         return {key: pin for key, pin in self._wanted[base].items() if ids.get(key) != pin.id}
 
 
-def _recorded(release: Mapping[str, Any]) -> dict[str, list[PulledImage]]:
-    processes = (release.get("daemons") or {}) | (release.get("commands") or {})
-    records = {name: (process or {}).get(DIGESTS_KEY, []) for name, process in processes.items()}
+def _recorded(release: ReleaseSpec) -> dict[str, list[PulledImage]]:
+    records = {name: record.image_digests or [] for name, record in release.services.items()}
     try:
         return msgspec.convert(records, dict[str, list[PulledImage]])
     except msgspec.ValidationError as error:

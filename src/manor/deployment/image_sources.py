@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
-from typing import Any
-
-import msgspec
 
 from manor.compose.image_choice import KnownImages
 from manor.compose.parser.model import Project
-from manor.model.views.compose import SOURCE_KEY, ImageSource, ProjectRelease
+from manor.model.release import ImageSource, ReleaseSpec
 
 
 def image_source(project: Project, process: str) -> ImageSource | None:
@@ -25,22 +21,14 @@ def image_source(project: Project, process: str) -> ImageSource | None:
     return ImageSource(image=str(service.image) or None, build=context)
 
 
-def record_image_sources(release: dict[str, Any], project: Project) -> None:
-    """Write each service's `image` and `build` into a release. Kept for existing callers."""
-    for name, process in (release["daemons"] | release["commands"]).items():
-        source = image_source(project, name)
-        if source is not None:
-            process[SOURCE_KEY] = msgspec.to_builtins(source)
-
-
-def known_images(release: Mapping[str, Any]) -> KnownImages:
+def known_images(release: ReleaseSpec) -> KnownImages:
     """Return which services a release has built, and which it has pulled.
 
     A release without these records has built whatever had a `build`.
     """
     built = set()
     pulled = set()
-    for name, record in ProjectRelease.read(release).services.items():
+    for name, record in release.services.items():
         source = record.source or ImageSource()
         if source.image and source.build is None:
             pulled.add(name)

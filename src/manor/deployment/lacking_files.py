@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from typing import Any
+from collections.abc import Collection, Iterator
 
 from manor.config.errors import visible
-from manor.deployment.mount_records import mounts_of
 from manor.deployment.plan import Hazard
+from manor.model.release import ReleaseSpec
 
 
-def find_lacking_files(
-    current: Mapping[str, Any], wanted: Mapping[str, Any], existing: Collection[str]
-) -> Iterator[Hazard]:
+def find_lacking_files(current: ReleaseSpec, wanted: ReleaseSpec, existing: Collection[str]) -> Iterator[Hazard]:
     """Yield a hazard for each directory that would lose most of its untracked files. No I/O."""
-    counts = {record.volume: record.counts for record in mounts_of(current)}
-    for record in mounts_of(wanted):
+    counts = {record.volume: record.counts for record in current.mounts}
+    for record in wanted.mounts:
         before = counts.get(record.volume)
         if before is None or record.counts is None or record.volume in existing:
             continue

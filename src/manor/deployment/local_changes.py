@@ -13,7 +13,7 @@ from manor.compose.parser.model import Project
 from manor.compose.spec import ServiceSpec
 from manor.deployment.release import fetch_default_sandbox
 from manor.http.client import Client, ClientError
-from manor.model.views.compose import ProjectRelease, ServiceRecord
+from manor.model.release import ReleaseSpec, ServiceRecord
 
 
 def undeployed_settings(agent: Client, project: str, version: str | None, service: str, spec: ServiceSpec) -> list[str]:
@@ -26,7 +26,7 @@ def undeployed_settings(agent: Client, project: str, version: str | None, servic
         public_key = fetch_default_sandbox(agent).public_key
     except ClientError:
         return []
-    release = ProjectRelease.read(base["release"])
+    release = ReleaseSpec.read(base["release"])
     source = release.services.get(service, ServiceRecord()).source
     if source is None:
         return []

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from manor.client.connection import Connection
 from manor.compose.parser.model import Project
-from manor.delivery.project_section import PROJECT_KEY, MountRecord, read_project_section
+from manor.delivery.project_section import MountRecord
 from manor.deployment.services import schedule_of
 from manor.http.client import Client
+from manor.model.release import ReleaseSpec
 from manor.volumes.pin import VolumePin, read_pins
 
 
@@ -22,14 +22,7 @@ def fetch_pins(agent: Client | Connection, project: Project) -> dict[str, Volume
     return {key.removeprefix(prefix): pin for key, pin in pins.items() if key.startswith(prefix)}
 
 
-def known_mounts(
-    pins: Mapping[str, VolumePin], running: Mapping[str, Any], removed: Mapping[str, Any]
-) -> list[MountRecord]:
+def known_mounts(pins: Mapping[str, VolumePin], running: ReleaseSpec, removed: ReleaseSpec) -> list[MountRecord]:
     """Return the records in rising precedence. A volume may have been restored since its project was removed."""
     of_volumes = [pin.mount for pin in pins.values() if pin.mount is not None]
-    return [*mounts_of(removed), *of_volumes, *mounts_of(running)]
-
-
-def mounts_of(release: Mapping[str, Any]) -> list[MountRecord]:
-    section = read_project_section(release.get(PROJECT_KEY))
-    return [] if section is None else section.mounts
+    return [*removed.mounts, *of_volumes, *running.mounts]

@@ -33,7 +33,7 @@ from manor.deployment.build_context import IMAGE_FILES, BuildContext
 from manor.deployment.build_images import LAST_LINES, show_progress
 from manor.deployment.compose_project import ARCHITECTURES, ComposeDeployment
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.release_diff import images_to_send
 from manor.http.client import Client, ClientError, Refused
 from manor.vagga.inputs.build_credentials import VARIABLE
@@ -132,7 +132,7 @@ class NodeBuild:
         images = {process: paths[container] for process, container in role.images.items()}
         return msgspec.structs.replace(role, image=paths[role.image], images=images)
 
-    def deliver(self, release: Release) -> None:
+    def deliver(self, release: BuiltRelease) -> None:
         """Have the node store the images that some node lacks, and the others fetch them. Ends the build."""
         ids = {}
         for name in chain.from_iterable(images_to_send(self._agent, release)):

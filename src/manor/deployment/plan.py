@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import force_setattr
+
+from manor.model.release import ReleaseSpec
 
 if TYPE_CHECKING:
     from manor.model.views.guarantees import Guarantee
@@ -15,8 +18,8 @@ if TYPE_CHECKING:
 class Wanted(Struct, frozen=True, kw_only=True):
     """How a project should differ from its present state."""
 
-    release: Mapping[str, Any] | None = None  # the metadata of another release; empty if the node cannot show it
-    same_release: Mapping[str, Any] | None = None  # or that of the running one, to learn only its guarantees
+    release: ReleaseSpec | None = None  # another release; empty if the node cannot show it
+    same_release: ReleaseSpec | None = None  # or the running one, to learn only its guarantees
     rollback_to: str | None = None  # its version, if it has run before
     leader_checks: bool = False  # the leader checks the volumes, so releases that the node does not show are no hazard
     orphans: tuple[str, ...] = ()  # services that it keeps, although the Compose file no longer has them
@@ -26,6 +29,10 @@ class Wanted(Struct, frozen=True, kw_only=True):
     migrations: tuple[str, ...] = ()  # of the running release, to run again
     stopped_runs: tuple[str, ...] = ()  # jobs and one-off containers
     restored: tuple[str, ...] = ()  # volumes that get other content
+
+    def __post_init__(self) -> None:
+        for name in ("release", "same_release"):  # released callers pass documents
+            force_setattr(self, name, ReleaseSpec.read(getattr(self, name)))
 
 
 class Order(StrEnum):

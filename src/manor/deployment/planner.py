@@ -9,7 +9,6 @@ import itertools
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import PurePosixPath
-from typing import Any
 
 import msgspec
 
@@ -30,6 +29,7 @@ from manor.deployment.plan import (
 from manor.deployment.project_state import ProjectState
 from manor.deployment.release import DeployFailed
 from manor.model.declaration import PerNode, Role
+from manor.model.release import ReleaseSpec
 from manor.model.role_state import Setup, Slot
 from manor.model.rules.forecast import forecast_update
 from manor.model.rules.one_writer import hands_over, must_stop_first, scaling_refusal
@@ -64,7 +64,7 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
     if wanted.release is not None:
         settings: tuple[str, ...] = ()
         if _can_compare(state, wanted):
-            running = state.release if state.version else {}
+            running = state.release if state.version else ReleaseSpec()
             old = _read_contents(running)
             new = _read_contents(wanted.release)
             _require_volumes_together(state, old, new)
@@ -81,8 +81,8 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
     services += _pause_steps(state, wanted.restored)
     hazards = (*map(Hazard, wanted.hazards), *_release_hazards(state, wanted), *_sharing_hazards(state, wanted.counts))
     guarantees = []
-    if state.declares_itself:
-        guarantees = find_guarantees(wanted.release or wanted.same_release or {}, facts_of(state))
+    if state.declares_itself and (spec := wanted.release or wanted.same_release):
+        guarantees = find_guarantees(spec.document, facts_of(state))
     return Plan(state.name, release, tuple(services), tuple(volumes), hazards, tuple(guarantees))
 
 
@@ -97,8 +97,8 @@ def _goes_forward(state: ProjectState, wanted: Wanted) -> bool:
     return wanted.rollback_to is None or version_key(wanted.rollback_to) > version_key(state.version or "")
 
 
-def _read_contents(metadata: Mapping[str, Any]) -> _Contents:
-    version = read_versions({"v0": metadata}).usable.get("v0") or Version()
+def _read_contents(spec: ReleaseSpec) -> _Contents:
+    version = read_versions({"v0": spec.document}).usable.get("v0") or Version()
     role = _read_role(version.role, version)
     daemons = {name: daemon_setup(process, role.daemons[name]) for name, process in version.daemons.items()}
     return _Contents(role, daemons, version)
@@ -255,7 +255,7 @@ def _pause_steps(state: ProjectState, restored: tuple[str, ...]) -> Iterator[Ser
             yield ServiceStep(Action.PAUSE, service)
 
 
-def _volume_steps(state: ProjectState, old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[VolumeStep]:
+def _volume_steps(state: ProjectState, old: ReleaseSpec, new: ReleaseSpec) -> Iterator[VolumeStep]:
     before = _mounted_volumes(state, old)
     after = _mounted_volumes(state, new)
     for volume in sorted(after - before):
@@ -264,9 +264,9 @@ def _volume_steps(state: ProjectState, old: Mapping[str, Any], new: Mapping[str,
         yield VolumeStep(VolumeAction.UNMOUNT, volume)
 
 
-def _mounted_volumes(state: ProjectState, release: Mapping[str, Any]) -> set[str]:
+def _mounted_volumes(state: ProjectState, release: ReleaseSpec) -> set[str]:
     mounted: set[str] = set()
-    for mounts in read_mounts(release).values():
+    for mounts in read_mounts(release.document).values():
         unwritten = mounts.shipped - state.volumes
         mounted |= mounts.volumes - unwritten
     return mounted
@@ -282,22 +282,22 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
             yield Hazard(f"the node does not show the release {hidden}, so its volumes are unchecked; {remedy}")
         return
     is_rollback = wanted.rollback_to is not None
-    for hazard in find_hazards(
-        state.sandbox, state.release, wanted.release, state.volumes, is_rollback=is_rollback, orphans=wanted.orphans
-    ):
+    old = state.release.document
+    new = wanted.release.document
+    for hazard in find_hazards(state.sandbox, old, new, state.volumes, is_rollback=is_rollback, orphans=wanted.orphans):
         yield Hazard(hazard.message, hazard.service, hazard.volume)
     yield from _shared_database_hazards(wanted.release)
     if state.declares_itself and not is_rollback:
-        for hazard in find_idle_volume_hazards(state.release, wanted.release, state.volumes):
+        for hazard in find_idle_volume_hazards(old, new, state.volumes):
             yield Hazard(hazard.message, hazard.service, hazard.volume)
     if state.version and not is_rollback:
         yield from find_lacking_files(state.release, wanted.release, state.volumes)
 
 
-def _shared_database_hazards(release: Mapping[str, Any]) -> Iterator[Hazard]:
+def _shared_database_hazards(release: ReleaseSpec) -> Iterator[Hazard]:
     """Yield a hazard for each service whose database server would wait for that of another service."""
     owners: dict[PurePosixPath, str] = {}
-    for service, mounts in sorted(read_mounts(release).items()):
+    for service, mounts in sorted(read_mounts(release.document).items()):
         for source in filter(None, map(mounts.source_at, mounts.databases)):
             volume = source.parts[0]
             if mounts.may_write(volume) and owners.setdefault(source, service) != service:

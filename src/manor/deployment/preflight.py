@@ -17,24 +17,21 @@ from manor.client.connection import MAX_AGE_S, Connection
 from manor.compose.compiler import NativeProject, explain_finding
 from manor.compose.parser.model import Project
 from manor.delivery.releases import read_release
+from manor.deployment.from_images import read_declaration
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.placement_check import Obstacle, find_obstacle
-from manor.deployment.published_routes import check_routes, is_in_roles_file
-from manor.deployment.release import (
-    DeployFailed,
-    Release,
-    fetch_default_sandbox,
-    read_declaration,
-    refuse_sandbox_errors,
-    require_declarable,
-)
+from manor.deployment.published_routes import check_routes
+from manor.deployment.release import BuiltRelease, DeployFailed, fetch_default_sandbox
 from manor.deployment.replicated_volumes import check_replication
 from manor.deployment.safeguard import require_known_options
+from manor.deployment.sandbox_check import refuse_sandbox_errors, require_declarable
 from manor.deployment.services import manual_counts, schedule_of
+from manor.deployment.stored_release import fetch_role, fetch_roles
 from manor.http.client import Refused
 from manor.lithos.validation.resolve import sandbox_findings
 from manor.model.declaration import Daemon, Scaled
-from manor.model.responses import NodeInfo, NodeOffer, Status
+from manor.model.release import ReleaseSpec
+from manor.model.responses import NodeInfo, NodeOffer, RoleInfo, Status
 from manor.model.rules.majority import describe_lost_majority
 from manor.model.rules.releases import declared_role
 
@@ -49,15 +46,14 @@ def check_project(reads: Connection, project: Project, native: NativeProject) ->
     check_replication(
         reads, native.name, native.release["role"], lambda name: str(project.at("volumes", name, "x-manor"))
     )
-    present = reads.get("/v1/roles").get(native.name) or {}
-    if is_in_roles_file(present):
+    present = fetch_role(reads, native.name)
+    if present.is_in_roles_file:
         return []
     _check_default_sandbox(reads, project, native)
-    pinned = present.get("volumes") or {}
     hosts = {}
     for service, mounts in native.mounts.items():
         names = (volume.value.get("name") for volume in mounts.volumes.values() if volume.tag == "Volume")
-        hosts[service] = {pinned[name] for name in names if name in pinned}
+        hosts[service] = {present.volumes[name] for name in names if name in present.volumes}
     return [
         f"{project.at('services', service, *_COMPOSE_KEYS[obstacle.option])}: {service}: {obstacle.text}"
         for service, obstacle in find_obstacles(reads, native.name, native.release["role"], hosts)
@@ -67,14 +63,17 @@ def check_project(reads: Connection, project: Project, native: NativeProject) ->
 def check_native_roles(reads: Connection, directory: Path, roles: Mapping[str, ProjectRole]) -> list[str]:
     """Check native roles against the cluster, and return a line for each daemon that cannot be placed."""
     require_majority(reads)
-    present = reads.get("/v1/roles")
+    present = fetch_roles(reads)
     drafts = [_draft(directory, name, role) for name, role in roles.items()]
     lines = []
-    for draft in (draft for draft in drafts if draft.metadata):
-        require_known_options(reads, draft.metadata["role"])
-        check_replication(reads, draft.name, draft.metadata["role"], partial("{}: {}".format, draft.role.release))
-        if require_declarable(reads, draft, present.get(draft.name) or {}):
-            obstacles = find_obstacles(reads, draft.name, draft.metadata["role"], {})
+    for draft in drafts:
+        declaration = draft.spec.role
+        if declaration is None:
+            continue
+        require_known_options(reads, declaration)
+        check_replication(reads, draft.name, declaration, partial("{}: {}".format, draft.role.release))
+        if require_declarable(reads, draft, present.get(draft.name, RoleInfo())):
+            obstacles = find_obstacles(reads, draft.name, declaration, {})
             lines += [f"{draft.role.release}: {daemon}: {obstacle.text}" for daemon, obstacle in obstacles]
     check_routes(reads, drafts, present)
     return lines
@@ -101,14 +100,14 @@ def require_right_to_deploy(reads: Connection, role: str) -> None:
         reads.get(f"/v1/delivery/base/{role}")
 
 
-def _draft(directory: Path, name: str, role: ProjectRole) -> Release:
+def _draft(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
     """Return the release with nothing but its `role:` section. A file inside an image is known only after the build."""
-    draft = Release(name, role, directory, "", {})
+    declaration = None
     if role.release is not None and ".vagga" not in Path(role.release).parts:
         file = directory / role.release
         if file.exists() and isinstance(read_release(file, "").get("role"), dict):
-            draft.metadata["role"] = read_declaration(file)
-    return draft
+            declaration = read_declaration(file)
+    return BuiltRelease(name, role, directory, "", ReleaseSpec(role=declaration))
 
 
 def _check_default_sandbox(reads: Connection, project: Project, native: NativeProject) -> None:
@@ -139,7 +138,7 @@ def find_obstacles(
         if error.status not in (404, 503):  # an older leader, a custom scheduler, or an election
             raise
         return
-    unplaced = (reads.get("/v1/roles").get(role) or {}).get("unplaced") or ()
+    unplaced = fetch_role(reads, role).unplaced
     for name, daemon in declared_role(declaration, (), ()).daemons.items():
         if name in unplaced:  # as after the loss of a node, which must not keep a fix from the other services
             continue

@@ -6,16 +6,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import force_setattr
 
 from manor.client.connection import Connection
-from manor.delivery.project_section import PROJECT_KEY, read_project_section
 from manor.deployment.services import ClusterView, role_state, schedule_of
 from manor.deployment.stored_release import fetch_release_file
-from manor.deployment.updates import destination
 from manor.http.client import NotAuthorised, Refused
-from manor.model.responses import NodeInfo
+from manor.model.release import ReleaseSpec
+from manor.model.responses import NodeInfo, RoleInfo
 from manor.model.role_state import Slot
-from manor.volumes.mounts import read_mounts
 from manor.volumes.pin import VolumePin, read_pins
 
 
@@ -25,7 +24,7 @@ class ProjectState(Struct, frozen=True, kw_only=True):
     name: str
     sandbox: str = ""
     version: str | None = None  # that runs, or is being rolled out
-    release: Mapping[str, Any] = {}  # its metadata, or the last one's if the project is down; empty if not read
+    release: ReleaseSpec = ReleaseSpec()  # its content, or the last one's if the project is down; empty if not read
     history: tuple[str, ...] = ()  # the versions that served before
     slot: Slot | None = None  # what the instances were started with; None with a custom scheduler
     declares_itself: bool = True  # otherwise roles.yaml or a custom scheduler decides the update order
@@ -36,11 +35,14 @@ class ProjectState(Struct, frozen=True, kw_only=True):
     pins: Mapping[str, VolumePin] = {}  # of the whole cluster
     nodes: Mapping[str, NodeInfo] = {}  # empty if the plan does not need them
 
+    def __post_init__(self) -> None:
+        force_setattr(self, "release", ReleaseSpec.read(self.release))  # released callers pass a document
+
 
 def read_state(
-    view: ClusterView, project: str, version: str | None = None, release: Mapping[str, Any] = {}
+    view: ClusterView, project: str, version: str | None = None, release: ReleaseSpec | None = None
 ) -> ProjectState:
-    """Return a project's state. A change of release needs the present `version` and its metadata."""
+    """Return a project's state. A change of release needs the present `version` and its content."""
     role = (view.schedule.get("roles") or {}).get(project) or {}
     sandbox = role.get("sandbox") or project
     scheduled = role_state(view.schedule, project)
@@ -49,7 +51,7 @@ def read_state(
         name=project,
         sandbox=sandbox,
         version=version,
-        release=release,
+        release=release or ReleaseSpec(),
         history=(*scheduled.earlier, scheduled.previous) if scheduled and scheduled.previous else (),
         slot=scheduled.slots.get(scheduled.slot) if scheduled else None,
         declares_itself=not role or role.get("declared_by") == "release",
@@ -62,20 +64,20 @@ def read_state(
     )
 
 
-def fetch_state(reads: Connection, project: str, role: Mapping[str, Any], wanted: Mapping[str, Any]) -> ProjectState:
-    """Return the state to compare the release `wanted` with. `role` is the project in `/v1/roles`."""
+def fetch_state(reads: Connection, project: str, role: RoleInfo, wanted: ReleaseSpec) -> ProjectState:
+    """Return the state to compare the release `wanted` with."""
     try:
         schedule = schedule_of(reads.get("/v1/schedule"))
     except Refused as error:
-        if error.status != 404 or role:  # a new cluster has no schedule yet
+        if error.status != 404 or role != RoleInfo():  # a new cluster has no schedule yet
             raise
         schedule = {}
-    version = destination(role)
-    release = fetch_metadata(reads, project, version or _last_version(schedule, project, role))
+    version = role.destination
+    release = ReleaseSpec.read(fetch_metadata(reads, project, version or _last_version(schedule, project, role)))
     nodes = {}
-    if any(mounts.volumes for metadata in (release, wanted) for mounts in read_mounts(metadata).values()):
+    if any(spec.named_volumes or spec.shipped_volumes for spec in (release, wanted)):
         nodes = reads.get("/v1/nodes", dict[str, NodeInfo])  # a large response
-    elif read_project_section(wanted.get(PROJECT_KEY)) is not None:
+    elif wanted.project is not None:
         nodes = reads.get("/v1/nodes?brief=1", dict[str, NodeInfo])
     return read_state(ClusterView(schedule, nodes), project, version, release)
 
@@ -92,12 +94,10 @@ def fetch_metadata(reads: Connection, project: str, version: str | None) -> Mapp
         return {}
 
 
-def _last_version(schedule: Mapping[str, Any], project: str, role: Mapping[str, Any]) -> str | None:
+def _last_version(schedule: Mapping[str, Any], project: str, role: RoleInfo) -> str | None:
     """Return the version that a removed project ran last. After a rollback, that is not its newest."""
     scheduled = role_state(schedule, project)
-    if scheduled is not None:
-        return scheduled.version
-    return next(iter(role.get("versions") or ()), None)
+    return role.newest_version if scheduled is None else scheduled.version
 
 
 def _existing_volumes(view: ClusterView, sandbox: str) -> frozenset[str]:

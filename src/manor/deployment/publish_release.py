@@ -11,14 +11,14 @@ from manor.delivery.progress import Display
 from manor.delivery.push import report_publication
 from manor.delivery.releases import encode_release
 from manor.delivery.retry import retrying
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, Refused
 
 NAMES_MAX: Final = 20
 
 
-def publish_release(agent: Client, release: Release, display: Display, *, renumber: bool) -> None:
-    """Store a release in the cluster.
+def publish_release(agent: Client, release: BuiltRelease, display: Display, *, renumber: bool) -> BuiltRelease:
+    """Store a release in the cluster, and return it with the version that it got.
 
     With `renumber`, a `vDATE.N` that is taken becomes the next one. Raises NameTaken, DeployFailed, ClientError.
     """
@@ -33,6 +33,7 @@ def publish_release(agent: Client, release: Release, display: Display, *, renumb
             if not names_left:
                 raise NameTaken(str(error)) from error
         date, _, number = release.version.rpartition(".")
-        release.version = f"{date}.{int(number) + 1}"
+        release = release.with_version(f"{date}.{int(number) + 1}")
     if report_publication(f"{release.name}/{release.version}", response, display) and not response.get("majority"):
         raise DeployFailed(f"{release.name}: {release.version} was not delivered everywhere")
+    return release

@@ -9,14 +9,15 @@ from typing import Any, Final
 import msgspec
 
 from manor.client.connection import Connection
-from manor.deployment.release import DeployFailed, Release, fetch_default_sandbox
+from manor.deployment.release import BuiltRelease, DeployFailed, fetch_default_sandbox
 from manor.deployment.services import schedule_of
 from manor.http.client import Client, ClientError, Refused
 from manor.model.allowed_domains import read_allowed_domains
 from manor.model.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
 from manor.model.network.allocation import PORTS_PER_ROLE_MAX
 from manor.model.network.service_map import NODE_PORTS
-from manor.model.responses import CertificateInfo, NodeInfo
+from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.model.responses import CertificateInfo, NodeInfo, RoleInfo
 from manor.model.rules.releases import declared_role
 from manor.model.schedule import found_at
 
@@ -25,9 +26,11 @@ COMPRESS_FORMAT: Final = 3
 PORTS_PER_CLUSTER_MAX: Final = len(NODE_PORTS) - 1  # the overlay network's tunnel takes one
 
 
-def check_routes(agent: Client | Connection, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
+def check_routes(
+    agent: Client | Connection, releases: Sequence[BuiltRelease], roles: Mapping[str, RoleInfo]
+) -> list[str]:
     """Return the releases' domains. Raises DeployFailed with every conflict and everything the sandbox forbids."""
-    declaring = [release for release in releases if not is_in_roles_file(roles.get(release.name) or {})]
+    declaring = [release for release in releases if not roles.get(release.name, RoleInfo()).is_in_roles_file]
     wanted = [route for release in declaring for route in routes_of(release)]
     _check_cluster_ports(agent, {release.name: _count_ports(release) for release in declaring})
     problems = route_problems(agent, {release.name for release in declaring}, wanted)
@@ -54,14 +57,13 @@ def _check_cluster_ports(agent: Client | Connection, counts: Mapping[str, int]) 
         raise DeployFailed(f"{', '.join(counts)}: {problem}; list fewer, here or in another project")
 
 
-def _count_ports(release: Release) -> int:
+def _count_ports(release: BuiltRelease) -> int:
     """Return the number of a role's ports, with those that images expose. Raises DeployFailed if it has too many."""
     ports = {(route.service, route.target_port.removesuffix("/tcp")) for route in routes_of(release)}
-    daemons: Any = found_at(release.metadata, "role", "daemons") or {}
-    for name, daemon in daemons.items():
-        listen: Any = found_at(daemon, "listen")
+    for name, daemon in release.spec.declared("daemons").items():
+        listen = daemon.get("listen")
         if listen is None:
-            listen = found_at(release.metadata, "daemons", name, "exposed_ports") or ()
+            listen = release.spec.daemons.get(name, ServiceRecord()).exposed_ports
         ports.update((f"{release.name}/{name}", str(port).removesuffix("/tcp")) for port in listen)
     if len(ports) > PORTS_PER_ROLE_MAX:
         problem = f"its services and their images have {len(ports)} ports, and a project can have {PORTS_PER_ROLE_MAX}"
@@ -112,7 +114,7 @@ def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
     return [f"{'http' if domain in plain else 'https'}://{domain}" for domain in domains]
 
 
-def describe_ports(release: Release) -> list[str]:
+def describe_ports(release: BuiltRelease) -> list[str]:
     return describe_routes(routes_of(release))
 
 
@@ -126,22 +128,16 @@ def describe_routes(routes: Sequence[Route]) -> list[str]:
     return [*(f"{service} is published on {', '.join(texts)}" for service, texts in ports.items()), *served]
 
 
-def is_in_roles_file(role: Mapping[str, Any]) -> bool:
-    return bool(role.get("version")) and role.get("declared_by") != "release"
-
-
-def routes_of(release: Release) -> list[Route]:
+def routes_of(release: BuiltRelease) -> list[Route]:
     """Return a built release's routes. One without a port leads to a port of its image, as on the cluster."""
-    processes = release.metadata.get("daemons") or {}
-    exposed = {name: process.get("exposed_ports", ()) for name, process in processes.items()}
-    return _role_routes(release.name, release.metadata.get("role"), exposed)
+    exposed = {name: daemon.exposed_ports for name, daemon in release.spec.daemons.items()}
+    return _role_routes(release.name, release.spec.role, exposed)
 
 
-def has_routes(metadata: Mapping[str, Any]) -> bool:
+def has_routes(metadata: ReleaseSpec) -> bool:
     """Return whether a stored release declares a domain or a published port."""
-    role = metadata.get("role")
-    daemons = (role.get("daemons") or {}) if isinstance(role, dict) else {}
-    return any(daemon.get(key) for daemon in daemons.values() if daemon for key in ("domains", "publish", "routes"))
+    daemons = metadata.declared("daemons").values()
+    return any(daemon.get(key) for daemon in daemons for key in ("domains", "publish", "routes"))
 
 
 def refuse_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Collection[str]) -> None:

@@ -9,17 +9,17 @@ from typing import Any
 from manor.delivery.project_section import without_project_section
 from manor.delivery.releases import encode_release, without_mounts
 from manor.delivery.retry import retrying
-from manor.deployment.release import Release
-from manor.deployment.updates import destination
+from manor.deployment.release import BuiltRelease
 from manor.http.client import Client, Refused
+from manor.model.responses import RoleInfo
 
 
-def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool:
+def differs(agent: Client, release: BuiltRelease, present: RoleInfo) -> bool:
     """Return whether the release differs from the one that is running or being rolled out.
 
     The node compares: it accepts the same content under an existing version, and responds 409 to anything else.
     """
-    current = destination(present)
+    current = present.destination
     if not current:
         return True
     path = f"/v1/delivery/runtime/{release.name}/{current}?compare=1"
@@ -41,19 +41,19 @@ def _is_stored(agent: Client, path: str, metadata: Mapping[str, Any]) -> bool:
     return True
 
 
-def undelivered_images(agent: Client, release: Release) -> dict[str, Path]:
+def undelivered_images(agent: Client, release: BuiltRelease) -> dict[str, Path]:
     """Return the images that a live node may lack, layers first. Only vagga's names stand for the content."""
     nodes = retrying(lambda: agent.get("/v1/nodes")).values()
     reports = [node["report"] or {} for node in nodes if node.get("state") != "dead"] or [{}]
     held = [(report.get("sandboxes") or {}).get(release.sandbox, {}).get("images", ()) for report in reports]
     return {
         name: path
-        for name, path in (release.layers() | release.other_images | {release.image_name: release.image}).items()
+        for name, path in {**release.layers(), **release.other_images, release.image_name: release.image}.items()
         if release.source_of(path).name is None or not all(name in images for images in held)
     }
 
 
-def images_to_send(agent: Client, release: Release) -> Iterator[dict[str, Path]]:
+def images_to_send(agent: Client, release: BuiltRelease) -> Iterator[dict[str, Path]]:
     """Yield the undelivered images in groups, layers first, and ask the nodes again after each group.
 
     An upload can fill a disk, whose node then deletes an unused image that this release was going to reuse.
@@ -66,7 +66,7 @@ def images_to_send(agent: Client, release: Release) -> Iterator[dict[str, Path]]
         yield group
 
 
-def describe_uploads(agent: Client, release: Release) -> list[str]:
+def describe_uploads(agent: Client, release: BuiltRelease) -> list[str]:
     """Return a line of `--dry-run` for each image that a node lacks."""
     layers = release.layers()
     return [f"would send {name}" for name in undelivered_images(agent, release) if name not in layers]

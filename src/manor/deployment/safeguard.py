@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import Enum, auto
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -19,9 +19,9 @@ from manor.delivery.progress import Display
 from manor.deployment import hazards
 from manor.deployment.checkout import commits_apart, read_origin
 from manor.deployment.node_features import nodes_without
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.services import schedule_of
-from manor.deployment.updates import destination
+from manor.deployment.stored_release import fetch_role, fetch_roles
 from manor.features import Feature
 from manor.http.client import Client, Refused
 from manor.volumes.pin import read_pins
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 class OnHazard(Enum):
     ASK = auto()
+    ASK_LATER = auto()  # together with the hazards of the plan
     WARN = auto()
     REFUSE = auto()
 
@@ -71,13 +72,18 @@ def fetch_origins(agent: Client | Connection, role: str) -> dict[str, Origin | N
 
 
 class Safeguard:
-    """The checks of one deployment of the project in `directory`. Methods raise DeployFailed to stop it."""
+    """The checks of one deployment of the project in `directory`. Methods raise DeployFailed to stop it.
+
+    Attributes:
+        unconfirmed: the hazards that the user has yet to be asked about.
+    """
 
     def __init__(
         self, reads: Connection, directory: Path, reaction: OnHazard, display: Display, env_files: Iterable[Path] = ()
     ) -> None:
         self._env_files = [os.path.relpath(file, directory) for file in env_files]
         self._reads, self._directory, self._reaction, self._display = reads, directory, reaction, display
+        self.unconfirmed: list[str] = []
         self._records_origin: set[str] = set()  # roles; an older node would count the origin as a change
 
     @cached_property
@@ -87,36 +93,36 @@ class Safeguard:
 
     def check_roles(self, names: Iterable[str]) -> None:
         """Check native roles before the build. Only their images tell which volumes they use."""
-        self._confirm([hazard for name in names for hazard in self._source_hazards(name, has_volumes=False)])
+        self.confirm([hazard for name in names for hazard in self._source_hazards(name, has_volumes=False)])
 
     def check_project(self, project: NativeProject, *, is_named: bool, compose_file: str | None = None) -> None:
         """Check a Compose project before the build. `is_named`: on the command line, as for a second environment."""
         self._origin = msgspec.structs.replace(self._origin, compose_file=compose_file)
         name = project.name
         found = list(self._source_hazards(name, has_volumes=bool(project.volumes)))
-        self._confirm(found if is_named else [*found, *self._rename_hazards(name, project.volumes)])
+        self.confirm(found if is_named else [*found, *self._rename_hazards(name, project.volumes)])
 
     def record_variables(self, sources: list[VariableSource]) -> None:
         self._origin = msgspec.structs.replace(self._origin, variables=sources)
 
-    def check_releases(self, releases: Iterable[Release]) -> None:
-        """Check that the nodes know the releases' options, and record each one's origin."""
-        for release in releases:
-            require_known_options(self._reads, release.metadata.get("role"))
-            if release.name in self._records_origin:
-                release.metadata.setdefault(ORIGIN, msgspec.to_builtins(self._origin))
+    def check_releases(self, releases: Iterable[BuiltRelease]) -> list[BuiltRelease]:
+        """Check that the nodes know the releases' options, and return the releases with their origin."""
+        return [self._check_release(release) for release in releases]
 
-    def _role(self, name: str) -> Mapping[str, Any]:
-        return self._reads.get("/v1/roles").get(name) or {}
+    def _check_release(self, release: BuiltRelease) -> BuiltRelease:
+        require_known_options(self._reads, release.spec.role)
+        if release.name not in self._records_origin or ORIGIN in release.spec.decoded_from:  # a user's own key
+            return release
+        return release.with_spec(msgspec.structs.replace(release.spec, origin=self._origin))
 
     def _source_hazards(self, name: str, *, has_volumes: bool) -> Iterator[str]:
         origins = fetch_origins(self._reads, name)
         if origins is None:
             return
         self._records_origin.add(name)
-        role = self._role(name)
-        running = destination(role)
-        removed = next(iter(role.get("versions") or ()), None) if has_volumes else None  # its volumes outlive it
+        role = fetch_role(self._reads, name)
+        running = role.destination
+        removed = role.newest_version if has_volumes else None  # its volumes outlive it
         if (theirs := origins.get(running or removed or "")) is None:
             return
         distance = commits_apart(self._directory, theirs.commit)
@@ -133,12 +139,12 @@ class Safeguard:
 
     def _rename_hazards(self, name: str, volumes: Collection[str]) -> Iterator[str]:
         """Yield a hazard if the project's current data is in the volumes that it had under another name."""
-        if not volumes or destination(self._role(name)):
+        if not volumes or fetch_role(self._reads, name).destination:
             return
         pins = read_pins(schedule_of(self._reads.get("/v1/schedule")))
-        for other, role in self._reads.get("/v1/roles").items():
+        for other, role in fetch_roles(self._reads).items():
             pinned = [key.partition("/")[2] for key in pins if key.startswith(f"{other}/")]
-            left_behind = sorted({*(role.get("volumes") or ()), *pinned})
+            left_behind = sorted({*role.volumes, *pinned})
             if other == name or not left_behind:
                 continue
             theirs = self._last_origin(other)
@@ -147,7 +153,7 @@ class Safeguard:
             is_same_file = theirs.compose_file is not None and theirs.compose_file == self._origin.compose_file
             if not is_same_file and set(volumes).isdisjoint(left_behind):
                 continue
-            if destination(role):
+            if role.destination:
                 yield hazards.project_renamed(name, other, left_behind)
                 return
             ours = self._last_origin(name)
@@ -157,8 +163,8 @@ class Safeguard:
 
     def _last_origin(self, name: str) -> Origin | None:
         """Return the origin of a project's running release, or of its newest one if it is removed."""
-        role = self._role(name)
-        version = destination(role) or next(iter(role.get("versions") or ()), "")
+        role = fetch_role(self._reads, name)
+        version = role.destination or role.newest_version or ""
         return (fetch_origins(self._reads, name) or {}).get(version)
 
     def _is_this_project(self, other: str, theirs: Origin) -> bool:
@@ -167,8 +173,12 @@ class Safeguard:
             return (self._directory / ".vagga/.compose" / other).is_dir()
         return hazards.is_same_project(self._origin, theirs, None)
 
-    def _confirm(self, found: list[str]) -> None:
-        confirm_hazards(found, self._reaction, self._display.say, is_deployment=True)
+    def confirm(self, found: list[str]) -> None:
+        """Warn of hazards or refuse them at once, or keep them for the one question."""
+        if self._reaction is OnHazard.ASK_LATER:
+            self.unconfirmed += found
+        else:
+            confirm_hazards(found, self._reaction, self._display.say, is_deployment=True)
 
 
 def require_known_options(reads: Connection, declared: object) -> None:
@@ -185,8 +195,3 @@ def require_known_options(reads: Connection, declared: object) -> None:
     for purpose in (purpose for purpose, is_needed in needs.items() if is_needed):
         if old := nodes_without(reads, Feature.BACKUPS):
             raise DeployFailed(f"manor on {', '.join(old[:5])} is too old {purpose}; run `manor setup`")
-
-
-def volumes_of(release: Mapping[str, Any], key: str = "named_volumes") -> set[str]:
-    processes = [*(release.get("daemons") or {}).values(), *(release.get("commands") or {}).values()]
-    return {name for process in processes for name in process.get(key, ())}

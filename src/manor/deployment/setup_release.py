@@ -6,17 +6,19 @@ dependencies. It never counts as having served: the deployment that follows is a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from manor.client.conditions.runs import setup_finished, volumes_pinned
 from manor.client.conditions.services import SETTLES_WITHIN_S
 from manor.client.connection import Connection
-from manor.compose.orphans import SETUP_KEY
 from manor.deployment.services import ClusterView
 from manor.deployment.stored_release import fetch_release
 from manor.http.client import Client
+from manor.model.release import ReleaseSpec
 
 _PINNED_WITHIN_S: Final = 60.0
 
@@ -29,24 +31,32 @@ def started_services(agent: Client, view: ClusterView, project: str) -> list[str
     return [name for name in release.setup_services or () if name in release.daemons]
 
 
-def restrict_release(release: dict[str, Any], started: Collection[str]) -> None:
-    """Change a Compose project's release so that only these services and their `before-deploy` commands run."""
-    role = release["role"]
-    release[SETUP_KEY] = sorted(started)
-    for name, daemon in role["daemons"].items():
-        if name not in started:
-            is_global = "per-node" in daemon.get("instances", ())  # its volumes must not be pinned
-            daemon["instances"] = {"per-node": "0"} if is_global else "0"
-            for option in ("publish", "domains", "routes"):
-                daemon.pop(option, None)
+def restrict_release(release: ReleaseSpec, started: Collection[str]) -> ReleaseSpec:
+    """Return a Compose project's release in which only these services and their `before-deploy` commands run."""
+    daemons = {
+        name: options if name in started else _idle(options) for name, options in release.declared("daemons").items()
+    }
     jobs = {*started, *(f"{name}-before-deploy" for name in started)}
-    for name, command in role["commands"].items():
-        for option in ("schedule", "timezone", *(() if name in jobs else ("before-deploy", "after"))):
-            command.pop(option, None)
-    role["update"]["steps"] = [step for step in role["update"].get("steps", ()) if step.get("run") in jobs]
-    running = [daemon for name, daemon in release["daemons"].items() if name in started]
-    in_use = {volume for daemon in running for volume in daemon.get("named_volumes", ())}
-    role["backups"] = {volume: backup for volume, backup in role.get("backups", {}).items() if volume in in_use}
+    commands = {
+        name: _without(options, "schedule", "timezone", *(() if name in jobs else ("before-deploy", "after")))
+        for name, options in release.declared("commands").items()
+    }
+    update = (release.role or {})["update"]
+    steps = [step for step in update.get("steps", ()) if step.get("run") in jobs]
+    in_use = {volume for name, daemon in release.daemons.items() if name in started for volume in daemon.named_volumes}
+    backups = {volume: backup for volume, backup in release.declared("backups").items() if volume in in_use}
+    release = release.with_role(daemons=daemons, commands=commands, update={**update, "steps": steps}, backups=backups)
+    return replace(release, setup_services=sorted(started))
+
+
+def _idle(daemon: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a daemon's options without instances and routes."""
+    is_global = "per-node" in daemon.get("instances", ())  # its volumes must not be pinned
+    return _without(daemon, "publish", "domains", "routes") | {"instances": {"per-node": "0"} if is_global else "0"}
+
+
+def _without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name not in names}
 
 
 def wait_for_jobs(agent: Client, project: str, version: str | None, say: Callable[[str], None]) -> None:

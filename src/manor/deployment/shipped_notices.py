@@ -9,35 +9,34 @@ import contextlib
 import math
 import os
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlencode
 
-import msgspec
 from msgspec.structs import replace
 
 from manor.compose.bind_sources import BindSources
 from manor.compose.git_files import tracked_files
 from manor.compose.parser.resolve import shown_path
 from manor.config.errors import visible
-from manor.delivery.project_section import DATA, PROJECT_KEY, FileCounts
-from manor.deployment.mount_records import mounts_of
+from manor.delivery.project_section import DATA, FileCounts
 from manor.deployment.node_features import nodes_without
-from manor.deployment.release import Release
-from manor.deployment.safeguard import volumes_of
+from manor.deployment.release import BuiltRelease
+from manor.deployment.stored_release import fetch_role
 from manor.features import Feature
 from manor.http.client import Client, ClientError, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.lithos.formats.shipped_updates import ShippedUpdate
+from manor.model.release import ReleaseSpec
 
 _NODES_AT_ONCE: Final = 16
 
 
-def review_shipped_files(release: Release, current: Mapping[str, Any], existing: Collection[str]) -> Iterator[str]:
+def review_shipped_files(release: BuiltRelease, current: ReleaseSpec, existing: Collection[str]) -> Iterator[str]:
     """Yield the warnings that need no node. `current` is the running release, and `existing` has its volumes."""
-    no_longer_shipped = volumes_of(current, "shipped_volumes") & volumes_of(release.metadata, "named_volumes")
-    no_longer_shipped -= {record.volume for record in mounts_of(release.metadata) if record.kind == DATA}
+    no_longer_shipped = current.shipped_volumes & release.spec.named_volumes
+    no_longer_shipped -= {record.volume for record in release.spec.mounts if record.kind == DATA}
     for volume in sorted(no_longer_shipped.intersection(existing)):
         yield (
             f"{release.name}: warning: the volume `{volume}` keeps its files and gets no updates from this checkout,"
@@ -50,7 +49,7 @@ def review_shipped_files(release: Release, current: Mapping[str, Any], existing:
         )
 
 
-def record_file_counts(release: Release, sources: BindSources) -> None:
+def record_file_counts(release: BuiltRelease, sources: BindSources) -> BuiltRelease:
     """Record the file counts of writable directories in a built release, for `lacking_files.py`."""
     volumes = sources.undeclared_directories()
     counts = {}
@@ -59,12 +58,14 @@ def record_file_counts(release: Release, sources: BindSources) -> None:
         if volume is not None:
             tracked = {f"{source}/{path}" for path in tracked_files(source)}
             counts[volume] = FileCounts(total=len(files), untracked=len(files - tracked))
-    if counts:
-        records = [replace(record, counts=counts.get(record.volume)) for record in mounts_of(release.metadata)]
-        release.metadata[PROJECT_KEY]["mounts"] = msgspec.to_builtins(records)
+    spec = release.spec
+    if spec.project is None or not counts:
+        return release
+    records = [replace(record, counts=counts.get(record.volume)) for record in spec.mounts]
+    return release.with_spec(replace(spec, project=replace(spec.project, mounts=records)))
 
 
-def _databases_with_wal(release: Release) -> Iterator[Path]:
+def _databases_with_wal(release: BuiltRelease) -> Iterator[Path]:
     for files in _files_by_source(release).values():
         for file in files:
             with contextlib.suppress(OSError):
@@ -72,7 +73,7 @@ def _databases_with_wal(release: Release) -> Iterator[Path]:
                     yield Path(file)
 
 
-def _files_by_source(release: Release) -> dict[Path, set[str]]:
+def _files_by_source(release: BuiltRelease) -> dict[Path, set[str]]:
     """Return the local paths of the files that the release has from each mounted path."""
     files: dict[Path, set[str]] = {}
     for image, mounted in release.mounted.items():
@@ -93,10 +94,6 @@ def _shipped_files(root: Path, inside: str, source: Path) -> Iterator[str]:
             yield f"{source}{path.removeprefix(inside)}"
 
 
-def has_shipped_volumes(release: Release) -> bool:
-    return bool(volumes_of(release.metadata, "shipped_volumes"))
-
-
 def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
     """Describe what a role's nodes have skipped or set aside since a time on the monotonic clock."""
 
@@ -111,7 +108,7 @@ def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
         return [line for update in updates for line in _describe(update, node)]
 
     try:
-        nodes = (agent.get("/v1/roles").get(name) or {}).get("nodes") or ()
+        nodes = fetch_role(agent, name).nodes
     except ClientError as error:  # the deployment itself has succeeded
         return [f"{name}: warning: cannot tell whether shipped files were skipped ({error}); see `manor logs`"]
     from concurrent.futures import ThreadPoolExecutor  # an unchanged deployment does without it

@@ -1,4 +1,4 @@
-"""Fetch a release that the cluster stores."""
+"""Fetch the roles of a cluster, and the releases that it stores."""
 
 from __future__ import annotations
 
@@ -6,16 +6,27 @@ from typing import Any
 
 from manor.client.connection import Connection
 from manor.http.client import Client, Refused
-from manor.model.views.compose import ProjectRelease
+from manor.model.documents import convert_leniently
+from manor.model.release import ReleaseSpec
+from manor.model.responses import RoleInfo
 
 
-def fetch_release(agent: Client | Connection, project: str, version: str | None) -> ProjectRelease:
+def fetch_roles(agent: Client | Connection) -> dict[str, RoleInfo]:
+    return {name: convert_leniently(role or {}, RoleInfo) for name, role in agent.get("/v1/roles").items()}
+
+
+def fetch_role(agent: Client | Connection, name: str) -> RoleInfo:
+    """Return a role, or an empty one if the cluster does not list it."""
+    return convert_leniently(agent.get("/v1/roles").get(name) or {}, RoleInfo)
+
+
+def fetch_release(agent: Client | Connection, project: str, version: str | None) -> ReleaseSpec:
     """Return a stored release, or an empty one if the node does not have it."""
-    return ProjectRelease.read(fetch_release_file(agent, project, version))
+    return ReleaseSpec.read(fetch_release_file(agent, project, version))
 
 
 def fetch_release_file(agent: Client | Connection, project: str, version: str | None) -> dict[str, Any]:
-    """Return a stored release as a dictionary, with the keys that this version of manor does not know."""
+    """Return the document of a stored release, which is empty if the node does not have it."""
     if version is None:
         return {}
     try:

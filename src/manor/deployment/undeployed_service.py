@@ -11,11 +11,12 @@ from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.directory_lock import lock_generated_files
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.node_build import open_node_build
-from manor.deployment.release import Release
-from manor.deployment.updates import destination
+from manor.deployment.release import BuiltRelease
+from manor.deployment.stored_release import fetch_role
 from manor.deployment.upload import deliver
 from manor.http.client import Client
 from manor.lithos.process_config import read_container
+from manor.model.release import ReleaseSpec
 from manor.model.role_state import Setup
 from manor.provision.clusters import Cluster
 
@@ -33,8 +34,8 @@ def deliver_service(
 def _build_and_deliver(
     cluster: Cluster, agent: Client, compose: ComposeDeployment, service: str, display: Display
 ) -> Setup:
-    role = agent.get("/v1/roles")[compose.name]
-    container = compose.prepare(agent, role, destination(role), display).images[service]
+    role = fetch_role(agent, compose.name)
+    container = compose.prepare(agent, role, role.destination, display).images[service]
     assert compose.native is not None
     if needs_node(compose.native.containers):
         with open_node_build(agent, compose, display) as on_node:
@@ -51,5 +52,6 @@ def _build_and_deliver(
     return Setup(image=release.image_name, config=CONFIG, volumes=volumes, shipped_volumes=shipped)
 
 
-def _release(compose: ComposeDeployment, container: str, image: Path) -> Release:
-    return Release(compose.name, ProjectRole(image=container), image, find_source(image).name or image.name, {})
+def _release(compose: ComposeDeployment, container: str, image: Path) -> BuiltRelease:
+    image_name = find_source(image).name or image.name
+    return BuiltRelease(compose.name, ProjectRole(image=container), image, image_name, ReleaseSpec())

@@ -15,7 +15,7 @@ from manor.client.connection import Connection, act
 from manor.client.wait import DeadlineExceeded, WaitFailed
 from manor.delivery.progress import Display, show_row
 from manor.delivery.retry import retrying
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, ClientError, NoAnswer
 from manor.model.responses import CurrentSchedule
 from manor.model.versions import version_key
@@ -51,7 +51,7 @@ class ScheduleWatch:
         return True
 
 
-def begin(agent: Client, release: Release, display: Display) -> None:
+def begin(agent: Client, release: BuiltRelease, display: Display) -> None:
     """Start the update, unless it starts by itself. An update or rollback that is still running is waited for."""
     deadline = time.monotonic() + ROLLBACK_WITHIN_S
     refusal = None
@@ -83,7 +83,9 @@ def begin(agent: Client, release: Release, display: Display) -> None:
             time.sleep(POLL_S)
 
 
-def _wait_for_update(agent: Client, release: Release, role: Mapping[str, Any], display: Display) -> Mapping[str, Any]:
+def _wait_for_update(
+    agent: Client, release: BuiltRelease, role: Mapping[str, Any], display: Display
+) -> Mapping[str, Any]:
     """Return the role once no other update goes forward. Raises DeployFailed if waiting would not help."""
     deadline = time.monotonic() + UPDATE_WITHIN_S
     source = role.get("version")
@@ -110,7 +112,7 @@ def _wait_for_update(agent: Client, release: Release, role: Mapping[str, Any], d
         role = retrying(lambda: agent.get("/v1/roles")).get(release.name) or role  # a restarted node lists none
 
 
-def seen_release(agent: Client, release: Release) -> Mapping[str, Any]:
+def seen_release(agent: Client, release: BuiltRelease) -> Mapping[str, Any]:
     """Wait until the scheduler lists the release, and return the role."""
     deadline = time.monotonic() + SEEN_WITHIN_S
     watch = ScheduleWatch()

@@ -18,10 +18,11 @@ from manor.delivery.retry import retrying
 from manor.delivery.rsync import RsyncTransport
 from manor.delivery.source import shared_layers
 from manor.deployment.publish_release import publish_release
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.release_diff import images_to_send
 from manor.deployment.updates import seen_release
 from manor.http.client import Client
+from manor.model.responses import RoleInfo
 from manor.provision.clusters import Cluster
 
 COMMIT_WITHIN_S: Final = 900.0  # a node verifies the whole image
@@ -37,12 +38,12 @@ def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -
     )
 
 
-def next_version(present: Mapping[str, Any], now: datetime) -> str:
+def next_version(present: Mapping[str, RoleInfo], now: datetime) -> str:
     """Return the next `vDATE.N` that none of these roles has used."""
     prefix = f"v{now:%Y%m%d}."
-    known = [role.get("version") or "" for role in present.values()]
-    for key in ("versions", "failed_versions", "bad_versions"):
-        known += [version for role in present.values() for version in role.get(key) or ()]
+    known: list[str] = []
+    for role in present.values():
+        known += [role.version or "", *role.versions, *role.failed_versions, *role.bad_versions]
     suffixes = [version.removeprefix(prefix) for version in known if version.startswith(prefix)]
     numbers = [int(suffix) for suffix in suffixes if suffix.isdecimal()]
     return f"{prefix}{max(numbers, default=0) + 1}"
@@ -51,31 +52,33 @@ def next_version(present: Mapping[str, Any], now: datetime) -> str:
 def deliver_all(
     cluster: Cluster,
     agent: Client,
-    releases: Sequence[Release],
-    present: Mapping[str, Any],
+    releases: Sequence[BuiltRelease],
+    present: Mapping[str, RoleInfo],
     display: Display,
     *,
     renumber: bool = False,
-) -> None:
-    """Deliver the releases' images, then publish the releases.
+) -> list[BuiltRelease]:
+    """Deliver the releases' images, then publish the releases. Return them with the versions that they got.
 
     Releases of roles linked by `with` arrive in quick succession, the one with the migrations first.
     """
-    graph = {release.name: (present.get(release.name) or {}).get("with") or () for release in releases}
+    graph = {release.name: present.get(release.name, RoleInfo()).with_ for release in releases}
     order = list(graphlib.TopologicalSorter(graph).static_order())
     are_linked = any(graph.values())
     groups = [releases] if are_linked else [[release] for release in releases]
+    published = []
     for group in groups:
         for release in group:
             deliver(cluster, release, display, publish=False)
         for release in sorted(group, key=lambda release: order.index(release.name)):
-            publish_release(agent, release, display, renumber=renumber and not are_linked)
+            published.append(publish_release(agent, release, display, renumber=renumber and not are_linked))
     if are_linked:
-        for release in releases:
+        for release in published:
             seen_release(agent, release)
+    return published
 
 
-def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bool = True) -> None:
+def deliver(cluster: Cluster, release: BuiltRelease, display: Display, *, publish: bool = True) -> None:
     """Send the images, then the release: no scheduler sees a version before its images have arrived."""
     if release.deliver_images is not None:
         assert not publish, "`deliver_all` publishes it"

@@ -11,7 +11,7 @@ import msgspec
 from manor.client.problems import fetch_problems
 from manor.config.errors import visible
 from manor.delivery.progress import Display
-from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.rollout import LEADER_WITHIN_S, ROLLED_BACK_WITHIN_S, is_rolling_back, leader_problem
 from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.model.responses import Kind, RoleInfo
@@ -97,7 +97,7 @@ def report_verdicts(
         del pending[name]
 
 
-def watch_seconds(releases: Iterable[Release]) -> dict[str, float]:
+def watch_seconds(releases: Iterable[BuiltRelease]) -> dict[str, float]:
     """Return how long each role's release is watched. Roles whose watch is off are left out."""
     watches = {
         release.name: msgspec.convert(release.metadata.get("update_watch") or {}, UpdateWatch) for release in releases

@@ -6,18 +6,18 @@ import hashlib
 import os
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final
+
+from msgspec.structs import replace
 
 from manor.compose.compiler import NativeProject
 from manor.compose.mounts import KEEP_IMAGE_VOLUMES
 from manor.compose.parser.model import Project
 from manor.delivery.layers import read_layer_file
 from manor.delivery.source import shared_layers
-from manor.deployment.release import Release
+from manor.deployment.release import BuiltRelease
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.process_config import ContainerConfig
-
-SEEDS: Final = "seeds"  # of a daemon in a release: volume -> digest of the image's files at its mount point
+from manor.model.release import ReleaseSpec, ServiceRecord
 
 ExpectedVolumes = Mapping[str, Mapping[str, DataVolume]]  # service -> mount point -> volume
 
@@ -26,55 +26,55 @@ def preview_volumes(
     project: Project,
     native: NativeProject,
     expected: ExpectedVolumes,
-    current: Mapping[str, Any],
+    current: ReleaseSpec,
     existing: Collection[str],
 ) -> Iterator[str]:
-    """Yield those notices of `review_volumes` that are known before the build."""
+    """Yield those notices of `describe_volumes` that are known before the build."""
     for name in filter(expected.__contains__, native.release["daemons"]):
         yield from _mount_notices(project, name, expected[name], existing)
 
 
-def review_volumes(
-    project: Project, release: Release, current: Mapping[str, Any], existing: Collection[str]
+def record_seeds(release: BuiltRelease) -> BuiltRelease:
+    """Record what the images have at the mount points of their volumes, for the next deployment to compare."""
+    changed = {}
+    for name, daemon, root, config in release.built(release.spec.daemons):
+        digests = ((volume, _digest_below(root, config, path)) for path, volume in _seeded_volumes(config))
+        seeds = {volume: digest for volume, digest in digests if digest}
+        changed[name] = replace(daemon, seeds={**daemon.seeds, **seeds})
+    return release.with_daemons(changed)
+
+
+def describe_volumes(
+    project: Project, release: BuiltRelease, current: ReleaseSpec, existing: Collection[str]
 ) -> Iterator[str]:
-    """Yield notices, and record in the release what the next deployment compares. `current` is the running release."""
+    """Yield the notices about a release whose seeds are recorded. `current` is the running release."""
     yield from _job_notices(project, release)
-    for name, daemon, root, config in built_daemons(release):
+    for name, daemon, _, config in release.built(release.spec.daemons):
         volumes = {path: volume for path, volume in config.volumes.items() if isinstance(volume, DataVolume)}
         yield from _mount_notices(project, name, volumes, existing)
         yield from _before_deploy_notices(project, release, name, volumes)
-        before = ((current.get("daemons") or {}).get(name) or {}).get(SEEDS) or {}
-        for path, volume in volumes.items():
-            is_seeded = volume.seed and not (volume.ship or volume.subpath)
-            if volume.name is None or not is_seeded or not (digest := _digest_below(root, config, path)):
-                continue
-            daemon.setdefault(SEEDS, {})[volume.name] = digest
-            if before.get(volume.name, digest) != digest:
+        before = current.daemons.get(name, ServiceRecord()).seeds
+        for path, volume in _seeded_volumes(config):
+            if volume in before and volume in daemon.seeds and before[volume] != daemon.seeds[volume]:
                 yield (
-                    f"{project.at('services', name)}: warning: the volume `{volume.name}` hides files in {path}"
+                    f"{project.at('services', name)}: warning: the volume `{volume}` hides files in {path}"
                     f" that the new image of `{name}` has changed; copy them there when the service starts, or mount no"
                     " volume over them"
                 )
 
 
-def built_daemons(release: Release) -> Iterator[tuple[str, dict[str, Any], Path, ContainerConfig]]:
-    """Yield the name, entry, image directory and config of each daemon whose image this release has built."""
-    return _built(release, release.metadata["daemons"])
+def _seeded_volumes(config: ContainerConfig) -> Iterator[tuple[str, str]]:
+    """Yield the mount point and name of each volume that starts with the image's files."""
+    for path, volume in config.volumes.items():
+        if isinstance(volume, DataVolume) and volume.name and volume.seed and not (volume.ship or volume.subpath):
+            yield path, volume.name
 
 
-def _built(release: Release, entries: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, Any], Path, ContainerConfig]]:
-    for name, entry in entries.items():
-        root = release.root_of(entry["image"])
-        if root is not None:
-            yield name, entry, root, release.read_config(root, entry["config"]).value
-
-
-def _job_notices(project: Project, release: Release) -> Iterator[str]:
+def _job_notices(project: Project, release: BuiltRelease) -> Iterator[str]:
     """Yield a warning for each anonymous volume of a scheduled job."""
-    declared = (release.metadata.get("role") or {}).get("commands") or {}
-    entries = release.metadata.get("commands") or {}
-    jobs = {name: entry for name, entry in entries.items() if "schedule" in declared.get(name, ())}
-    for name, _, _, config in _built(release, jobs):
+    declared = release.spec.declared("commands")
+    jobs = {name: record for name, record in release.spec.commands.items() if "schedule" in declared.get(name, ())}
+    for name, _, _, config in release.built(jobs):
         for path, volume in config.volumes.items():
             if isinstance(volume, DataVolume) and volume.name is None:
                 yield (
@@ -85,12 +85,12 @@ def _job_notices(project: Project, release: Release) -> Iterator[str]:
 
 
 def _before_deploy_notices(
-    project: Project, release: Release, name: str, volumes: Mapping[str, DataVolume]
+    project: Project, release: BuiltRelease, name: str, volumes: Mapping[str, DataVolume]
 ) -> Iterator[str]:
     """Yield a warning for each volume that a service only now takes over, and that its command therefore lacks."""
-    command = (release.metadata.get("commands") or {}).get(f"{name}-before-deploy")
+    command = release.spec.commands.get(f"{name}-before-deploy")
     for path, volume in volumes.items():
-        if command is not None and volume.adopts and volume.name not in command.get("named_volumes", ()):
+        if command is not None and volume.adopts and volume.name not in command.named_volumes:
             yield (
                 f"{project.at('services', name)}: warning: {name}: in this deployment, `before-deploy` does not see"
                 f" the data in {path}; if it needs that, run `manor deploy` once more"

@@ -3,6 +3,7 @@
 responses.py    what the API returns
 schedule.py     the leader's decisions, as JSON; `schedule_parts.py` and `role_state.py` read it into structs
 reports.py      what a node tells the leader
+release.py      a release as commands build and read it
 versions.py     a release as the scheduler reads it; `declaration.py` is its `role:` section
 ingress/        routes, and what a node's ingress serves
 network/        the service map, and the state of a node's network

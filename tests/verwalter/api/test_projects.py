@@ -8,10 +8,11 @@ import pytest
 
 from manor import cli
 from manor.client.problems import fetch_problems
-from manor.deployment.image_sources import record_image_sources
+from manor.deployment.image_sources import image_source
 from manor.http.client import Client
+from manor.model.release import ImageSource
 from manor.model.responses import CertificateInfo
-from manor.model.views.compose import ImageSource, image_sources, is_compose_project
+from manor.model.views.compose import image_sources, is_compose_project
 from manor.model.views.overview import Project, list_projects
 from manor.provision.clusters import Cluster, ClusterFile
 from tests.compose.test_compiler import Compiled
@@ -29,7 +30,8 @@ def compiled_release(directory):
     """The release of COMPOSE, with images named as vagga names them."""
     compiled = Compiled(directory, COMPOSE)
     release = compiled.native.release
-    record_image_sources(release, compiled.project)
+    for name, process in (release["daemons"] | release["commands"]).items():
+        process["source"] = msgspec.to_builtins(image_source(compiled.project, name))
     for name, daemon in release["daemons"].items():
         daemon["image"] = f"{compiled.native.images[name]}.0123abcd"
     return release

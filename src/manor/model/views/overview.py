@@ -9,9 +9,10 @@ import msgspec
 
 from manor.delivery.origin import Origin
 from manor.model.ingress.routes import scheduled_routes
+from manor.model.release import ImageSource
 from manor.model.responses import CertificateInfo, RoleInfo
 from manor.model.schedule import found_at
-from manor.model.views.compose import ImageSource, image_sources, is_compose_project
+from manor.model.views.compose import image_sources, is_compose_project
 from manor.model.views.events import ReleaseEvent
 from manor.model.views.guarantees import ClusterFacts, Guarantee, find_guarantees
 from manor.model.views.listings import ScheduleData

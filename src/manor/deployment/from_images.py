@@ -1,0 +1,133 @@
+"""Make the first form of a release from a role's release file and its built images."""
+
+from __future__ import annotations
+
+import contextlib
+import posixpath
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from manor.config import nodes
+from manor.config.dialect import VERWALTER
+from manor.config.errors import ConfigError
+from manor.config.loader import parse
+from manor.config.plain_data import core_value
+from manor.delivery.releases import read_release
+from manor.delivery.source import find_source
+from manor.deployment.manifest import FILE, ProjectRole
+from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.lithos.formats.container import DataVolume, ImagePath, SecretFile, Secrets
+from manor.lithos.process_config import read_container
+from manor.model.declaration import Role
+from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.model.rules.releases import declaration_problems
+from manor.model.versions import Version
+from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
+from manor.verwalter.query_check import promql_problems
+from manor.volumes.mounts import VolumeMount
+
+
+def release_of(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
+    """Assemble a role's release from its built images. Raises DeployFailed, ConfigError."""
+    image_name, image = _find_image(directory, name, role.image)
+    document = {} if role.release is None else read_release(directory / role.release, image_name)
+    declares = isinstance(document.get("role"), dict)
+    if role.release is None or (declares and not document.keys() & {"daemons", "commands"}):
+        document |= all_processes(find_source(image).root, image_name, name)
+    images = {process: _find_image(directory, name, reference) for process, reference in role.images.items()}
+    spec = ReleaseSpec.read(document)
+    release = BuiltRelease(name, role, image, image_name, spec, other_images=dict(images.values()))
+    for process, (own_name, own_image) in images.items():
+        spec = _with_own_image(spec, process, own_name, release.source_of(own_image).root)
+    release = release.with_spec(spec.map_services(partial(_with_volumes_and_ports, release)))
+    if not declares or role.release is None:
+        return release
+    declaration = read_declaration(directory / role.release, release.contents())
+    return release.with_spec(replace(release.spec, role=declaration))
+
+
+def _find_image(directory: Path, role: str, reference: str) -> tuple[str, Path]:
+    image = directory / reference if "/" in reference else directory / ".vagga" / reference
+    if not image.exists():
+        raise DeployFailed(f"{role}: there is no image {image}; leave out --no-build, or name another in {FILE}")
+    return find_source(image).name or image.name, image
+
+
+def all_processes(root: Path, image_name: str, role: str = "image") -> dict[str, Any]:
+    """Return a daemon or command for each file in the image's /config. A lone generated one is named after the role."""
+    configs = {path.stem: f"/config/{path.name}" for path in sorted((root / "config").glob("*.yaml"))}
+    if not configs:
+        raise DeployFailed(f"{image_name}: there is no /config/*.yaml in the image, which says how to run it")
+    own = {name: config for name, config in configs.items() if config != IMAGE_CONFIG or has_own_image_config(root)}
+    processes: dict[str, Any] = {}
+    for name, config in (own or {role: IMAGE_CONFIG}).items():
+        processes.setdefault(_kind(root, config), {})[name] = {"config": config, "image": image_name}
+    return processes
+
+
+def _kind(root: Path, config: str) -> str:
+    return "commands" if read_container(root, config).value.kind == "Command" else "daemons"
+
+
+def _with_own_image(spec: ReleaseSpec, name: str, image_name: str, root: Path) -> ReleaseSpec:
+    """Give a daemon or command an image of its own, and add it to the release if it is not listed."""
+    only_generated = not (root / f"config/{name}.yaml").exists() and (root / IMAGE_CONFIG[1:]).exists()
+    config = IMAGE_CONFIG if only_generated else f"/config/{name}.yaml"
+    record = spec.services.get(name, ServiceRecord())
+    record = replace(record, image=image_name, config=record.config or config)
+    if name in spec.commands or (name not in spec.daemons and _kind(root, config) == "commands"):
+        return replace(spec, commands={**spec.commands, name: record})
+    return replace(spec, daemons={**spec.daemons, name: record})
+
+
+def _with_volumes_and_ports(release: BuiltRelease, name: str, record: ServiceRecord) -> ServiceRecord:
+    """Copy from the container config what the scheduler needs to know; it cannot look into images."""
+    with contextlib.suppress(ConfigError):  # lithos reports it if the process is ever scheduled
+        for *_, config in release.built({name: record}):
+            return replace(
+                record,
+                named_volumes=sorted(config.named_volumes) or record.named_volumes,
+                shipped_volumes=list(config.shipped_volumes) or record.shipped_volumes,
+                volume_mounts=find_volume_mounts(config.volumes) or record.volume_mounts,
+                exposed_ports=[f"{port}/{protocol}" for port, protocol in config.exposed_ports] or record.exposed_ports,
+            )
+    return record
+
+
+def find_volume_mounts(volumes: Mapping[str, object]) -> dict[str, VolumeMount]:
+    """Return a process's `volume_mounts`, given the volumes of its container config."""
+    covers = sorted(posixpath.normpath(path) for path, volume in volumes.items() if _may_hide_data(path, volume))
+    mounts = {}
+    for path, volume in volumes.items():
+        if isinstance(volume, DataVolume) and volume.name:
+            mount_point = posixpath.normpath(path)
+            covered = [inner for inner in covers if inner.startswith(f"{mount_point}/")]
+            mounts[mount_point] = VolumeMount(
+                volume=volume.name, subpath=volume.subpath or "", read_only=volume.read_only, covered=covered
+            )
+    return mounts
+
+
+def _may_hide_data(path: str, volume: object) -> bool:
+    """Return whether a mount is neither a named volume nor, going by its name, a file of settings."""
+    if isinstance(volume, DataVolume):
+        return not volume.name
+    if isinstance(volume, ImagePath):
+        return "." not in posixpath.basename(path)
+    return not isinstance(volume, SecretFile | Secrets)
+
+
+def read_declaration(file: Path, contents: Version | None = None) -> Any:
+    """Return the `role:` section with its scalars as written, so that `3.10` stays `3.10`. Raises ConfigError."""
+    parsed = parse(file.read_bytes(), str(file), VERWALTER)
+    assert isinstance(parsed.root, nodes.Mapping)
+    parsed.root = next(value for key, value in parsed.root.entries if key.text == "role")
+    document = parsed.load(Role)
+    mismatches = () if contents is None else declaration_problems(document.value, contents)
+    if problems := [*mismatches, *promql_problems(document.value)]:
+        raise ConfigError([document.problem(*problem) for problem in problems])
+    return core_value(document.root, [], typed=False)

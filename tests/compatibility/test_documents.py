@@ -1,0 +1,43 @@
+"""A released program passes and edits documents where `deployment` now has frozen structs."""
+
+import dataclasses
+from importlib import import_module
+
+import pytest
+
+from manor.deployment.from_images import release_of
+from manor.deployment.manifest import ProjectRole
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+
+def released(module):
+    return import_module(f"manor.deployment.{module}")
+
+
+@pytest.fixture
+def role(tmp_path):
+    (tmp_path / "app/config").mkdir(parents=True)
+    (tmp_path / "app/config/web.yaml").write_text("executable: /app")
+    return ProjectRole(image="./app")
+
+
+def test_an_assembled_release_is_frozen(tmp_path, role):
+    release = release_of(tmp_path, "shop", role)
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        release.version = "v1"
+    with pytest.raises(AttributeError, match="immutable"):
+        release.spec.daemons["web"].image = "other"
+
+
+def test_a_step_changes_a_released_release_in_place(tmp_path, role):
+    release = released("release").release_of(tmp_path, "shop", role)
+    web = release.metadata["daemons"]["web"]
+    web |= {"patient": True, "own": 1}
+    released("start_times").limit_patience(release)
+    assert web == {"config": "/config/web.yaml", "image": "app", "patient": False, "own": 1}
+
+
+def test_documents_are_decoded():
+    assert released("published_routes").is_in_roles_file({"version": "v1"})
+    assert released("safeguard").volumes_of({"commands": {"job": {"named_volumes": ["data"]}}}) == {"data"}
