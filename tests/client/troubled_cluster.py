@@ -288,6 +288,7 @@ class TroubledCluster(VirtualClock):
             self._releases.put("shop", release.version, encode_release(release.metadata))
             self.play.runtime.setdefault("shop", {})[release.version] = release.metadata
         self._round()
+        return releases
 
     def _note_change(self, change):
         self.changes.append(change)
