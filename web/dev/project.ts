@@ -37,6 +37,7 @@ export function describeProject(world: World): Project {
     }
   }
   const backups = [{ ts: world.began, file: "1.dump", hosts: ["node1", "node3"] }]
+  const next_off_site = world.began + 9 * 3_600_000
   const clean: ServiceStatus = { project: PROJECT, service: "clean", state: "job", job: role.jobs["clean"] }
   return {
     role,
@@ -44,7 +45,7 @@ export function describeProject(world: World): Project {
     replacing,
     services: [...Object.keys(SERVICES).map((name) => describeService(world, name, endpoints)), clean],
     images: { web: { build: "web" }, db: { image: text("postgres:17") }, seed: { build: "web" } },
-    volumes: [{ name: `${PROJECT}/data`, node: "node3", users: [`${PROJECT}/db`], backups }],
+    volumes: [{ name: `${PROJECT}/data`, node: "node3", users: [`${PROJECT}/db`], backups, next_off_site }],
     releases: role.versions.map(release).toSpliced(1, 0, FAILED_RELEASE),
     guarantees: GUARANTEES,
   }
@@ -71,8 +72,10 @@ const GUARANTEES: Project["guarantees"] = [
     topic: "node failure",
     services: ["db"],
     effect: "down until the node returns",
-    detail: "volumes keep db on node3",
-    remedy: "to fail over: `manor storage enable` and named volumes with `x-manor: { replicated: true }`",
+    detail: "the project depends on 1 node: volumes keep db on node3",
+    remedy:
+      "if a node is lost: `manor backup restore shop --lost`\n" +
+      "to fail over with Ceph (experimental): `manor storage enable` and named volumes with `x-manor: { replicated: true }`",
   },
 ]
 

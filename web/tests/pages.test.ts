@@ -3,6 +3,7 @@ import assert from "node:assert/strict"
 import { test } from "node:test"
 import type { Request } from "playwright-core"
 import { HOSTILE } from "../dev/world.ts"
+import type { Update } from "../src/api/types.ts"
 import { accessible, visit } from "./browser.ts"
 
 const name = (of: string) => `?name=${encodeURIComponent(of)}`
@@ -153,11 +154,41 @@ test("a response of an unexpected shape breaks one page and no other", async (t)
 test("without a leader the page says so, then names the new one, without being loaded again", async (t) => {
   const { page, world } = await visit(t, "/")
   await page.getByText("led by node2").waitFor()
-  world.leader = null
-  world.report({ kind: "no_leader", message: "the cluster has no leader" })
+  world.report({ kind: "no_leader", message: "the cluster has no leader" }) // the status still names node2
   await page.getByText("the cluster has no leader").waitFor()
+  assert.equal(await page.getByText(/led by|^leader$/).count(), 0)
+  world.problems.length = 0
   world.leader = "node3"
   await page.getByText("led by node3").waitFor()
+})
+
+test("a graph says that it is loading, and that it has failed", async (t) => {
+  const { page, server, expected } = await visit(t, null)
+  expected.push(/500/)
+  const { promise, resolve: release } = Promise.withResolvers<void>()
+  server.delayed.set("/cantal/api/v1/query_range", promise)
+  await page.goto(`${server.url}/role?name=site`)
+  const plot = page.locator(".graph .plot").first()
+  await plot.getByText("Loading").waitFor()
+  server.refused.set("/cantal/api/v1/query_range", 500)
+  release()
+  await plot.getByText("Not available: refused for a test.").waitFor()
+  server.refused.clear()
+  await plot.locator("canvas").waitFor()
+  assert.equal(await plot.locator("p").count(), 0)
+})
+
+test("only an update that holds can proceed, whatever it says it waits for", async (t) => {
+  const { page, server, world } = await visit(t, null)
+  const roles = world.roleInfos()
+  const starting = { from: "v1.2", to: "v1.3", step: null, direction: "forward", paused: false }
+  let update: Update = { ...starting, waits_for: "placeholder to be ready" }
+  world.roleInfos = () => ({ ...roles, site: { ...roles["site"]!, update } })
+  await page.goto(`${server.url}/role?name=site`)
+  await page.getByRole("button", { name: "Pause" }).waitFor()
+  assert.equal(await page.getByRole("button", { name: "Proceed" }).count(), 0)
+  update = { ...starting, waits_for: "an operator", holding: true }
+  await page.getByRole("button", { name: "Proceed" }).waitFor()
 })
 
 test("when the agent stops answering, the page says how old it is, and goes on when it can", async (t) => {

@@ -37,7 +37,7 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
   assert.match(await row(page, "Services", /^clean/).innerText(), /job\s+succeeded at .* took 4.2 s\s+next run/)
   assert.match(
     await row(page, "Volumes", "1.5 GiB").innerText(),
-    /data\s+node3\s+1.5 GiB\s+db\s+.*, on node1 and node3/,
+    /data\s+node3\s+1.5 GiB\s+db\s+.*, on node1 and node3\s+.*, off-site$/,
   )
   assert.match(
     await row(page, "Releases", "v3").innerText(),
@@ -45,7 +45,7 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
   )
   assert.match(
     await page.getByRole("region", { name: "Guarantees" }).innerText(),
-    /node dies\s+seed, web: moved to another node\s+db: down until the node returns \(volumes keep db on node3\)\s+to fail over/,
+    /node dies\s+seed, web: moved to another node\s+db: down until the node returns \(.* volumes keep db on node3\)\s+if a node is lost: .*\nto fail over/,
   )
   assert.doesNotMatch(await page.getByRole("main").innerText(), /role|daemon|verwalter/i)
   await accessible(page)

@@ -223,6 +223,7 @@ class Update(Struct, frozen=True, kw_only=True):
     reason: str | UnsetType | None = UNSET
     percent: int | float | UnsetType | None = UNSET
     rollback: bool | UnsetType = UNSET
+    holding: bool | UnsetType = UNSET  # it is at a `hold`, which the action `proceed` ends
     overdue: str | UnsetType = UNSET  # a daemon that is past `up-timeout`, and is awaited without a time limit
 
 
@@ -541,6 +542,7 @@ class ActionResult(Ok, frozen=True, kw_only=True):
     message: str | UnsetType = UNSET
     error: str | UnsetType = UNSET
     volumes: list[str] | UnsetType = UNSET  # for `check_volume_move`: those that move together
+    has_room: bool | UnsetType = UNSET  # for the same: all instances of their services fit on that node
     hazards: list[str] | UnsetType = UNSET  # what it would do to volumes, if `accepted_hazards` lacks any of that
 
 

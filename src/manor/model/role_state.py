@@ -100,6 +100,11 @@ class Update(_State, kw_only=True):
     excused_starts: dict[str, int] = {}  # daemon -> those of its new instances while a service that it needs was down
 
     @property
+    def is_holding(self) -> bool:
+        """Return whether it has reached a step's `hold`, which an operator may end."""
+        return self.hold_ts is not None and not self.backward
+
+    @property
     def growing(self) -> str:
         return self.source if self.backward else self.target
 

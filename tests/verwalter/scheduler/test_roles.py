@@ -276,8 +276,10 @@ def test_steps_run_commands_and_wait_for_people() -> None:
     (jobs,) = (jobs for jobs in play.schedule["jobs"].values() if jobs)  # type: ignore[index]
     assert len(jobs) == 1
     assert not any("web-b" in node["roles"]["site"]["daemons"] for node in play.schedule["nodes"].values())  # type: ignore[index]
+    assert "holding" not in role(play.round())["update"]
     holding = after(play, 2)
     assert total(holding, "-b") == 1
+    assert role(holding)["update"]["holding"]
     assert answer_to(play, role="site", action="proceed")["ok"]
     assert total(after(play, 1), "-b") == 5
 

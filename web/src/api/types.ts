@@ -65,6 +65,7 @@ export type ActionResult = {
   message?: string
   error?: string
   volumes?: Array<string>
+  has_room?: boolean
   hazards?: Array<string>
 }
 
@@ -865,6 +866,7 @@ export type Update = {
   reason?: string | null
   percent?: number | null
   rollback?: boolean
+  holding?: boolean
   overdue?: string
 }
 
@@ -904,6 +906,7 @@ export type VolumeInfo = {
   off_site?: OffSiteBackup | null
   saved?: SavedCopy | null
   replicated?: boolean
+  next_off_site?: number | "never" | "unknown"
 }
 
 export type VolumeWait = {

@@ -7,7 +7,7 @@ import { useLive } from "../api/polling.ts"
 import { tickLabel, time, withUnit, type Unit } from "../lib/format.ts"
 import { setParams } from "../lib/router.ts"
 import { isCoarse, rangeParams, type TimeRange } from "../lib/time-range.ts"
-import { LoadError } from "./async.tsx"
+import { LoadError, Loading } from "./async.tsx"
 import { Markers, type Marker } from "./markers.tsx"
 
 /** Distinct in the light and the dark theme; red is reserved for problems. */
@@ -91,7 +91,7 @@ export function Graph(props: Props) {
           onClickCapture={clicked}
         />
         {hasData && markers && <Markers markers={markers} grid={grid} selected={selected} inset={MARKER_INSET} />}
-        {!grid && !live.error && isCoarse(range) && <p class="quiet">Loading …</p>}
+        {!grid && (live.error ? <LoadError of={live} /> : <Loading />)}
         {grid && !hasData && <p class="quiet">{empty ?? "No data in this time range."}</p>}
       </div>
       <ul class="legend">
@@ -119,7 +119,7 @@ export function Graph(props: Props) {
           <li class="warning">{grid.series.length - SERIES_MAX} series are not drawn</li>
         )}
       </ul>
-      <LoadError of={live} />
+      {grid && <LoadError of={live} />}
       {grid && <MissingData warnings={grid.warnings} infos={isCoarse(range) || !hasData ? grid.infos : []} />}
     </figure>
   )

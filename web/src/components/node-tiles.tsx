@@ -1,7 +1,7 @@
 /** Nodes as tiles with sparklines. Failures come first, or the user sorts by load. */
 import { useMemo, useState } from "preact/hooks"
 import { range } from "../api/cantal.ts"
-import { useData } from "../api/polling.ts"
+import { useLive } from "../api/polling.ts"
 import type { NodeInfo } from "../api/types.ts"
 import { naturally, type Instance } from "../lib/cluster.ts"
 import { bytesPerSecond, percent } from "../lib/format.ts"
@@ -36,7 +36,8 @@ export function modeLabel({ mode: { mode, drained } }: NodeInfo): string | undef
 export function NodeTiles({ nodes }: { nodes: Tile[] }) {
   const [text, setText] = useState("")
   const sort = useRoute().params.get("sort") ?? ""
-  const grid = useData(range(SPARKLINES, { span: 300_000 }, 75))
+  const live = useLive(range(SPARKLINES, { span: 300_000 }, 75))
+  const grid = live.data
   const series = useMemo(
     () =>
       METRICS.map((_, query) =>
@@ -73,6 +74,11 @@ export function NodeTiles({ nodes }: { nodes: Tile[] }) {
           </>
         )}
       </div>
+      {live.error && (
+        <p class="warning" role="alert">
+          Could not load metrics: {live.error.message}.
+        </p>
+      )}
       <div class="tiles">
         {found.slice(0, TILES_MAX).map((node) => (
           <article key={node.name} class="tile" data-tone={node.tone}>
@@ -82,7 +88,7 @@ export function NodeTiles({ nodes }: { nodes: Tile[] }) {
               </a>
               <small class={node.tone || "soft"}>{node.label}</small>
             </h3>
-            <Measures node={node.name} series={series} />
+            <Measures node={node.name} series={series} isLoading={!grid && !live.error} />
             {node.instances !== undefined && <Blocks instances={node.instances} />}
           </article>
         ))}
@@ -93,8 +99,10 @@ export function NodeTiles({ nodes }: { nodes: Tile[] }) {
   )
 }
 
+type MeasuresProps = { node: string; series: ReturnType<typeof byInstance>[]; isLoading: boolean }
+
 /** Memoised: metrics change less often than the rest of a tile. */
-function Measures({ node, series }: { node: string; series: ReturnType<typeof byInstance>[] }) {
+function Measures({ node, series, isLoading }: MeasuresProps) {
   return useMemo(
     () => (
       <dl class="measures">
@@ -107,12 +115,12 @@ function Measures({ node, series }: { node: string; series: ReturnType<typeof by
               <dd>
                 <Sparkline values={values} most={format === percent ? 1 : series[i]!.most} />
               </dd>
-              <dd class="value">{value === null ? "–" : format(value)}</dd>
+              <dd class="value">{value !== null ? format(value) : isLoading ? "…" : "–"}</dd>
             </>
           )
         })}
       </dl>
     ),
-    [node, series],
+    [node, series, isLoading],
   )
 }

@@ -19,6 +19,13 @@ const NONE: Problem[] = []
 
 export const useProblems = (): Problem[] => useData(api.problems())?.problems ?? NONE
 
+/** The leader's name. The status is polled apart from the problems, so it counts only while they agree. */
+export function useLeader(): string | undefined {
+  const status = useLive(api.status())
+  const isLeaderless = useProblems().some((one) => isKind(one, "no_leader"))
+  return isLeaderless || status.error ? undefined : status.data?.leader?.hostname
+}
+
 export function useInstances(): Instance[] | undefined {
   const [instances, problems] = [useData(api.instances()), useProblems()]
   return useMemo(() => {

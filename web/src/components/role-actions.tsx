@@ -115,7 +115,7 @@ export function RolloutButtons({ name, update }: { name: string; update: Update 
     )
   return (
     <>
-      {update.waits_for?.includes("hold") && (
+      {update.holding && (
         <ActionButton
           action={{ role: name, action: "proceed" }}
           title="Proceed to the next step?"

@@ -20,13 +20,12 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
               <th>Size</th>
               <th class="rare">Used by</th>
               <th>Last backup</th>
-              <th class="rare">Next backup in the cluster</th>
+              <th class="rare">Next backup</th>
             </tr>
           </thead>
           <tbody>
             {volumes.map((volume) => {
               const shortName = withoutProject(volume.name)
-              const nextAt = role.jobs[`backup-${shortName}`]?.next_at
               return (
                 <tr key={volume.name}>
                   <td>
@@ -42,7 +41,9 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
                   <td>
                     <LastBackups volume={volume} />
                   </td>
-                  <td class="rare">{nextAt ? time(nextAt) : <span class="soft">not scheduled</span>}</td>
+                  <td class="rare">
+                    <NextBackups offSite={volume.next_off_site} stored={role.jobs[`backup-${shortName}`]?.next_at} />
+                  </td>
                 </tr>
               )
             })}
@@ -80,6 +81,34 @@ function LastBackups({ volume: { off_site: offSite, backups, saved } }: { volume
         <div>
           {time(stored.ts)}
           <span class="soft">, on {listed(stored.hosts)}</span>
+        </div>
+      )}
+    </>
+  )
+}
+
+/** When each kind of backup is due. */
+function NextBackups({
+  offSite = "unknown",
+  stored,
+}: {
+  offSite: VolumeInfo["next_off_site"]
+  stored?: number | null
+}) {
+  if (typeof offSite !== "number" && !stored)
+    return <span class="soft">{offSite === "never" ? "not scheduled" : "unknown"}</span>
+  return (
+    <>
+      {typeof offSite === "number" && (
+        <div>
+          {time(offSite)}
+          <span class="soft">, off-site{offSite < Date.now() && ", due"}</span>
+        </div>
+      )}
+      {stored && (
+        <div>
+          {time(stored)}
+          <span class="soft">, in the cluster</span>
         </div>
       )}
     </>

@@ -5,7 +5,7 @@ import * as api from "../api/verwalter.ts"
 import { Async, Loading } from "../components/async.tsx"
 import { Blocks, colourOf } from "../components/instance-blocks.tsx"
 import { modeLabel, NodeTiles } from "../components/node-tiles.tsx"
-import { Headline, ProblemList, useInstances, useProblems } from "../components/problems.tsx"
+import { Headline, ProblemList, useInstances, useLeader, useProblems } from "../components/problems.tsx"
 import { SiteLink, useProjects, useRoleLink, type Projects } from "../components/projects.tsx"
 import { readyCount, RolloutProgress } from "../components/role-state.tsx"
 import { isRemoved, labelOf, newerVersion, rankOf, toneOf, worstBy } from "../lib/cluster.ts"
@@ -29,7 +29,7 @@ export function ClusterPage() {
 
 function Leadership() {
   const status = useData(api.status())
-  const leader = status?.leader?.hostname
+  const leader = useLeader()
   if (status === undefined) return null
   return (
     <p class="soft">
@@ -106,7 +106,7 @@ function Roles({ roles, projects }: { roles: [string, RoleInfo][]; projects: Pro
 
 function Nodes() {
   const [nodes, instances] = [useLive(api.nodes()), useInstances()]
-  const leader = useData(api.status())?.leader?.hostname
+  const leader = useLeader()
   const byNode = Map.groupBy(instances ?? [], (one) => one.node)
   const worst = worstBy(useProblems(), (one) => one.nodes)
   const tiles = Object.entries(nodes.data ?? {}).map(([name, node]) => {

@@ -1,7 +1,7 @@
 /** The demo's playground: buttons that inject faults, and the cluster drawn as houses with a flag on the leader. */
 import { useRef } from "preact/hooks"
 import { useData, useLive } from "../api/polling.ts"
-import { roles, status } from "../api/verwalter.ts"
+import { roles } from "../api/verwalter.ts"
 import { events, playground, press, type Playground, type PlaygroundEvent } from "../api/playground.ts"
 import { link } from "../lib/router.ts"
 import type { Instance } from "../lib/cluster.ts"
@@ -9,7 +9,7 @@ import { duration, plural, short, time } from "../lib/format.ts"
 import { Async } from "../components/async.tsx"
 import { notice } from "../components/dialog.tsx"
 import { Blocks, colourOf } from "../components/instance-blocks.tsx"
-import { useInstances } from "../components/problems.tsx"
+import { useInstances, useLeader } from "../components/problems.tsx"
 
 export function PlaygroundPage() {
   return (
@@ -48,7 +48,7 @@ export function PlaygroundPage() {
 
 function Village({ state }: { state: Playground }) {
   const byNode = Map.groupBy(useInstances() ?? [], (one) => one.node)
-  const leader = useData(status())?.leader?.hostname
+  const leader = useLeader()
   const versions = Object.entries(useData(roles()) ?? {})
   const sides = [...Map.groupBy(state.nodes, (node) => node.side).values()]
   return (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Literal
 
 import msgspec
 
@@ -11,7 +12,7 @@ from manor.model.responses import NodeInfo
 from manor.model.role_state import Places, Slot
 from manor.model.schedule import found_at
 from manor.model.views.listings import ScheduleData
-from manor.volumes.pin import OffSiteBackup, SavedCopy, StoredBackup, VolumePin, read_pins
+from manor.volumes.pin import OffSiteBackup, SavedCopy, State, StoredBackup, VolumePin, read_pins
 from manor.volumes.replication import Stage
 from manor.volumes.status import Observation, VolumeStatus
 
@@ -30,6 +31,7 @@ class VolumeInfo:
     off_site: OffSiteBackup | None = None
     saved: SavedCopy | None = None
     replicated: bool = False
+    next_off_site: int | Literal["never", "unknown"] = "never"  # when its next off-site backup is due
 
 
 @dataclass
@@ -81,7 +83,17 @@ def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
         off_site=pin.off_site,
         saved=pin.saved,
         replicated=pin.is_movable,
+        next_off_site=_next_off_site(key, pin, node),
     )
+
+
+def _next_off_site(key: str, pin: VolumePin, node: NodeInfo | None) -> int | Literal["never", "unknown"]:
+    """Only its node can tell, and only while the volume is ready there."""
+    report = None if node is None or node.state == "dead" else node.report
+    due = None if report is None or report.backups is None else report.backups.due
+    if due is None or pin.lock is not None or pin.state is not State.PRESENT:
+        return "unknown"
+    return due.get(key) or "never"
 
 
 def _stale_on_disk(node: NodeInfo, pins: Mapping[str, VolumePin]) -> list[str]:

@@ -260,6 +260,8 @@ def _update(this: RoleRound) -> dict[str, Any]:
     }
     if update.rollback:
         shown["rollback"] = True
+    if update.is_holding:
+        shown["holding"] = True
     if (daemon := overdue_daemon(this)) is not None:
         shown["overdue"] = daemon
     return {**shown, "reason": update.reason} if update.reason else shown

@@ -176,7 +176,7 @@ def _hold_is_over(this: RoleRound, update: Update, step: Step) -> bool:
     if update.proceed or step.hold <= 0:
         return True
     if math.isinf(step.hold):
-        this.waits_for = "hold until `proceed`"  # the web UI looks for the word "hold"
+        this.waits_for = "hold until `proceed`"
         return False
     ends_at = update.hold_ts + int(step.hold * 1000)
     this.wake(ends_at)
