@@ -21,8 +21,10 @@ from manor.cli.backup_list import backed_up_name, selected_name
 from manor.cli.backup_restore import parse_time
 from manor.cli.project import ProjectSelection
 from manor.config.errors import ManorError
+from manor.model.responses import NodeInfo
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.verwalter.backup_files import expire_files, record_volume_id
+from manor.volume_operations import restore
 from manor.volumes.pin import RestorePoint, VolumePin
 from manor.volumes.space import Space, available_bytes, require_space
 from manor.volumes.transitions import Event, begin_generation
@@ -77,6 +79,20 @@ def test_a_restored_volume_joins_the_projects_others_if_its_services_can_run_the
     assert steps(lost, CACHE) == {CACHE: ("dead2", "b")}
     deleted = facts([taken(2, pin("a"), volume=CACHE)], {DATA: pin("b")})
     assert steps(deleted, CACHE) == {CACHE: ("a2", "b")}
+
+
+@pytest.mark.parametrize(("has_room", "node"), [(True, "b"), (False, "a"), (None, "a")])
+def test_the_scheduler_says_whether_they_can(has_room, node):
+    pins = {DATA: pin("b"), CACHE: pin("dead")}
+    access = SimpleNamespace(
+        agent=SimpleNamespace(get=lambda *_: {"a": NodeInfo(), "b": NodeInfo()}),
+        schedule=lambda: {"state": {"_cluster": {"volumes": pins}}},
+        has_room=lambda *_: has_room,
+    )
+    listing = SimpleNamespace(id="own", snapshots=[taken(2, pin("dead"), volume=CACHE)], restore_points=[])
+    nodes = SimpleNamespace(transfer=access, list_all=lambda *_, **__: listing)
+    cluster = restore._gather_facts(nodes, RestoreRequest(name=CACHE), stored_only=False)
+    assert steps(cluster, CACHE) == {CACHE: ("dead2", node)}
 
 
 @pytest.mark.parametrize(("origins", "nodes"), [("xy", "aa"), ("xb", "bb"), ("ab", "ab")])

@@ -45,6 +45,11 @@ def test_a_volume_moves_to_the_most_free_disk_but_never_onto_a_stale_copy():
     assert cluster.move_targets("a", ["shop/data"]) == ["c", "b"]
 
 
+def test_a_volume_moves_to_its_projects_others():
+    cluster = view(pinned("a") | {"shop/uploads": {"host": "b", "ts": 1}}, "a", a="alive", b="alive", c="alive")
+    assert cluster.move_targets("a", ["shop/data"]) == ["b", "c"]
+
+
 def test_a_volume_without_a_pin_is_named_as_left_behind():
     assert view(None, "a", a="alive").unpinned_on("a") == ["shop/data"]
     assert view(pinned("a"), "a", a="alive").unpinned_on("a") == []

@@ -40,12 +40,12 @@ class Killed(BaseException):
 class Nodes(Transfer):
     """Nodes are directories. In each round, the daemon commits a row wherever it runs."""
 
-    def __init__(self, directory, names=("data",)):
+    def __init__(self, directory, names=("data",), options=()):
         super().__init__(None, SimpleNamespace(send_action=self.send_action, get=self.get), print)
         self.directory, self.rows, self.steps_left = directory, 0, float("inf")
         self.names = names
         self.commands = {}
-        self.play = simulate(site(1, f"volumes: [{', '.join(names)}]"))
+        self.play = simulate(site(1, f"volumes: [{', '.join(names)}]", *options))
         for host in self.play.machines:
             (directory / host / "sandboxes").mkdir(parents=True)
             (directory / host / "master.yaml").write_text("{}")
@@ -331,6 +331,14 @@ def test_an_empty_source_or_one_of_the_wrong_level_is_noticed(tmp_path, staged, 
     (volume.path / "rows").mkdir(parents=True)
     (volume.hidden(".incoming") / "data" / staged).mkdir(parents=True)
     assert volume.staged_surprise() == (shown and f"its top directory has {shown}, and the volume's has 'rows'")
+
+
+def test_a_volume_does_not_move_where_its_service_has_no_room(tmp_path):
+    nodes = Nodes(tmp_path, options=["resources: {cpu: 2}"])
+    nodes.play.machines["n2"].facts = {"capacity": {"cpu": 1}}
+    with pytest.raises(ManorError, match="the services of site/data do not fit on n2"):
+        Volumes(nodes).move(SimpleNamespace(name="data", node="n2"))
+    nodes.assert_serves_all_rows_on("n1")
 
 
 @pytest.mark.slow

@@ -132,7 +132,10 @@ class Volumes:
 
     def move(self, options: argparse.Namespace) -> None:
         volume = find_volume(self._inventory, options.name)
-        live_node(self._inventory, volume)
+        source = live_node(self._inventory, volume)
+        if source != options.node and self._access.has_room(volume.name, options.node) is False:
+            remedy = "choose another node, or reserve less"
+            raise ManorError(f"the services of {volume.name} do not fit on {options.node} beside its others; {remedy}")
         for key in move_volume(self._access, MoveRequest(volume=volume.name, target=options.node)):
             print(f"{key} is on {options.node}")
 

@@ -46,7 +46,7 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
         instance.node: instance.process
         for instance in sorted(instances, key=lambda instance: instance.version == role.version)
     }
-    candidates = [volume_node] if volume_node else [*entries, *_other_nodes(view, project, service)]
+    candidates = [volume_node] if volume_node else [*entries, *_other_nodes(view, project, service, setup)]
     usable = [
         name for name in candidates if name in reachable and name in view.nodes and view.nodes[name].state == "alive"
     ]
@@ -93,8 +93,13 @@ def declared_daemons(view: ClusterView, project: str) -> dict[str, Daemon]:
     return declared_role(slot.declaration, slot.daemons, slot.commands).daemons if slot and slot.declaration else {}
 
 
-def _other_nodes(view: ClusterView, project: str, service: str) -> list[str]:
-    """Return the nodes, first those where the service may run: a write to a shipped volume ties it to its node."""
+def _other_nodes(view: ClusterView, project: str, service: str, setup: Setup) -> list[str]:
+    """Return the nodes, first those where the service may run.
+
+    A write to a shipped volume ties it to its node, which should be that of the project's other volumes.
+    """
+    role = view.project(project)
+    homes = role.volumes.values() if setup.shipped_volumes else ()
     rules = declared_daemons(view, project).get(service, Daemon()).placement.require
 
     def is_excluded(host: str) -> bool:
@@ -102,7 +107,7 @@ def _other_nodes(view: ClusterView, project: str, service: str) -> list[str]:
         labels = machine_labels(node.report.machine) if node.report else {}
         return node.mode.mode != "active" or not all(holds(rule, host, labels) for rule in rules)
 
-    return sorted((host for host in (*view.project(project).nodes, *view.nodes) if host in view.nodes), key=is_excluded)
+    return sorted((host for host in (*homes, *role.nodes, *view.nodes) if host in view.nodes), key=is_excluded)
 
 
 def _written_volumes(view: ClusterView, project: str, setup: Setup) -> list[str]:

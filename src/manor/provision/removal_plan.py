@@ -87,8 +87,12 @@ class ClusterView:
                 )
 
     def move_targets(self, name: str, keys: Collection[str]) -> list[str]:
-        """Return the nodes that could take these volumes of one sandbox from `name`, most free disk first."""
+        """Return the nodes that could take these volumes of one sandbox from `name`.
+
+        Those with the sandbox's other volumes come first, then those with the most free disk.
+        """
         sandbox = min(keys).partition("/")[0]
+        homes = {pin.host for key, pin in self.pins.items() if key.startswith(f"{sandbox}/") and not pin.is_movable}
 
         def free_gib(host: str) -> int:
             report = self.nodes[host].report
@@ -102,7 +106,7 @@ class ClusterView:
             and (node.state, node.mode.mode) == ("alive", "active")
             and not any(self._has_copy(host, key) for key in keys)
         ]
-        return sorted(targets, key=free_gib, reverse=True)
+        return sorted(targets, key=lambda host: (host in homes, free_gib(host)), reverse=True)
 
     def risks_of_forgetting(self, names: Collection[str]) -> list[Risk]:
         """Return the risks of forgetting these nodes.

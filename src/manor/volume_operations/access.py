@@ -69,6 +69,11 @@ class VolumeAccess:
         answer = self._send_action("check_volume_move", key, node=target)
         return list(answer.get("volumes") or answer["message"].split())  # an older leader sends only the message
 
+    def has_room(self, key: str, target: str) -> bool | None:
+        """Return whether the volume's services fit on the target; None if the move is refused for another reason."""
+        answer = act(self.agent, role="_cluster", action="check_volume_move", volume=key, id=self.id, node=target)
+        return bool(answer.get("has_room", True)) if answer.get("ok") else None
+
     def _send_action(self, action: str, key: str, **fields: str) -> Any:
         answer = act(self.agent, role="_cluster", action=action, volume=key, id=self.id, **fields)
         if not answer.get("ok"):

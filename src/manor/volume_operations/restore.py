@@ -21,6 +21,7 @@ from manor.backup.restore_plan import (
     RestoreStep,
     chosen_backups,
     describe_step,
+    is_selected,
     plan_restore,
     restored_releases,
 )
@@ -157,7 +158,7 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
     move_sources = {
         key: pin.move_source for key, pin in pins.items() if pin.move_source in inventory.volumes[key].copies
     }
-    return ClusterFacts(
+    facts = ClusterFacts(
         id=listing.id,
         now=int(time.time() * 1000),
         snapshots=listing.snapshots,
@@ -169,6 +170,13 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
         excluded=excluded_volumes(schedule),
         draining={host for host, member in members.items() if member.mode.mode != "active"},
     )
+    if request.node is not None:
+        return facts
+    target = request.target_of(project)
+    homes = sorted(set(facts.hosts_of(target)))
+    lost = (key for key in pins if is_selected(key, target) and facts.condition(key) == "lost")
+    unsuitable = {key: [host for host in homes if not nodes.transfer.has_room(key, host)] for key in lost}
+    return dataclasses.replace(facts, unsuitable=unsuitable)
 
 
 def _check_nodes(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> None:

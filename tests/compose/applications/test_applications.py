@@ -129,6 +129,9 @@ def every_request_served_once(sites, label):
 def test_django_behind_nginx_serves_every_request_through_changes(user, tmp_path, request):
     project = orders.checkout(tmp_path / "orders")
     edit(project / "compose.yaml", "    ports:", f"    x-manor: {{ domains: [{DOMAIN}] }}\n    ports:")
+    for image, rule in (("postgres:17.5", "== node1"), ("nginx:1.28.0", "!= node1")):  # queries cross nodes
+        placement = f"deploy: {{ placement: {{ constraints: [node.hostname {rule}] }} }}"
+        edit(project / "compose.yaml", f"image: {image}\n", f"image: {image}\n    {placement}\n")
     manor = partial(user.manor, project)
     addresses = [user.cluster.address(node) for node in user.cluster.names]
     sites = [orders.Site(address, port, DOMAIN) for address in addresses for port in (80, orders.PORT)]
@@ -177,7 +180,7 @@ def test_django_with_celery_keeps_its_rows_uploads_and_queued_messages(user, tmp
     manor("deploy")
     assert {site.version() for site in sites} == {1}
     instances = [instance for service in json.loads(manor("ps", "--json")) for instance in service["instances"]]
-    assert len({instance["node"] for instance in instances}) > 1
+    assert len({instance["node"] for instance in instances}) == 1, "the volumes stay together"
     imports = manor("exec", "web", "sh", "-c", "python -v -c 'import celery.app, django.db' 2>&1")
     assert "/django/db/__pycache__/" in imports and "bytecode is stale" not in imports  # the files have their times
     site.order("lamp", with_attachment=True)

@@ -128,6 +128,14 @@ def test_a_shipped_directory_is_first_written_beside_the_volumes(cluster):
     assert [cluster.settle()["rows"]] == cluster.hosts("web")
 
 
+def test_a_job_that_may_write_to_a_shipped_directory_runs_beside_the_volumes(cluster):
+    cluster.deploy(db=service("rows"), commands=["export"])
+    cluster.play.runtime[cluster.project]["v1"]["commands"]["export"] = {"image": "export", "shipped_volumes": ["out"]}
+    home = cluster.settle()["rows"]
+    assert answer_to(cluster.play, role=cluster.project, action="run", command="export")["ok"]
+    assert list(cluster.play.schedule["jobs"]) == [home]
+
+
 def test_constraints_choose_the_node_for_all(cluster):
     web = service("uploads", on="!host=n1")
     cluster.deploy(cache=service("keys"), db=service("rows", on="!host=n2"), web=web)
@@ -166,6 +174,14 @@ def test_a_constrained_service_gets_its_room_first(cluster, home):
     assert volumes["uploads"] == home != volumes["keys"]
 
 
+@pytest.mark.parametrize("neighbor", ["aaa", "zzz"])
+def test_the_node_has_room_for_all_volumes_beside_other_projects(cluster, neighbor):
+    cluster.deploy(neighbor, app=service(memory=2, instances=2, on="!host=n3"))
+    cluster.settle()
+    cluster.deploy(db=service("rows", memory=2), web=service("uploads", memory=2))
+    assert cluster.settle() == {"rows": "n3", "uploads": "n3"}
+
+
 def test_a_service_without_a_volume_leaves_the_room_to_those_that_need_it(cluster):
     web = service("uploads", memory=2, after=["db"])
     cluster.deploy(app=service(memory=1, instances=3), db=service("rows", memory=2), web=web)
@@ -201,3 +217,13 @@ def test_new_volumes_avoid_a_node_that_is_dead_or_drained_and_the_old_ones_stay(
     after(cluster.play, 0.5)
     volumes = cluster.volumes()
     assert volumes["rows"] == home != volumes["uploads"] == volumes["messages"]
+
+
+@pytest.mark.parametrize(("memory", "has_room"), [(2, True), (3, False)])
+def test_the_check_of_a_move_tells_whether_the_services_fit(memory, has_room):
+    cluster = Cluster("shop")
+    cluster.deploy("other", app=service(memory=memory, on="host=n1"))
+    cluster.deploy(web=service("uploads", memory=1, instances=2, on="!host=n3"))
+    assert cluster.settle()
+    response = answer_to(cluster.play, role="_cluster", action="check_volume_move", volume="shop/uploads", node="n1")
+    assert response["has_room"] == has_room

@@ -21,6 +21,7 @@ from manor.model.role_state import Cron, Run
 from manor.model.rules.node_usage import tie_value
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
+from manor.model.rules.volume_groups import local_hosts
 from manor.verwalter.scheduler.roles.migrations import finished_fills
 from manor.verwalter.scheduler.roles.volumes import locate
 
@@ -50,7 +51,13 @@ def start(
     able = _able_nodes(this, command, slot, host)
     if not able:
         return None
-    chosen = min(able, key=lambda node: (_is_failing(node, this), _running(node), tie_value(this.name, id, node.host)))
+    may_write = this.state.slots[slot].commands[command].shipped_volumes  # that pins the volume where it runs
+    homes = local_hosts(this) if may_write else ()
+
+    def rank(node: Node) -> tuple[bool, bool, int, int]:
+        return _is_failing(node, this), node.host not in homes, _running(node), tie_value(this.name, id, node.host)
+
+    chosen = min(able, key=rank)
     run = Run(
         command=command,
         host=chosen.host,

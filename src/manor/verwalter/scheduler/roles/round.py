@@ -298,7 +298,9 @@ class _Round:
     def _respond(self, action: Any) -> dict[str, Any]:
         response: dict[str, Any] = {"ok": True, "message": self._apply(action)}
         if action.get("action") == "check_volume_move":
-            response["volumes"] = self._volume_actions().check_move(str(action["volume"]), str(action["node"]))
+            actions, target = self._volume_actions(), str(action["node"])
+            response["volumes"] = actions.check_move(str(action["volume"]), target)
+            response["has_room"] = actions.has_room(response["volumes"], target)
         return response
 
     def _apply(self, action: Any) -> str:
@@ -451,6 +453,7 @@ class _Round:
             self.allocator.room,
             majority=self.majority,
             deleted=self.cluster.deleted_volumes,
+            neighbors=self.rounds.values(),
         )
         record_mounts(this, self.cluster.volumes)
         if state.preparing_ts is None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
 from manor.model.rules.nodes import Node
+from manor.model.rules.residents import Occupancy, followers
 from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
 from manor.verwalter.scheduler.roles.replication_round import volumes_in_use_by_commands
@@ -51,6 +52,13 @@ class VolumeActions:
             return self._policy([key]).check_move(key, host)
         except VolumeActionRefused as error:
             raise ActionRefused(str(error)) from error
+
+    def has_room(self, keys: Collection[str], host: str) -> bool:
+        """Return whether all instances of these volumes' services fit on a node, beside its other daemons."""
+        names = {key.partition("/")[2] for key in keys}
+        owners = owners_of(keys, self.rounds.values())
+        newcomers = [resident for role in owners for resident in followers(role, names, host)]
+        return Occupancy(self.rounds.values(), self.nodes).admits(host, newcomers)
 
     def update_locks(self, wake: Callable[[int], None]) -> None:
         self._policy([key for key, pin in self.pins.items() if pin.lock is not None]).update_locks(wake)
