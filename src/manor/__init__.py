@@ -31,7 +31,7 @@ class _Loader(SourceFileLoader):
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         def resolve(name: str) -> object:
-            if name.startswith("_"):
+            if name.startswith("_") or _has_submodule(spec, name):
                 raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
             from manor._deprecation import resolve_name
 
@@ -40,6 +40,11 @@ class _Loader(SourceFileLoader):
         module = type(sys)(spec.name)
         vars(module)["__getattr__"] = resolve
         return module
+
+
+def _has_submodule(package: ModuleSpec, name: str) -> bool:
+    """`from package import module` first looks for an attribute of that name, which must not load the alias table."""
+    return any(posix.access(f"{path}/{name}.py", posix.F_OK) for path in package.submodule_search_locations or ())
 
 
 class _Finder:

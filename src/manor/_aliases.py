@@ -244,6 +244,7 @@ MODULES: Final[dict[str, str]] = {
 NAMES: Final[dict[str, str]] = {
     "backup.dumps:GZIP_MAGIC": "volumes.dump_check:GZIP_MAGIC",
     "client.connection:CachedReads": "Connection",
+    "client.problems:fetch_usage": "client.health_snapshot:fetch_usage",
     "provision.clusters:act": "client.connection:act",
     "cli.down:POLL_S": "client.wait:EVERY_S",
     "cli.down:STOP_WITHIN_S": "client.conditions.services:SETTLES_WITHIN_S",
@@ -684,6 +685,7 @@ NAMES: Final[dict[str, str]] = {
     "model.schedule:Shelf": "ScheduleCache",
     "model.backup_status:STATUS_FILE": "verwalter.backup_files:STATUS_FILE",
     "model.backup_status:read_backup_status": "verwalter.backup_files:read_backup_status",
+    "model.health.snapshot:name_nodes": "model.names:name_nodes",
     "model.network.service_map:SERVICE_MAP_BYTES_MAX": "lithos.formats.service_map_file:SERVICE_MAP_BYTES_MAX",
     "model.network.service_map:read_service_map": "lithos.formats.service_map_file:read_service_map",
     "model.network.service_map:standby_path": "lithos.formats.service_map_file:standby_path",
@@ -741,4 +743,6 @@ NAMES: Final[dict[str, str]] = {
     "verwalter.storage:DiskTrouble": "StorageError",
     "lithos.instance.volume_guard:LEADER_AWAITED_S": "model.limits:SCHEDULE_AWAITED_S",
     "lithos.instance.volume_guard:volume_in_doubt": "_aliases:volume_in_doubt",
+    "lithos.process_config:EXTENDS_DEPTH_MAX": "lithos.formats.container_file:EXTENDS_DEPTH_MAX",
+    "lithos.process_config:MERGED_OPTIONS": "lithos.formats.container_file:MERGED_OPTIONS",
 }

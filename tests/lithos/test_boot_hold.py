@@ -1,9 +1,9 @@
 """What a node starts after a boot, and when."""
 
 import json
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from manor.lithos.boot_hold import BootHold
 from manor.lithos.formats.container import DataVolume, Persistent

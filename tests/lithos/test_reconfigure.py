@@ -1,11 +1,11 @@
 """A changed processes file takes effect in the running master, with the same result as in a new one."""
 
 import signal
-from dataclasses import replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from manor.lithos import events as e
 from manor.lithos.formats.state import Ending

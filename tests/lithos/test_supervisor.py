@@ -6,7 +6,6 @@ import itertools
 import signal
 import sys
 from collections.abc import Iterable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +13,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from manor.lithos import events as e
 from manor.lithos.formats.container import HttpProbe, Probe, TcpPort

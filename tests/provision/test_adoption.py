@@ -9,8 +9,9 @@ from manor.provision.clusters import ClusterFile, Host
 from manor.provision.errors import SetupFailed, TwoClusters
 from manor.provision.keyring import live_keys
 from manor.provision.node_state import NodeState, Peer, parse_record
-from manor.provision.record import Settings, WireguardPeer, live_tokens
+from manor.provision.record import Settings, live_tokens
 from manor.provision.survey import survey_cluster
+from manor.provision.wireguard_peer import WireguardPeer
 from tests.provision.simulated_nodes import Computer, Machines, new_secret, new_token
 
 

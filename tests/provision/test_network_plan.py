@@ -13,8 +13,9 @@ from manor.provision.errors import SetupFailed
 from manor.provision.network_plan import NetworkPlan, NetworkPlanner
 from manor.provision.node_state import NodeState, Peer
 from manor.provision.preflight import FACTS_SCRIPT, parse_facts
-from manor.provision.record import Member, NetworkChoice, Record, WireguardPeer
+from manor.provision.record import Member, NetworkChoice, Record
 from manor.provision.survey import Survey
+from manor.provision.wireguard_peer import WireguardPeer
 
 pytestmark = pytest.mark.system
 

@@ -6,8 +6,9 @@ import re
 import pytest
 
 from manor.provision import removal_handshake
-from manor.provision.record import Member, Record, Settings, WireguardPeer, with_member, without_member
+from manor.provision.record import Member, Record, Settings, with_member, without_member
 from manor.provision.sealed_record import public_node_key
+from manor.provision.wireguard_peer import WireguardPeer
 
 PRIVATE = b"b" * 32
 PUBLIC = base64.b64encode(bytes.fromhex(public_node_key(PRIVATE))).decode()

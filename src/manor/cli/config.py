@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import os
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import yaml
+from msgspec.structs import replace
 
 from manor.cli.runner import Command, Context, Parser
 from manor.compose.parser.config_json import format_config

@@ -5,12 +5,12 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.cli.clusters import DEFAULT, THIS_MACHINE, Cluster, kept
 from manor.config.dialect import VERWALTER
@@ -85,8 +85,7 @@ def wanted_roles(project: Project, names: list[str]) -> Mapping[str, ProjectRole
     return {name: role for name, role in project.roles.items() if not names or name in names}
 
 
-@dataclass(frozen=True, kw_only=True)
-class ProjectSelection:
+class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """The options that select a project, applied to the working directory and the environment."""
 
     chosen_name: str | None = None

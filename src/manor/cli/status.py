@@ -14,7 +14,8 @@ import msgspec
 
 from manor.cli.clusters import Cluster
 from manor.cli.runner import Command, Context, Parser
-from manor.client.problems import fetch_problems, fetch_usage, format_remedy
+from manor.client.health_snapshot import fetch_usage
+from manor.client.problems import fetch_problems, format_remedy
 from manor.client.tables import plain
 from manor.config.errors import visible
 from manor.http.client import Client, ClientError, NoConnection, Refused

@@ -29,7 +29,7 @@ def schedule_of(envelope: Mapping[str, Any]) -> Mapping[str, Any]:
     return envelope.get("schedule") or envelope.get("data") or {}
 
 
-class ClusterView(ClusterServices):
+class ClusterView(ClusterServices, frozen=True):
     """The cluster as a client reads it, from routes that older nodes have too."""
 
     @classmethod

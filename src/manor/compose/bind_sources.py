@@ -13,10 +13,12 @@ import enum
 import os
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path, PurePosixPath
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from manor.compose.git_files import is_ignored
 from manor.compose.mount_history import MountHistory
@@ -55,8 +57,7 @@ class Kind(enum.Enum):
     HOST = "a path on the nodes"
 
 
-@dataclass(frozen=True)
-class Source:
+class Source(msgspec.Struct, frozen=True):
     """A mounted path. `key` is how the project names it, which does not depend on where it is checked out."""
 
     path: Path

@@ -30,8 +30,7 @@ from manor.compose.yaml_output import Tagged, dump, given
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError, Position, Problem
 from manor.config.loader import load
-from manor.lithos.formats.container import SUPPLEMENTARY_GROUPS_MAX
-from manor.lithos.process_config import ContainerConfig
+from manor.lithos.formats.container import SUPPLEMENTARY_GROUPS_MAX, ContainerConfig
 from manor.lithos.validation.results import AnonymousVolume, Finding
 from manor.model.declaration import Role
 

@@ -12,7 +12,7 @@ import hmac
 import msgspec
 
 from manor.compose.service import NOT_ENCRYPTED_YET
-from manor.lithos.process_config import encrypt_secret
+from manor.lithos.formats.bound_secrets import encrypt_secret
 
 
 class Encryptor(msgspec.Struct, kw_only=True):

@@ -9,7 +9,9 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+
+from msgspec.structs import replace
 
 from manor.compose.images import LOCAL_TRANSPORTS, dockerfile_of
 from manor.compose.parser.model import Diagnostics, Project

@@ -6,8 +6,9 @@ A key covers the keys below it, unless they have a row of their own. A key that 
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 
 class Treatment(enum.Enum):
@@ -18,8 +19,7 @@ class Treatment(enum.Enum):
     REFUSED = enum.auto()
 
 
-@dataclass(frozen=True)
-class Row:
+class Row(msgspec.Struct, frozen=True):
     """Related keys. `text` is their meaning if they are supported, else the reason or remedy that users are told."""
 
     treatment: Treatment

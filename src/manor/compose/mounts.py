@@ -22,7 +22,7 @@ from manor.compose.spec import FileSpec, FileUse, Mount
 from manor.compose.yaml_output import Tagged, given
 from manor.config.files import read_at_most
 from manor.lithos.formats.container import DataVolume
-from manor.lithos.process_config import OWN_IDS_COUNT
+from manor.lithos.formats.sandbox import OWN_IDS_COUNT
 from manor.vagga.steps.image_config import VolumePolicy, image_volume_name, volume_mount_points
 
 SECRET_BYTES_MAX: Final = 256 * 1024

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final, Literal
+
+import msgspec
 
 from manor.compose.parser.model import Data
 from manor.compose.service import Service
 from manor.compose.yaml_output import given
 from manor.kernel.sysctls import sysctl_problem
-from manor.lithos.process_config import OWN_IDS_COUNT
+from manor.lithos.formats.sandbox import OWN_IDS_COUNT
 from manor.model.network.service_map import HOST_NAME
 from manor.vagga.steps.image_config import ALL_STOP_SIGNALS, find_signal
 from manor.vagga.steps.image_probes import OTHER_PORTS_MAX
@@ -24,8 +25,7 @@ UNAWAITED_INTERVAL_MAX_S: Final = 10  # Docker sends traffic before the first ch
 _CONDITIONS: Final = {"any": "always", "none": "no", "unless-stopped": "always"}
 
 
-@dataclass(frozen=True)
-class RestartPolicy:
+class RestartPolicy(msgspec.Struct, frozen=True):
     condition: Literal["always", "auto", "on-failure", "no"]
     limit: int | None = None
 

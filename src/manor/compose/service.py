@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final
+
+import msgspec
 
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.resolve import lookup
@@ -20,32 +21,30 @@ KeyPath = tuple[str | int, ...]
 RouteCheck = Callable[[Sequence[Route]], Mapping[Route, str]]  # returns why routes would be refused
 
 
-@dataclass(frozen=True, kw_only=True)
-class Target:
+class Target(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster that a project is compiled for. The defaults are those of a new one."""
 
-    encrypt: Callable[[str, bytes], str] = field(default=lambda _name, _value: NOT_ENCRYPTED_YET)
+    encrypt: Callable[[str, bytes], str] = msgspec.field(default=lambda _name, _value: NOT_ENCRYPTED_YET)
     architecture: str | None = None  # None: this machine's
     own_sandbox: bool = False  # an administrator has written a sandbox for the project
     allowances: Allowances | None = None  # of the project's sandbox; None if unknown
     volumes: Collection[str] | None = None  # those that exist; None if unknown
     mounted_volumes: Collection[str] = ()  # by the running release
     mounts: Sequence[MountRecord] = ()  # earlier decisions; of two for one volume, the later counts
-    kept_hostnames: Mapping[str, str] = field(default_factory=dict)  # by service, from before host names were set
+    kept_hostnames: Mapping[str, str] = {}  # by service, from before host names were set
     check_routes: RouteCheck | None = None  # None: only conflicts within the project are found
-    empty_mounts: Mapping[str, Collection[str]] = field(default_factory=dict)  # of each service that runs
+    empty_mounts: Mapping[str, Collection[str]] = {}  # of each service that runs
     run_id: str = "once"  # new for each command that builds, for `build.no_cache`
     with_anonymous_volumes: Collection[str] = ()  # services whose image's VOLUMEs have had no names so far
 
 
-@dataclass(frozen=True)
-class Service:
+class Service(msgspec.Struct, frozen=True, dict=True):
     """One service of a project. Errors are reported at a key of it, given as a path."""
 
     name: str
     project: Project
     diagnostics: Diagnostics
-    target: Target = field(default_factory=Target)
+    target: Target = msgspec.field(default_factory=Target)
 
     @property
     def spec(self) -> ServiceSpec:

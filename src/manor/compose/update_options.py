@@ -10,8 +10,8 @@ from manor.compose.extension import CanaryStep, ProjectExtension, UpdateOptions,
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.readers import suggest
 from manor.config.units import parse_duration
-from manor.lithos.process_config import MAX_WAIT_S_MAX
 from manor.model.declaration import parse_share
+from manor.model.network.service_map import MAX_WAIT_S_MAX
 from manor.model.versions import WATCH_S_MAX, WATCH_S_MIN, WatchAction
 
 _PATH: Final = ("x-manor", "update")

@@ -11,9 +11,10 @@ import os
 import re
 import stat
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from manor.delivery.errors import ImageMalformed
 from manor.delivery.layers import LAYER_FILE
@@ -28,8 +29,7 @@ _SYNTAX: Final = re.compile(rb"([0-7]{1,4}) ([0-9]{1,5}):([0-9]{1,5})")
 _CONFIG_KEY: Final = re.compile(rb"""\b(executable|extends|writable[-_]root)["']?\s*:""")
 
 
-@dataclass(frozen=True, slots=True)
-class Attributes:
+class Attributes(msgspec.Struct, frozen=True):
     """Permission bits, and the owner as the container sees it."""
 
     mode: int

@@ -16,9 +16,10 @@ import errno
 import os
 import stat
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from manor.delivery.errors import ImageMalformed
 from manor.delivery.names import COMPONENT, escape_path, is_relative_path, unescape_path
@@ -31,8 +32,7 @@ FILE_BYTES_MAX: Final = 64 << 20
 SYMLINKS_MAX: Final = 40  # in one path, as in Linux
 
 
-@dataclass(frozen=True, slots=True)
-class LayerFile:
+class LayerFile(msgspec.Struct, frozen=True):
     below: tuple[str, ...] = ()
     deleted: frozenset[bytes] = frozenset()
 

@@ -24,12 +24,12 @@ import re
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Final, Literal, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.delivery.attributes import ATTRIBUTES_FILE, ID_MAX, Attributes, read_attributes, uses_attributes
 from manor.delivery.errors import ImageMalformed
@@ -82,8 +82,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
         return line if self.attributes is None else b"%b %b" % (line, bytes(self.attributes))
 
 
-@dataclass(frozen=True)
-class Manifest:
+class Manifest(msgspec.Struct, frozen=True, dict=True):
     entries: tuple[Entry, ...]
 
     @property

@@ -9,9 +9,11 @@ import shlex
 import subprocess
 import tempfile
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from manor.config.program_errors import last_errors, without_middle
 from manor.config.programs import require_programs
@@ -23,8 +25,7 @@ ERROR_CHARACTERS_MAX: Final = 500
 _PERCENT: Final = re.compile(rb"\b(\d{1,3})%")
 
 
-@dataclass(frozen=True, slots=True)
-class RsyncTransport:
+class RsyncTransport(msgspec.Struct, frozen=True):
     """How rsync connects to a node."""
 
     host: str | None = None  # ssh destination (default: the node's address)

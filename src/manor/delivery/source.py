@@ -7,9 +7,10 @@ and `gid_map` beside it translate the subordinate ids that own its files.
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from manor.delivery.errors import BadUsage, ImageMalformed, NotSupported
 from manor.delivery.layers import read_layer_file
@@ -18,8 +19,7 @@ from manor.kernel.id_map import IdMap, parse_map
 ARCHIVES: Final = (".tar", ".tar.gz", ".tgz", ".tar.zst", ".tar.xz", ".tar.bz2")
 
 
-@dataclass(frozen=True, slots=True)
-class Source:
+class Source(msgspec.Struct, frozen=True):
     root: Path
     name: str | None  # `NAME.HASH` of a vagga image
     uid_map: IdMap | None  # both or none

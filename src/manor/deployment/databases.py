@@ -16,8 +16,7 @@ from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.lithos.databases.commands import Command
 from manor.lithos.databases.servers import data_paths, databases_started_by, path_in_image
 from manor.lithos.databases.start_scripts import commands_in_scripts
-from manor.lithos.formats.container import DataVolume
-from manor.lithos.process_config import ContainerConfig
+from manor.lithos.formats.container import ContainerConfig, DataVolume
 from manor.volumes.mounts import read_mounts
 
 _FILE_BYTES_MAX: Final = 256 * 1024  # Redis's sample config has over 100 KiB

@@ -21,7 +21,7 @@ from manor.deployment.image_sources import image_source
 from manor.deployment.overlap_room import fit_updates
 from manor.deployment.release import BuiltRelease
 from manor.deployment.volume_notices import describe_volumes, record_seeds
-from manor.lithos.process_config import ContainerConfig
+from manor.lithos.formats.container import ContainerConfig
 from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 

@@ -15,7 +15,7 @@ from manor.delivery.layers import locate
 from manor.delivery.source import shared_layers
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.kernel.rooted_paths import stat_inside
-from manor.lithos.process_config import ContainerConfig
+from manor.lithos.formats.container import ContainerConfig
 
 
 def require_executables(project: Project, release: BuiltRelease) -> None:

@@ -21,7 +21,7 @@ from manor.delivery.source import find_source
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.lithos.formats.container import DataVolume, ImagePath, SecretFile, Secrets
-from manor.lithos.process_config import read_container
+from manor.lithos.formats.container_file import read_container
 from manor.model.declaration import Role
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.rules.releases import declaration_problems

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from manor.deployment.release import BuiltRelease
+from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.field_types import HOST_GATEWAY
-from manor.lithos.process_config import ContainerConfig
 
 
 def record_host_access(release: BuiltRelease, configs: Mapping[str, ContainerConfig]) -> BuiltRelease:

@@ -10,10 +10,10 @@ from manor.config.errors import visible
 from manor.deployment.release import DeployFailed
 from manor.deployment.services import schedule_of
 from manor.http.client import Client, ClientError
-from manor.lithos.process_config import SandboxConfig
-from manor.model.health.snapshot import name_nodes
+from manor.lithos.formats.sandbox import SandboxConfig
 from manor.model.ingress.routes import Route, sandbox_problem, scheduled_routes
 from manor.model.ingress.status import certificates_digest, has_applied
+from manor.model.names import name_nodes
 from manor.model.reports import NodeReport
 from manor.model.responses import CertificateInfo, NodeInfo
 

@@ -17,8 +17,9 @@ from manor.delivery.source import Source, find_source, shared_layers
 from manor.deployment.file_times import image_times
 from manor.deployment.manifest import ProjectRole
 from manor.http.client import Client, Refused
+from manor.lithos.formats.container import ContainerConfig
+from manor.lithos.formats.container_file import read_container
 from manor.lithos.formats.default_sandbox import DefaultSandbox
-from manor.lithos.process_config import ContainerConfig, read_container
 from manor.lithos.validation.results import Finding
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.versions import Version, read_versions

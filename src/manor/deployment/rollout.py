@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import UNSET
 
 from manor.deployment.settling import Attempts, CutoverWait
-from manor.model.health.snapshot import name_nodes
+from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
 
 FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress, unless `up-timeout` is longer

@@ -9,7 +9,9 @@ from manor.delivery.progress import Display
 from manor.deployment.manifest import FILE
 from manor.deployment.release import ENABLE, BuiltRelease, DeployFailed, fetch_default_sandbox
 from manor.http.client import Client
-from manor.lithos.process_config import InstanceName, ProcessEntry, SandboxConfig
+from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.processes import ProcessEntry
+from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import SourceFile
 from manor.model.responses import RoleInfo

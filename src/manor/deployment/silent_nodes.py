@@ -8,7 +8,7 @@ from manor.client.conditions.reports import is_silent, project_nodes
 from manor.client.connection import Connection
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
-from manor.model.health.snapshot import name_nodes
+from manor.model.names import name_nodes
 from manor.model.responses import NodeInfo
 
 

@@ -15,7 +15,7 @@ from manor.deployment.release import BuiltRelease
 from manor.deployment.stored_release import fetch_role
 from manor.deployment.upload import deliver
 from manor.http.client import Client
-from manor.lithos.process_config import read_container
+from manor.lithos.formats.container_file import read_container
 from manor.model.release import ReleaseSpec
 from manor.model.role_state import Setup
 from manor.provision.clusters import Cluster

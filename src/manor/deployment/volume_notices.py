@@ -15,8 +15,7 @@ from manor.compose.parser.model import Project
 from manor.delivery.layers import read_layer_file
 from manor.delivery.source import shared_layers
 from manor.deployment.release import BuiltRelease
-from manor.lithos.formats.container import DataVolume
-from manor.lithos.process_config import ContainerConfig
+from manor.lithos.formats.container import ContainerConfig, DataVolume
 from manor.model.release import ReleaseSpec, ServiceRecord
 
 ExpectedVolumes = Mapping[str, Mapping[str, DataVolume]]  # service -> mount point -> volume

@@ -12,7 +12,6 @@ import json
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import islice
 from typing import Annotated, Any, Final, Literal
 
@@ -360,8 +359,7 @@ def _kind(value: Any) -> str:
 # Differences.
 
 
-@dataclass(frozen=True, slots=True)
-class Difference:
+class Difference(msgspec.Struct, frozen=True):
     path: str  # nodes.beta.roles.site.daemons.web-b.instances
     op: Literal["add", "remove", "change"]
     old: Any = None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -115,13 +114,12 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
         return sorted({process.image for process in (*self.daemons.values(), *self.commands.values())})
 
 
-@dataclass(frozen=True, slots=True)
-class Versions:
+class Versions(msgspec.Struct, frozen=True):
     """The releases in `runtime/ROLE`. Keys that do not look like versions are parameters of the role."""
 
-    usable: dict[str, Version] = field(default_factory=dict)
-    bad: dict[str, str] = field(default_factory=dict)  # version -> why not
-    architectures: dict[str, str] = field(default_factory=dict)  # by image, where a release records it
+    usable: dict[str, Version] = {}
+    bad: dict[str, str] = {}  # version -> why not
+    architectures: dict[str, str] = {}  # by image, where a release records it
 
     @property
     def newest_first(self) -> list[str]:

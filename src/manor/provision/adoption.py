@@ -13,7 +13,8 @@ from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.provision.clusters import DEFAULT, ClusterFile
 from manor.provision.keyring import Key, KeyState, fingerprint, with_file
 from manor.provision.node_state import NodeState, absorb
-from manor.provision.record import Member, Record, Settings, WireguardPeer, merge_records, with_member
+from manor.provision.record import Member, Record, Settings, merge_records, with_member
+from manor.provision.wireguard_peer import WireguardPeer
 
 
 def is_same_cluster(first: NodeState, second: NodeState) -> bool:

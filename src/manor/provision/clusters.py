@@ -29,11 +29,10 @@ from manor.http.client import Client, ClientError, Failover, NoConnection
 from manor.kernel.files import write_whole
 from manor.ports import CANTAL_PORT as CANTAL_PORT
 from manor.ports import VERWALTER_PORT as VERWALTER_PORT
-from manor.provision.record import WireguardPeer as WireguardPeer
 from manor.provision.remote import THIS_MACHINE as THIS_MACHINE
 from manor.provision.remote import Remote as Remote
 from manor.provision.remote import RemoteFailed as RemoteFailed
-from manor.trust.requests import sign_as_this_machine
+from manor.provision.wireguard_peer import WireguardPeer as WireguardPeer
 
 DEFAULT: Final = "default"
 SSH_VARIABLE: Final = "MANOR_SSH_COMMAND"
@@ -131,6 +130,8 @@ class Cluster:
     def agent(self, host: Host, port: int = VERWALTER_PORT, *, answer_within_s: float = 30.0) -> Client:
         """Return an HTTP client for verwalter or cantal on one node, tunnelled through ssh."""
         if host.login == THIS_MACHINE:
+            from manor.trust.requests import sign_as_this_machine  # needed only on a node
+
             signer = None if self.token else sign_as_this_machine()
             return Client(f"127.0.0.1:{port}", self.token, signer, port, answer_within_s)
         return Client(

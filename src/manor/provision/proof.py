@@ -22,7 +22,7 @@ from manor.config.program_errors import last_errors
 from manor.delivery.progress import Display
 from manor.http.client import ClientError
 from manor.lithos.self_test.protocol import Check, Describe, Finding, Outcome, Probe, Request, Result, Start, View
-from manor.model.health.snapshot import name_nodes
+from manor.model.names import name_nodes
 from manor.model.network.allocation import routable_ipv4
 from manor.model.responses import NodeInfo
 from manor.provision.clusters import Cluster, Host

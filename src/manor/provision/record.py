@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Final, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -19,27 +19,14 @@ from manor.config.dialect import VERWALTER
 from manor.config.loader import load
 from manor.model.ingress.proxies import TrustedProxies
 from manor.provision.keyring import Keyring, live_keys, merge_keyrings
+from manor.provision.wireguard_peer import WireguardPeer, Word
 from manor.trust.tokens import TokenEntry
 
 T = TypeVar("T")
 
-# These values come from one node and are written into configuration files of others.
-Word = Annotated[str, msgspec.Meta(pattern=r"\A[\w.:/%+=\[\]-]*\Z")]
 TOKENS_HEADER: Final = (
     "# Change this with `manor token`. Manual edits reach the other nodes at the next `manor setup`.\n"
 )
-
-
-class WireguardPeer(msgspec.Struct, frozen=True, kw_only=True):
-    """A node in the mesh of `manor setup --encrypt`."""
-
-    address: Word  # inside the mesh
-    public_key: Word
-    endpoint: Word  # ADDRESS:PORT at which the other nodes reach it
-
-    @property
-    def host(self) -> str:
-        return self.endpoint.rpartition(":")[0].strip("[]")
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
-from dataclasses import dataclass
 from typing import Final
 
+import msgspec
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Engine:
+
+class Engine(msgspec.Struct, frozen=True, kw_only=True):
     """How to recognise an engine by its files, by a running server, and by a command line. No I/O.
 
     Attributes:

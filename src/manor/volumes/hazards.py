@@ -8,7 +8,6 @@ exist has no data; a shipped directory exists only after its first write.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import PurePosixPath
 from typing import Any
@@ -88,8 +87,7 @@ def find_idle_volume_hazards(
             )
 
 
-@dataclass(frozen=True, slots=True)
-class _Change:
+class _Change(msgspec.Struct, frozen=True):
     project: str
     before: Mapping[str, ServiceMounts]
     after: Mapping[str, ServiceMounts]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterable, Mapping
-from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Any, Final
 
@@ -28,8 +27,7 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         return PurePosixPath(self.volume, self.subpath)
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceMounts:
+class ServiceMounts(msgspec.Struct, frozen=True):
     """The named volumes of one daemon or command."""
 
     volumes: frozenset[str]

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import msgspec
 
 from manor.volumes.pin import State, VolumePin
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Observation:
+class Observation(msgspec.Struct, frozen=True, kw_only=True):
     """What is known of a volume on the node that it is pinned to."""
 
     is_node_dead: bool = False
@@ -17,8 +16,7 @@ class Observation:
     is_held: bool = False  # by a backup, an upload, a job or a one-off container
 
 
-@dataclass(frozen=True, slots=True)
-class VolumeStatus:
+class VolumeStatus(msgspec.Struct, frozen=True):
     """A volume is neither live nor lost while it is new, is being swapped or fails over, or its node has no report."""
 
     pin: VolumePin

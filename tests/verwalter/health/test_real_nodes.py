@@ -8,7 +8,8 @@ from prometheus_client.multiprocess import MultiProcessCollector
 
 from manor.cli import clusters, status
 from manor.cli.doctor.problems import check_problems
-from manor.client.problems import fetch_problems, fetch_usage
+from manor.client.health_snapshot import fetch_usage
+from manor.client.problems import fetch_problems
 from manor.http.client import Client, ClientError
 from manor.model.health.usage import QUERIES
 from manor.model.responses import Decisions

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from manor.compose.parser import schema
 from manor.compose.parser.dotenv import read_env_file
@@ -38,8 +40,7 @@ class NoComposeFile(ManorError):
     exit_status = 2
 
 
-@dataclass(frozen=True, kw_only=True)
-class Selection:
+class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """The command-line options that choose a project's files and services."""
 
     files: Sequence[Path] = ()

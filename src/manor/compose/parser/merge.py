@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from dataclasses import dataclass
 from typing import Any, Final
+
+import msgspec
 
 from manor.compose.parser.model import UserMap
 
@@ -13,8 +14,7 @@ RESET: Final = object()  # `!reset`: removes the earlier value
 _COMMANDS: Final = ("command", "entrypoint", "test", "before-deploy", "restore")  # the last two are in `x-manor`
 
 
-@dataclass(frozen=True)
-class Override:
+class Override(msgspec.Struct, frozen=True):
     """`!override`: replaces the earlier value instead of merging with it."""
 
     value: Any

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, TypeAlias
+
+import msgspec
 
 from manor.compose.parser.variable_usage import VariableUsage
 from manor.compose.spec import ProjectSpec, project_spec
@@ -48,12 +49,11 @@ class FileMode(int):
     """Permission bits."""
 
 
-@dataclass
-class Diagnostics:
+class Diagnostics(msgspec.Struct):
     """Errors and warnings, collected so that one run reports all of them."""
 
-    errors: dict[Problem, None] = field(default_factory=dict)  # ordered sets: an anchor repeats its mistakes
-    warnings: dict[Problem, None] = field(default_factory=dict)
+    errors: dict[Problem, None] = {}  # ordered sets: an anchor repeats its mistakes
+    warnings: dict[Problem, None] = {}
 
     def error(self, at: Position, text: str) -> None:
         self.errors[Problem(at, text)] = None
@@ -69,8 +69,7 @@ class Diagnostics:
             raise ConfigError(sorted(self.errors, key=lambda problem: problem.at))
 
 
-@dataclass(frozen=True)
-class Project:
+class Project(msgspec.Struct, frozen=True, dict=True):
     """A project with its files merged and its variables, paths, profiles and defaults resolved."""
 
     name: str
@@ -78,9 +77,9 @@ class Project:
     file: str  # the first file, as messages name it
     data: Data  # `services`, `volumes`, `networks`, `secrets`, `configs` and `x-…`
     variables: dict[str, str]  # the environment and `.env`
-    env_files: list[Path] = field(default_factory=list)  # all that were read
-    inactive: Data = field(default_factory=dict)  # the services of other profiles, unresolved
-    usage: VariableUsage = field(default_factory=VariableUsage)
+    env_files: list[Path] = []  # all that were read
+    inactive: Data = {}  # the services of other profiles, unresolved
+    usage: VariableUsage = msgspec.field(default_factory=VariableUsage)
 
     @cached_property
     def spec(self) -> ProjectSpec:

@@ -9,10 +9,12 @@ from __future__ import annotations
 import difflib
 import os
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
 
 from manor.compose.parser.interpolation import interpolate, unset_warning
 from manor.compose.parser.merge import RESET, Override
@@ -27,16 +29,15 @@ INVALID: Final = object()
 ITEMS_MAX: Final = 70_000  # in one list, with port ranges expanded
 
 
-@dataclass(frozen=True)
-class Scope:
+class Scope(msgspec.Struct, frozen=True):
     """What a file's values are resolved against."""
 
     directory: Path
     variables: dict[str, str]
     diagnostics: Diagnostics
-    env_files: list[Path] = field(default_factory=list)  # those read so far; shared by a project's scopes
-    sources: dict[str, Sources] = field(default_factory=dict)  # of `variables`
-    usage: VariableUsage = field(default_factory=VariableUsage)  # shared too
+    env_files: list[Path] = []  # those read so far; shared by a project's scopes
+    sources: dict[str, Sources] = {}  # of `variables`
+    usage: VariableUsage = msgspec.field(default_factory=VariableUsage)  # shared too
     service: str | None = None  # that is being read
 
     def use(self, name: str) -> str | None:

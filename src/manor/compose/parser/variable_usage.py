@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeAlias
+
+import msgspec
 
 from manor.config.errors import Position
 
@@ -14,8 +15,7 @@ SHELL: Final = None
 Sources: TypeAlias = tuple[Path | None, ...]  # an env file or SHELL, and then those whose other value it overrides
 
 
-@dataclass(frozen=True, kw_only=True)
-class Reference:
+class Reference(msgspec.Struct, frozen=True, kw_only=True):
     """A use of a variable."""
 
     name: str
@@ -26,8 +26,7 @@ class Reference:
     service: str | None = None  # in whose definition it is written
 
 
-@dataclass(frozen=True, kw_only=True)
-class ServiceFiles:
+class ServiceFiles(msgspec.Struct, frozen=True, kw_only=True):
     """What a service gets from its `env_file`."""
 
     sources: Mapping[str, Sources]  # by variable, except those that its `environment` sets
@@ -35,13 +34,12 @@ class ServiceFiles:
     missing: tuple[Path, ...]  # files with `required: false`
 
 
-@dataclass
-class VariableUsage:
+class VariableUsage(msgspec.Struct):
     """Filled while a project is loaded."""
 
-    references: set[Reference] = field(default_factory=set)
-    files: list[Path] = field(default_factory=list)  # `.env` or its replacements, as far as they were read
-    services: list[ServiceFiles] = field(default_factory=list)
+    references: set[Reference] = set()
+    files: list[Path] = []  # `.env` or its replacements, as far as they were read
+    services: list[ServiceFiles] = []
 
 
 def with_source(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.service import Target

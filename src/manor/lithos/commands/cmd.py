@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import dataclasses
 import os
 import signal
 import sys
@@ -175,7 +174,7 @@ def _run_container(options: argparse.Namespace, config: MasterConfig, places: Pl
     open_log(config, places.logs, level=options.log_level, to_stderr=options.log_stderr, is_master=False)
     if instance.ports:
         log.warning('"%s": `tcp-ports` of commands are ignored', instance.name)
-        instance = dataclasses.replace(instance, ports=())
+        instance = msgspec.structs.replace(instance, ports=())
     if instance.limits.network == "bridged":
         from manor.lithos.network.bridge import make_bridge
 

@@ -145,7 +145,7 @@ def one_off_instance(
         raise Fatal("with an empty --entrypoint, name a program")
     environ = dict(instance.environ) | variables
     program = find_program(image, words[0], [f"PATH={environ.get('PATH', '')}"], locate)
-    return dataclasses.replace(
+    return msgspec.structs.replace(
         instance,
         container=msgspec.structs.replace(
             config, executable=posixpath.normpath(posixpath.join(config.workdir, program))

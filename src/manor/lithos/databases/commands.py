@@ -8,8 +8,10 @@ import posixpath
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 SCRIPT_BYTES_MAX: Final = 64 * 1024
 SHELLS: Final = ("sh", "bash", "dash", "ash")
@@ -24,8 +26,7 @@ _WRAPPERS_WITH_USER: Final = ("gosu", "su-exec", "setuidgid", "runuser")
 _ASSIGNMENT: Final = re.compile(r"(\w+)=(.*)")
 
 
-@dataclass(frozen=True, slots=True)
-class Command:
+class Command(msgspec.Struct, frozen=True):
     words: Sequence[str]
     environ: Mapping[str, str]
     workdir: str

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from manor.lithos.databases.commands import Command, ReadScript, commands_run_by
 from manor.lithos.databases.redis_settings import loaded_path
@@ -17,8 +19,7 @@ _BY_PROGRAM: Final = {program: server for server in SERVERS for program in (*ser
 _WITHOUT_DATA: Final = frozenset({"--version", "-V", "--help", "--describe-config", "--sentinel"})
 
 
-@dataclass(frozen=True, slots=True)
-class Database:
+class Database(msgspec.Struct, frozen=True):
     """A server's data directory, which is `below` a container's mount point."""
 
     server: Engine

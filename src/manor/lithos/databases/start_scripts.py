@@ -11,8 +11,9 @@ import posixpath
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Final
+
+from msgspec.structs import replace
 
 from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, SHELLS, Command, ReadScript, shell_options, unwrapped
 

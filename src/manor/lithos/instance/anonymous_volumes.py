@@ -11,8 +11,9 @@ import contextlib
 import itertools
 import os
 import re
-from dataclasses import replace
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from manor.kernel.files import locked_directory, sync_directory
 from manor.lithos.formats.container import DataVolume

@@ -8,12 +8,12 @@ import itertools
 import os
 import posixpath
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import replace
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.delivery.layers import locate
 from manor.kernel.rooted_paths import open_inside

@@ -12,8 +12,9 @@ import os
 import threading
 import zlib
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from manor.container.launch import create_user_namespace, open_source
 from manor.container.plan import Source

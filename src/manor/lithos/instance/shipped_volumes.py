@@ -16,11 +16,12 @@ import json
 import os
 import posixpath
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.kernel.files import locked_directory, sync_directory, write_whole
 from manor.kernel.rooted_paths import open_inside

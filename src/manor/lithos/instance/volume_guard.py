@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from manor.lithos.errors import StartDelayed, StartRefused
 from manor.lithos.formats.container import DataVolume

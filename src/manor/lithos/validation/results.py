@@ -6,10 +6,11 @@ import functools
 import ipaddress
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from manor.kernel.id_map import IdMap, to_outside
 from manor.lithos.formats.container import ContainerConfig, Persistent, Probe, Volume, capability_names
@@ -34,8 +35,7 @@ class SourceFile(Enum):
     CONTAINER = "container"
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
+class Finding(msgspec.Struct, frozen=True):
     """An error, or with `warning` something a person should know."""
 
     file: SourceFile
@@ -44,7 +44,7 @@ class Finding:
     warning: bool = False
 
 
-class AnonymousVolume(Finding):
+class AnonymousVolume(Finding, frozen=True):
     """The warning about a volume without a name. A Compose project needs another remedy than the one in `text`."""
 
     @staticmethod
@@ -67,8 +67,7 @@ def sandbox(path: OptionPath, text: str, *, warning: bool = False) -> Finding:
 # --- instances --------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
+class Identity(msgspec.Struct, frozen=True):
     """Ids as seen inside; empty maps mean that no user namespace is used."""
 
     uid: int
@@ -83,8 +82,7 @@ class Identity:
         return uid, to_outside(self.gid_map, self.gid) if self.gid_map else self.gid
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class Address:
+class Address(msgspec.Struct, frozen=True, order=True):
     """What identifies a shared socket on the host."""
 
     host: str
@@ -101,8 +99,7 @@ class Address:
         return cls(str(ipaddress.ip_address(host.strip("[]"))), int(port))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Port:
+class Port(msgspec.Struct, frozen=True, kw_only=True):
     """A socket one instance gets at `fd`."""
 
     address: Address
@@ -116,8 +113,7 @@ class Port:
         return not self.reuse_port
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HostPath:
+class HostPath(msgspec.Struct, frozen=True, kw_only=True):
     """A path on the host. `beneath` is looked up below `base` without following any symbolic link."""
 
     base: str
@@ -128,8 +124,7 @@ class HostPath:
         return f"{self.base.rstrip('/')}/{self.beneath}" if self.beneath else self.base
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PlannedVolume:
+class PlannedVolume(msgspec.Struct, frozen=True, kw_only=True):
     """One volume of one instance. host is for !Readonly and !Persistent; owner is in ids of the host."""
 
     mount_point: str
@@ -138,8 +133,7 @@ class PlannedVolume:
     owner: tuple[int, int] = (0, 0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResolvedProbe:
+class ResolvedProbe(msgspec.Struct, frozen=True, kw_only=True):
     """A probe with its variables filled in. port is for tcp and http."""
 
     probe: Probe
@@ -147,8 +141,7 @@ class ResolvedProbe:
     interval_s: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Instance:
+class Instance(msgspec.Struct, frozen=True, kw_only=True):
     """A validated instance with its variables substituted.
 
     Attributes:
@@ -172,7 +165,7 @@ class Instance:
     readiness: ResolvedProbe | None
     health: ResolvedProbe | None
     after: tuple[str, ...]
-    sandbox_settings: Mapping[str, str] = field(default_factory=dict)  # see `sandbox_changes.py`
+    sandbox_settings: Mapping[str, str] = {}  # see `sandbox_changes.py`
 
     @property
     def writes_to_host(self) -> bool:
@@ -221,8 +214,7 @@ def start_line(name: str, command: Sequence[str]) -> str:
 # --- the whole machine ------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Broken:
+class Broken(msgspec.Struct, frozen=True):
     """A configured instance that failed validation. Its running container, if any, is left alone."""
 
     image: str
@@ -230,8 +222,7 @@ class Broken:
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DesiredState:
+class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of this machine's desired state, from its config files.
 
     Attributes:
@@ -239,8 +230,8 @@ class DesiredState:
         kept: sandboxes of which nothing is stopped, since their files cannot be read; None: all.
     """
 
-    instances: Mapping[str, Instance] = field(default_factory=dict)
-    broken: Mapping[str, Broken] = field(default_factory=dict)
+    instances: Mapping[str, Instance] = {}
+    broken: Mapping[str, Broken] = {}
     kept: frozenset[str] | None = frozenset()
 
     def keeps(self, sandbox: str) -> bool:

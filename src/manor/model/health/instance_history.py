@@ -7,10 +7,10 @@ instances, so all views agree and a change of leader loses nothing. The leader a
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, MutableMapping
-from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from manor.model.reports import Instance
@@ -22,8 +22,7 @@ LOOP_WINDOW_MS: Final = 600_000
 STABLE_AFTER_MS: Final = 20_000
 
 
-@dataclass(frozen=True, slots=True)
-class Track:
+class Track(msgspec.Struct, frozen=True):
     version: str
     restarts: int
     restarted_at: tuple[int, ...]  # the last LOOP_RESTARTS

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from manor.model.health.snapshot import Snapshot, name_nodes
+from manor.model.health.snapshot import Snapshot
+from manor.model.names import name_nodes
 from manor.model.network.status import ClosedPort, NetworkStatus
 from manor.model.responses import Kind, Problem
 

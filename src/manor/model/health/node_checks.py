@@ -10,8 +10,9 @@ from collections.abc import Iterable, Iterator
 from statistics import median_high, median_low
 from typing import Final
 
-from manor.model.health.snapshot import Snapshot, name_nodes
+from manor.model.health.snapshot import Snapshot
 from manor.model.limits import SCHEDULE_AWAITED_S
+from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
 
 USAGE_WARNING: Final = 0.90

@@ -6,7 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from manor.model.health.snapshot import Snapshot, name_nodes
+from manor.model.health.snapshot import Snapshot
+from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo, Severity
 from manor.model.role_errors import RoleError
 from manor.model.schedule import found_at

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+
+import msgspec
 
 from manor.model.health.instance_history import History
 from manor.model.health.usage import Usage
@@ -13,8 +14,7 @@ from manor.model.schedule import found_at
 from manor.model.views.listings import ScheduleData
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Snapshot:
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     now: int
     status: Status
     nodes: Mapping[str, NodeInfo]
@@ -23,10 +23,10 @@ class Snapshot:
     roles: Mapping[str, RoleInfo]
     instances: Sequence[InstanceInfo] = ()
     certificates: Sequence[CertificateInfo] = ()
-    history: History = field(default_factory=dict)
-    usage: Usage = field(default_factory=Usage)
-    clock_offsets_ms: Mapping[str, int] = field(default_factory=dict)  # node id -> how far ahead of the leader
-    written_copies: Mapping[str, set[str]] = field(default_factory=dict)  # volume -> the nodes of such stale copies
+    history: History = {}
+    usage: Usage = msgspec.field(default_factory=Usage)
+    clock_offsets_ms: Mapping[str, int] = {}  # node id -> how far ahead of the leader
+    written_copies: Mapping[str, set[str]] = {}  # volume -> the nodes of such stale copies
 
     def state_time(self, *path: str) -> int | None:
         """Return a timestamp from the built-in scheduler's state."""
@@ -67,13 +67,3 @@ class Snapshot:
             errors=dict(errors or {}),
             instances=by_node,
         )
-
-
-def name_nodes(hosts: Iterable[str], singular: str = "", plural: str = "") -> str:
-    """Return `a is`, `a and b are` or `30 nodes (a, b, c, ...) are`; the verb is optional."""
-    *others, last = sorted(set(hosts))
-    if not others:
-        return f"{last} {singular}".rstrip()
-    if len(others) < 3:
-        return f"{', '.join(others)} and {last} {plural}".rstrip()
-    return f"{len(others) + 1} nodes ({', '.join(others[:3])}, ...) {plural}".rstrip()

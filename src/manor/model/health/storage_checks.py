@@ -7,7 +7,8 @@ from typing import Final
 
 import msgspec
 
-from manor.model.health.snapshot import Snapshot, name_nodes
+from manor.model.health.snapshot import Snapshot
+from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
 from manor.volumes.replication import PoolHealth

@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 
-from manor.model.health.snapshot import Snapshot, name_nodes
+from manor.model.health.snapshot import Snapshot
+from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
 from manor.volumes.pin import read_pins
 

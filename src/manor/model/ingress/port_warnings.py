@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 
-from manor.model.health.snapshot import name_nodes
 from manor.model.ingress.routes import Route
+from manor.model.names import name_nodes
 from manor.model.reports import NodeReport
 
 

@@ -19,9 +19,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
+
+import msgspec
 
 from manor.model.role_state import Setup
 from manor.model.rules.node_usage import NodeUsage, tie_value
@@ -56,8 +57,7 @@ def pin_volumes(
             this.wake(this.now + CONFIRM_EVERY_MS)
 
 
-@dataclass(frozen=True)
-class _Group:
+class _Group(msgspec.Struct, frozen=True, dict=True):
     role: RoleRound
     volumes: Sequence[str]
 
@@ -92,8 +92,7 @@ class _Group:
         return not any(why_cannot_run(self.role, name, setup, node) for name, setup in self.services.items())
 
 
-@dataclass(frozen=True)
-class _Choice:
+class _Choice(msgspec.Struct, frozen=True, dict=True):
     """The choice of a node for one new group."""
 
     role: RoleRound

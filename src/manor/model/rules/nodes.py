@@ -5,7 +5,6 @@ from __future__ import annotations
 import fnmatch
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
@@ -21,8 +20,7 @@ READY = "ready"
 COMPLETED = "completed"  # it has exited with 0 and stays stopped
 
 
-@dataclass(frozen=True, slots=True)
-class Node:
+class Node(msgspec.Struct, frozen=True):
     """One node as this round sees it."""
 
     host: str
@@ -44,14 +42,14 @@ class Node:
     container_format: int = CONTAINER_FORMAT  # the newest that its lithos reads
     architecture: str = ""  # empty if it reports none
     prepared_images: Sequence[str] | None = None  # `SANDBOX/IMAGE`; None if its lithos prepares none
-    off_site_backups: Mapping[str, Any] = field(default_factory=dict)  # volume -> its newest `OffSiteBackup`
+    off_site_backups: Mapping[str, Any] = {}  # volume -> its newest `OffSiteBackup`
     repository_since: int = 0  # earlier off-site backups went to another repository
-    volume_operations: Mapping[str, Any] = field(default_factory=dict)  # id -> its `Progress`
+    volume_operations: Mapping[str, Any] = {}  # id -> its `Progress`
     reports_host_writers: bool = True  # `writes_to_host` of its instances, which came with `boot_id`
-    ingress: Mapping[str, Any] = field(default_factory=dict)  # its `IngressStatus`; empty if it is too old
+    ingress: Mapping[str, Any] = {}  # its `IngressStatus`; empty if it is too old
     reported_ts: int = 0  # by the leader's clock
     storage: StorageReport | None = None
-    commands: Mapping[str, Any] = field(default_factory=dict)  # its `CommandContainer`s, by instance name
+    commands: Mapping[str, Any] = {}  # its `CommandContainer`s, by instance name
 
     @property
     def can_attach(self) -> bool:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+
+import msgspec
 
 from manor.model.declaration import Daemon, PerNode, Scaled
 from manor.model.role_state import Setup
@@ -13,8 +14,7 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 
 
-@dataclass(frozen=True, slots=True)
-class Resident:
+class Resident(msgspec.Struct, frozen=True):
     """The instances of one daemon on one node."""
 
     role: RoleRound

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from msgspec import Struct
 
 from manor.config.errors import ConfigError
@@ -134,8 +134,7 @@ def _expected_databases(mounts: Mapping[str, ServiceMounts]) -> dict[str, str]:
     return databases
 
 
-@dataclass(frozen=True)
-class _Project:
+class _Project(msgspec.Struct, frozen=True, dict=True):
     role: RoleRound
     section: ProjectSection
     mounts: Mapping[str, ServiceMounts]

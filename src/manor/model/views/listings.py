@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
@@ -149,20 +148,19 @@ def describe_roles(
     return roles
 
 
-@dataclass(slots=True)
-class _Observed:
+class _Observed(msgspec.Struct):
     """What the nodes report of one role. `RoleInfo` explains the fields."""
 
     scheduled: int = 0
     ready: int = 0
     completed: int = 0
-    given_up: dict[str, str] = field(default_factory=dict)
-    crash_loops: dict[str, CrashLoop] = field(default_factory=dict)
-    unproven: dict[str, int] = field(default_factory=dict)
-    failed: dict[str, str | None] = field(default_factory=dict)
-    orphaned: list[str] = field(default_factory=list)
-    is_running: dict[str, bool] = field(default_factory=dict)  # of each command that has a reported run
-    last_runs: dict[str, JobRun] = field(default_factory=dict)
+    given_up: dict[str, str] = {}
+    crash_loops: dict[str, CrashLoop] = {}
+    unproven: dict[str, int] = {}
+    failed: dict[str, str | None] = {}
+    orphaned: list[str] = []
+    is_running: dict[str, bool] = {}  # of each command that has a reported run
+    last_runs: dict[str, JobRun] = {}
 
     def count(self, instance: InstanceInfo, nodes: Mapping[str, NodeInfo], *, is_first_version: bool) -> None:
         self.scheduled += 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal
 
@@ -66,8 +65,7 @@ def manual_counts(schedule: Mapping[str, Any], project: str) -> dict[str, Overri
     return {service: override for service, override in overrides.items() if override.count is not None}
 
 
-@dataclass(frozen=True)
-class ClusterServices:
+class ClusterServices(msgspec.Struct, frozen=True, dict=True):
     """What the cluster schedules and what its nodes report, at one moment."""
 
     schedule: Mapping[str, Any]

@@ -11,8 +11,9 @@ import posixpath
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
+
+import msgspec
 
 from manor.config.units import parse_duration
 from manor.vagga.errors import ConfigurationError
@@ -62,21 +63,19 @@ class Rewriter(Protocol):
     def end_stage(self) -> list[Instruction]: ...
 
 
-@dataclass(slots=True)
-class _Stage:
+class _Stage(msgspec.Struct):
     name: str
     base: BaseImage
-    body: list[Instruction] = field(default_factory=list)
-    triggers: list[Instruction] = field(default_factory=list)  # ONBUILD; they start the body of each child stage
+    body: list[Instruction] = []
+    triggers: list[Instruction] = []  # ONBUILD; they start the body of each child stage
 
 
-@dataclass(slots=True)
-class _StageFiles:
+class _StageFiles(msgspec.Struct):
     """Where a stage has the build context. `workdir` is None while it is that of an unknown base image."""
 
     workdir: str | None = None
-    variables: dict[str, str] = field(default_factory=dict)
-    copies: set[str] = field(default_factory=set)
+    variables: dict[str, str] = {}
+    copies: set[str] = set()
 
     def absolute(self, path: str) -> str | None:
         is_known = path.startswith("/") or (path and self.workdir is not None)

@@ -10,9 +10,10 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, Protocol
+
+import msgspec
 
 from manor.config.globs import name_expression
 
@@ -30,8 +31,7 @@ class _Match(enum.IntEnum):
     EXACT = 3
 
 
-@dataclass(frozen=True, slots=True)
-class Rule:
+class Rule(msgspec.Struct, frozen=True):
     """One parsed rule.
 
     Attributes:
@@ -73,8 +73,7 @@ class FileFilter(Protocol):
     def enters(self, path: str) -> bool: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Selection:
+class Selection(msgspec.Struct, frozen=True):
     """A list of rules, applied to `/`-separated paths relative to the source."""
 
     rules: tuple[Rule, ...]

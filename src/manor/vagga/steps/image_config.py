@@ -10,10 +10,10 @@ import hashlib
 import os
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from manor.container.accounts import DATABASE_BYTES_MAX as DATABASE_BYTES_MAX
@@ -33,16 +33,14 @@ STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 ALL_STOP_SIGNALS: Final = (*STOP_SIGNALS, "ABRT", "ALRM", "KILL", "PWR")  # for nodes that also know `start-rules`
 
 
-@dataclass(frozen=True)
-class _Mount:
+class _Mount(msgspec.Struct, frozen=True):
     """Written as `!TAG {OPTIONS}`."""
 
     tag: str
     options: dict[str, Any]
 
 
-@dataclass(frozen=True)
-class VolumePolicy:
+class VolumePolicy(msgspec.Struct, frozen=True):
     """What an image's VOLUMEs become: anonymous volumes, unless they are `temporary` or get names with a `prefix`."""
 
     prefix: str | None = None

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Protocol
 
+import msgspec
+
 from manor.volumes.pin import VolumePin
 from manor.volumes.replication import PoolHealth, StorageReport
 
@@ -41,8 +43,7 @@ class NodeFacts(Protocol):
     def has_image(self, sandbox: str | None, image: str) -> bool: ...
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Service:
+class Service(msgspec.Struct, frozen=True, kw_only=True):
     """One release of a daemon or command."""
 
     name: str  # ROLE/NAME
@@ -55,14 +56,12 @@ class Service:
     why_not_on: Callable[[str], str | None]  # what keeps it off a node, apart from its image and resources
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WantedReplication:
+class WantedReplication(msgspec.Struct, frozen=True, kw_only=True):
     replicated: bool
     size: int | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoleFacts:
+class RoleFacts(msgspec.Struct, frozen=True, kw_only=True):
     sandbox: str | None
     services: Sequence[Service]
     groups: Sequence[Sequence[str]]  # the volumes of each must share a node

@@ -8,7 +8,6 @@ has stored that choice: any later leader of a majority then knows it. `copies.py
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -19,8 +18,7 @@ from manor.volumes.policy.facts import NodeFacts
 from manor.volumes.transitions import Event, advance, create
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Placement:
+class Placement(msgspec.Struct, frozen=True, kw_only=True):
     """Pins the volumes of one sandbox, which are named without it. It changes `pins` and `unpinned`."""
 
     sandbox: str | None

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from manor.model.declaration import Step
-from manor.model.health.snapshot import name_nodes
+from manor.model.names import name_nodes
 from manor.model.role_state import Update
 from manor.model.rules.handover import awaits_ingress
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order

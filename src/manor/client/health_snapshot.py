@@ -1,0 +1,56 @@
+"""Gather on the client what a node judges its health by."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from urllib.parse import urlencode
+
+from manor.http.client import Client, ClientError, Refused
+from manor.model.health.instance_history import observe
+from manor.model.health.snapshot import Snapshot
+from manor.model.health.usage import QUERIES, Usage
+from manor.model.responses import NodeInfo, Status
+from manor.model.schedule import Envelope
+from manor.model.views.listings import describe_roles, list_instances
+
+
+def fetch_usage(agent: Client, queries: Mapping[str, str], now: int = 0) -> Usage:
+    """Run instant queries through the node's proxy to cantal, up to the first that fails."""
+    usage = Usage(at=now)
+    for name, query in queries.items():
+        path = "/cantal/api/v1/query"
+        try:
+            response = agent.decoded("GET", path, agent.ask("GET", f"{path}?{urlencode({'query': query})}"))
+            samples = [(sample["metric"], float(sample["value"][1])) for sample in response["data"]["result"]]
+        except (ClientError, KeyError, TypeError) as error:
+            usage.error = str(error)
+            break
+        usage.add(name, samples, (node["name"] for node in response.get("missing", ())))
+    return usage
+
+
+def fetch_snapshot(agent: Client) -> Snapshot:
+    status: Status = agent.get("/v1/status", Status)
+    nodes: dict[str, NodeInfo] = agent.get("/v1/nodes", dict[str, NodeInfo])
+    responder = next((node for node in nodes.values() if node.is_self), NodeInfo())
+    now = responder.report.at if responder.report is not None else int(time.time() * 1000)  # the cluster's clock
+    try:
+        envelope: Envelope = agent.get("/v1/schedule", Envelope)
+        schedule, scheduled_at = envelope.data, envelope.timestamp
+    except Refused as error:
+        if error.status != 404:
+            raise
+        schedule, scheduled_at = None, now
+    instances = list_instances(schedule or {}, nodes)
+    return Snapshot(
+        now=now,
+        status=status,
+        nodes=nodes,
+        from_leader=status.leader is not None and responder.id == status.leader.id,
+        schedule=schedule,
+        roles=describe_roles(schedule or {}, nodes, instances),
+        instances=instances,
+        history=observe({}, instances, now, scheduled_at),
+        usage=fetch_usage(agent, QUERIES, now),
+    )
