@@ -31,6 +31,7 @@ class Feature(StrEnum):
     SELF_TEST = "self-test"
     SHIPPED_LOG = "shipped-log"
     SPOOL = "spool"  # it can store a volume's archive before the download
+    STICKY_SESSIONS = "sticky-sessions"
     STORAGE = "storage"  # replicated volumes
     TEE = "tee"  # `lithos_cmd --tee`
     TRANSFERS = "transfers"  # it moves, loads and restores volumes by itself

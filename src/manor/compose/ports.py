@@ -40,6 +40,9 @@ def routes(service: Service) -> dict[KeyPath, DeclaredRoute]:
             if len(candidates) > 1 and not route.redirect:
                 service.error(path, f"cannot tell which port serves `{route.domain}`; add `port`")
             by_key[path] = route = msgspec.structs.replace(route, port=candidates[0])
+        if route.sticky and is_on_host_network(service):
+            service.warn(path, "`sticky` is ignored with `network_mode: host`; remove one of the two")
+            by_key[path] = route = msgspec.structs.replace(route, sticky=False)
         for index, port in enumerate(service.spec.ports if route.is_protected else ()):
             if port.target == route.port and port.host_ip not in ("127.0.0.1", "::1") and port.published != "80":
                 service.warn(("ports", index), f"this port bypasses the protection of `{route.domain}`; remove it")

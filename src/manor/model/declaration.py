@@ -188,6 +188,11 @@ class Daemon(_Options, frozen=True, kw_only=True):
         for published in map(parse_published, self.publish):
             if published.is_http and protected & {published.target, None}:
                 yield ("publish",), "port 80 would serve a protected route under any other name; do not publish it"
+        if not self.networks and any(route.sticky for route in self.routes):
+            yield (
+                ("routes",),
+                "`sticky` needs instances with addresses of their own; give them `networks`, or remove it",
+            )
 
 
 def _parse_hold(text: str) -> float:

@@ -13,6 +13,7 @@ from manor.compose.traefik.labels import labels_of
 from manor.compose.traefik.middlewares import is_true, items
 from manor.compose.traefik.rules import Match, Untranslatable, parse_rule
 from manor.compose.traefik.static_config import StaticConfig
+from manor.compose.traefik.sticky import sticky_option
 from manor.config.errors import Position
 
 # Later versions ignore these too. Those that restrict access are left out, so that they stay errors.
@@ -146,7 +147,7 @@ class Routers:
             for kind, written in chain:
                 middlewares.apply(kind, written, match, route, lambda text: self._diagnostics.warn(router.at, text))
             if "redirect" in route:
-                route = {key: value for key, value in route.items() if key not in ("basic-auth", "allow")}
+                route = {key: value for key, value in route.items() if key not in ("basic-auth", "allow", "sticky")}
             route = {located(key, router.at): value for key, value in route.items()}
             yield Translated(service, match, int(priority) or len(rule), route, router.at)
 
@@ -163,10 +164,11 @@ class Routers:
             is_destination = key.startswith("loadbalancer.server.") or not key.startswith("loadbalancer.")
             if is_destination and key != "loadbalancer.server.port" and value.lower() not in ("http", "h2c"):
                 raise Untranslatable(f"cannot translate the service's `{key}`; serve plain HTTP, and remove it")
-            if key.startswith(("loadbalancer.sticky", "loadbalancer.healthcheck")):
+            if key.startswith("loadbalancer.healthcheck"):
                 self._diagnostics.warn(section.at, f"`{key}` is ignored; requests go to any ready instance")
         port = section.options.get("loadbalancer.server.port")
-        return section.owner, {"port": port} if port else {}
+        sticky = sticky_option(section.options, lambda text: self._diagnostics.warn(section.at, text))
+        return section.owner, {key: value for key, value in (("port", port), ("sticky", sticky)) if value}
 
     def _is_shadowed(self, route: Translated, routes: list[Translated]) -> bool:
         """Return whether a router of higher priority takes all of a route's requests, and report it if so.

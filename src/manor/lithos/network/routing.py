@@ -5,6 +5,7 @@ Its node port is for other nodes and leads to local instances only. Local instan
 rather than by the map, so a crash takes effect here without a round trip to the leader.
 
 A service with `networks` has a pool as well: the addresses of its instances, which receive all other ports.
+For sticky sessions, each of its instances also has a pool of its own, which only the node itself can use.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from manor.model.network.service_map import (
     SUBNET_PREFIX,
     Backend,
     ClusterNode,
+    InstanceIp,
     Service,
     ServiceMap,
     parse_service_port,
@@ -141,7 +143,7 @@ def mirror_address(config: MasterConfig) -> str:
     return str(ipaddress.IPv4Network(config.service_addresses)[SERVICE_NUMBERS.stop])
 
 
-def virtual_ip(config: MasterConfig, service: Service) -> str:
+def virtual_ip(config: MasterConfig, service: Service | InstanceIp) -> str:
     prefix = config.service_addresses.split(".", 2)
     return f"{prefix[0]}.{prefix[1]}.{service.number >> 8}.{service.number & 255}"
 
@@ -234,7 +236,11 @@ def _plan_pools(config: MasterConfig, services: ServiceMap, records: Iterable[Re
                 routes.overlay_addresses[record.name] = record.address
     for service in services.services.values():
         if service.networks:
-            routes.pools[virtual_ip(config, service)] = _pool(services, service, routed, peers)
+            pool = routes.pools[virtual_ip(config, service)] = _pool(services, service, routed, peers)
+            serving = [] if pool.is_starting or service.pause else pool.targets  # only the service's own IP waits
+            for ip in service.instance_ips:
+                targets = [target for target in serving if target == ip.address]
+                routes.pools[virtual_ip(config, ip)] = Pool(targets, is_starting=False, addresses=[])
 
 
 def _pool(

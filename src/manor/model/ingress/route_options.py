@@ -10,6 +10,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from manor.config.units import Duration, Range, Size
+from manor.model.ingress.sticky_cookie import StickyCookie
 
 DOMAIN_PATTERN: Final = r"(?=.{1,253}\Z)(\*\.)?([a-z0-9][a-z0-9-]{0,62}\.)*[a-z0-9][a-z0-9-]{0,62}"
 ENTRIES_MAX: Final = 64  # of each list or mapping
@@ -102,10 +103,15 @@ class DeclaredRoute(RouteOptions, frozen=True, kw_only=True):
 
     domain: str
     port: Annotated[int, Range(1, 65_535)] | None = None  # None: the daemon's lowest TCP port, or 80
+    sticky: bool | StickyCookie = False
 
     @property
     def options(self) -> RouteOptions:
         return RouteOptions(**{name: getattr(self, name) for name in RouteOptions.__struct_fields__})
+
+    @property
+    def sticky_cookie(self) -> StickyCookie | None:
+        return StickyCookie() if self.sticky is True else self.sticky or None
 
     def __problems__(self) -> Problems:
         if not re.fullmatch(DOMAIN_PATTERN, self.domain.lower()):

@@ -14,6 +14,7 @@ from manor.config.units import Check
 from manor.model.allowances import Allowances
 from manor.model.ingress.route_options import DOMAIN_PATTERN as DOMAIN_PATTERN
 from manor.model.ingress.route_options import DeclaredRoute, RouteOptions
+from manor.model.ingress.sticky_cookie import StickyCookie
 from manor.model.network.service_map import HOST_NAME, NODE_PORTS, parse_service_port
 from manor.model.schedule import found_at
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
@@ -38,10 +39,12 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     udp: bool = False
     loopback: bool = False
     options: RouteOptions | None = None  # of the long form
+    sticky: StickyCookie | None = None  # not among `options`, where an older node would reject it
 
     def __post_init__(self) -> None:
-        for _, problem in self.options.__problems__() if self.options else ():
-            raise ValueError(problem)
+        for part in (self.options, self.sticky):
+            for _, problem in part.__problems__() if part else ():
+                raise ValueError(problem)
 
     def __str__(self) -> str:
         return f"domain {self.address}" if self.domain else f"port {self.port}{'/udp' * self.udp}"
@@ -60,8 +63,9 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         options = self.options or RouteOptions()
         if options.redirect:
             return f"{self.address}->{options.redirect}"
-        guards = ["password"] * bool(options.basic_auth) + ["allow list"] * bool(options.allow)
-        return f"{self.address} ({' and '.join(guards)})" if guards else self.address
+        present = {"password": options.basic_auth, "allow list": options.allow, "sticky sessions": self.sticky}
+        notes = [note for note, value in present.items() if value]
+        return f"{self.address} ({' and '.join(notes)})" if notes else self.address
 
     @property
     def is_protected(self) -> bool:
@@ -148,7 +152,13 @@ def long_route(service: str, declared: DeclaredRoute, listen: Iterable[object] =
     for _, problem in declared.__problems__():
         raise ValueError(problem)
     target = declared.port or default_target(listen)
-    return Route(service=service, domain=declared.domain.lower(), target=target, options=declared.options)
+    return Route(
+        service=service,
+        domain=declared.domain.lower(),
+        target=target,
+        options=declared.options,
+        sticky=declared.sticky_cookie,
+    )
 
 
 def declared_routes(service: str, options: object) -> list[Route]:

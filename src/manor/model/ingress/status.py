@@ -32,6 +32,7 @@ class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_enabled: bool = True  # false if the node lacks the ingress' label
     is_reloaded: bool = False  # nginx was seen to take up its last configuration; older releases do not look
     options: int | None = None  # `options_digest` of the applied routes; None from an older release
+    balancing: int | None = None  # `balancing_digest` of the applied routes; None from an older release
     in_maintenance: list[str] | None = None  # the routed services that show the page; None from an older release
     certificates: int | None = None  # `certificates_digest` of those in use; None from an older release
 
@@ -48,6 +49,12 @@ def options_digest(routes: Iterable[Route]) -> int:
     return zlib.crc32(b"".join(sorted(encoded)))
 
 
+def balancing_digest(routes: Iterable[Route]) -> int:
+    """Return a digest of how the routes choose an instance. It must not change either."""
+    encoded = (msgspec.json.encode((str(route), route.sticky)) for route in routes if route.sticky)
+    return zlib.crc32(b"".join(sorted(encoded)))
+
+
 def chain_checksum(pem: str) -> int:
     """Return a checksum of a certificate chain, without the private key that may come before it."""
     return zlib.crc32(pem.partition("-----BEGIN CERTIFICATE-----")[2].encode())
@@ -60,4 +67,8 @@ def certificates_digest(checksums: Mapping[str, int]) -> int:
 
 def has_applied(status: IngressStatus, routes: Sequence[Route]) -> bool:
     """Return whether an ingress serves exactly these routes, as far as its release can tell."""
-    return status.routes == routes_digest(routes) and status.options in (None, options_digest(routes))
+    return (
+        status.routes == routes_digest(routes)
+        and status.options in (None, options_digest(routes))
+        and status.balancing in (None, balancing_digest(routes))
+    )

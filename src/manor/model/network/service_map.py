@@ -28,6 +28,7 @@ _HostName = Annotated[str, msgspec.Meta(pattern=rf"\A{HOST_NAME}\Z")]
 _ServiceName = Annotated[str, msgspec.Meta(pattern=rf"\A{HOST_NAME}/{HOST_NAME}\Z")]
 _SandboxName = Annotated[str, msgspec.Meta(pattern=rf"\A{PLAIN_NAME.pattern}\Z")]
 _Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
+_Number = Annotated[int, msgspec.Meta(ge=SERVICE_NUMBERS.start, lt=SERVICE_NUMBERS.stop)]
 _NodePort = Annotated[int, msgspec.Meta(ge=NODE_PORTS.start, lt=NODE_PORTS.stop)]
 
 
@@ -102,6 +103,17 @@ class MovedPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ended_at: int | None = None
 
 
+class InstanceIp(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A virtual IP that leads to one instance while that gets new connections, and otherwise refuses them.
+
+    Attributes:
+        address: of the instance, on the overlay network; None while the virtual IP is free.
+    """
+
+    number: _Number
+    address: _Address | None = None
+
+
 class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A daemon that is reachable by name.
 
@@ -115,10 +127,11 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         expected_ports: during an update, the entry of the new instances -> where they must listen to be ready.
         never_ready: no instance has ever been ready, so starting ones get all traffic. They may show a setup page.
         pause_failed: its last pause ended without a ready instance, and it has had none since.
+        instance_ips: for sticky sessions, whose cookie is a position in this list.
     """
 
     sandbox: _SandboxName
-    number: Annotated[int, msgspec.Meta(ge=SERVICE_NUMBERS.start, lt=SERVICE_NUMBERS.stop)]
+    number: _Number
     ports: dict[str, _NodePort]
     aliases: tuple[_HostName, ...] = ()
     backends: dict[str, Backend] = {}
@@ -130,6 +143,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     pause: Pause | None = None
     pause_failed: bool = False
     moved_ports: tuple[MovedPort, ...] = ()
+    instance_ips: tuple[InstanceIp, ...] = ()
 
     def __post_init__(self) -> None:
         for port in self.ports:
@@ -165,7 +179,8 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             raise ValueError("two nodes have the same `subnet`; give each its own")
         owners = {f"node port {self.tunnel_port}": "tunnel_port"}
         for name, service in self.services.items():
-            for claim in (f"number {service.number}", *(f"node port {port}" for port in service.ports.values())):
+            numbers = [f"number {number}" for number in (service.number, *(ip.number for ip in service.instance_ips))]
+            for claim in (*numbers, *(f"node port {port}" for port in service.ports.values())):
                 if claim in owners:
                     raise ValueError(f"`{owners[claim]}` and `{name}` both have {claim}; give each its own")
                 owners[claim] = name

@@ -44,7 +44,7 @@ def _parse(text: str) -> Role:
 
 
 def for_older_clients(declaration: Any) -> Any:
-    """Return a valid `role:` section without `volumes` and the routes' `compress`, as a slot stores it.
+    """Return a valid `role:` section without `volumes` and the routes' newer options, as a slot stores it.
 
     `manor run` and `manor start` parse it from the schedule, and older ones reject an option that they do not know.
     """
@@ -52,7 +52,9 @@ def for_older_clients(declaration: Any) -> Any:
     daemons = dict(declaration.get("daemons") or {})
     for name, daemon in daemons.items():
         if isinstance(routes := found_at(daemon, "routes"), list):
-            kept = [{key: value for key, value in route.items() if key != "compress"} for route in routes]
+            kept = [
+                {key: value for key, value in route.items() if key not in ("compress", "sticky")} for route in routes
+            ]
             daemons[name] = daemon | {"routes": kept}
     return declaration | {"daemons": daemons} if daemons else declaration
 

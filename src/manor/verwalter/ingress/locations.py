@@ -169,9 +169,9 @@ def _destination(route: Route, options: RouteOptions, upstreams: Upstreams) -> s
         return f'{upstreams.log(route.service)} return {options.redirect_status} "{base.rstrip("/")}{uri}";'
     headers = {"Authorization": '""'} if options.basic_auth and not options.forward_credentials else {}
     if not options.strip_path:
-        return upstreams.forward(route.service, route.target, headers)
+        return upstreams.forward(route.service, route.target, headers, sticky=route.sticky)
     headers["X-Forwarded-Prefix"] = _quoted(options.path.rstrip("/"))
-    return upstreams.forward(route.service, route.target, headers, uri=uri)
+    return upstreams.forward(route.service, route.target, headers, uri=uri, sticky=route.sticky)
 
 
 def _quoted(text: str) -> str:

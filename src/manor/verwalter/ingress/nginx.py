@@ -137,7 +137,7 @@ def _http(plan: IngressPlan, available: Collection[Listener], certificate_files:
     by_domain: dict[str | None, list[Route]] = {}
     for route in routes:
         by_domain.setdefault(route.domain, []).append(route)
-    upstreams = Upstreams(plan.addresses)
+    upstreams = Upstreams(plan.addresses, plan.instance_addresses)
     bodies = {domain: domain_locations(plan, shared, upstreams) for domain, shared in by_domain.items()}
     yield client_directives(plan.proxies)
     yield from upstreams.definitions()

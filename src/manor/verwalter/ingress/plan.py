@@ -11,12 +11,15 @@ from manor.model.ingress.proxies import TrustedProxies
 from manor.model.ingress.routes import Route
 from manor.model.ingress.status import certificates_digest, chain_checksum
 
+_Address = Annotated[str, msgspec.Meta(pattern=r"\A[0-9.]+\Z")]
+
 
 class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
     """What one node serves. `addresses`: service -> virtual IP. `certificates`: domain -> key and chain as PEM."""
 
     routes: list[Route] = []
-    addresses: dict[str, Annotated[str, msgspec.Meta(pattern=r"\A[0-9.]+\Z")]] = {}
+    addresses: dict[str, _Address] = {}
+    instance_addresses: dict[str, list[_Address]] = {}  # service -> the virtual IPs of its instances, if it is sticky
     certificates: dict[str, str] = {}
     maintenance: dict[str, Maintenance] = {}  # by role
     versions: dict[str, str] = {}  # service -> the `version` label of its metrics

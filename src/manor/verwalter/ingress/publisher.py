@@ -23,6 +23,7 @@ from manor.model.ingress.status import (
     SERVING_FILE,
     IngressFault,
     IngressStatus,
+    balancing_digest,
     has_applied,
     options_digest,
     routes_digest,
@@ -144,6 +145,7 @@ class IngressPublisher:
         return IngressStatus(
             routes=digest if is_settled else None,
             options=options_digest(scheduled_routes(schedule)),
+            balancing=balancing_digest(scheduled_routes(schedule)),
             faults=refused + serving.faults,
             is_enabled=self._has_label(),
             is_reloaded=serving.is_reloaded,
@@ -163,6 +165,7 @@ class IngressPublisher:
         config = lithos.read_master(master).value
         sandbox_of = cache(lambda name: lithos.sandbox_of(lithos.Places.of(config, master), name).value)
         services, problems = msgspec.convert(schedule["network"], lithos.ServiceMap).services, []
+        virtual_ips = ipaddress.IPv4Network(config.service_addresses)
         for route in (scheduled for scheduled in routes if scheduled.service in services):
             service = services[route.service]
             try:
@@ -174,7 +177,10 @@ class IngressPublisher:
                 if found_at(schedule, "roles", route.role, "maintenance_services"):
                     maintenance = found_at(schedule, "state", route.role, "maintenance") or {}
                     plan.maintenance[route.role] = msgspec.convert(maintenance, Maintenance)
-                plan.addresses[route.service] = str(ipaddress.IPv4Network(config.service_addresses)[service.number])
+                plan.addresses[route.service] = str(virtual_ips[service.number])
+                if route.sticky:
+                    instances = [str(virtual_ips[ip.number]) for ip in service.instance_ips]
+                    plan.instance_addresses[route.service] = instances
                 if route.is_http and route.service not in plan.versions:
                     plan.versions[route.service] = version_label(schedule, route.role, service)
             else:

@@ -29,7 +29,14 @@ from manor.kernel import pidfds
 from manor.kernel.files import locked_directory, write_whole
 from manor.kernel.sd_notify import notify
 from manor.lithos.formats.ingress_ports import INGRESS_PORTS_FILE, IngressPort
-from manor.model.ingress.status import SERVING_FILE, IngressFault, IngressStatus, options_digest, routes_digest
+from manor.model.ingress.status import (
+    SERVING_FILE,
+    IngressFault,
+    IngressStatus,
+    balancing_digest,
+    options_digest,
+    routes_digest,
+)
 from manor.verwalter.ingress.access_log import AccessLog
 from manor.verwalter.ingress.isolation import rejected_roles, without_roles
 from manor.verwalter.ingress.locations import FILE_PREFIX, location_files
@@ -85,11 +92,13 @@ def main() -> int:
             if (found.st_ino, found.st_mtime_ns) != applied or time.monotonic() >= retry_at:
                 digest = None
                 options = None
+                balancing = None
                 certificates = None
                 try:
                     plan = _read_plan(plan_file)
                     digest = routes_digest(plan.routes)
                     options = options_digest(plan.routes)
+                    balancing = balancing_digest(plan.routes)
                     certificates = plan.certificates_digest
                     versions |= plan.versions
                     labels |= plan.versions.items()
@@ -105,6 +114,7 @@ def main() -> int:
                 status = IngressStatus(
                     routes=digest,
                     options=options,
+                    balancing=balancing,
                     faults=problems,
                     is_reloaded=nginx.is_reloaded,
                     in_maintenance=sorted(in_maintenance),

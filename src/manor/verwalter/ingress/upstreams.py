@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
+
+from manor.model.ingress.sticky_cookie import StickyCookie
+from manor.verwalter.ingress.sticky import cookie_variables, instance_servers
 
 TRIES: Final = 8  # each connection to a virtual IP picks an instance at random
 RETRY_WITHIN_S: Final = 10
@@ -34,8 +37,8 @@ map $http_user_agent $logged_agent { "~^(.{0,200})" $1; }
 _LOG_LINE: Final = '$time_iso8601 $remote_addr "$logged_request" $status $body_bytes_sent $request_time "$logged_agent"'
 
 
-def servers(address: str, port: int) -> str:
-    return f"server {address}:{port} max_fails=0; " * TRIES
+def servers(address: str, port: int, *, is_backup: bool = False) -> str:
+    return f"server {address}:{port} max_fails=0{' backup' * is_backup}; " * TRIES
 
 
 def _underscore_spellings(name: str) -> Iterator[str]:
@@ -60,12 +63,20 @@ def _set_headers(extra: Mapping[str, str]) -> str:
     return "\n".join([*directives, upgrade])
 
 
+def _upstream(name: str, listed: str) -> Iterator[str]:
+    for pool in (name, f"{name}-grpc"):  # HTTP/1.1 and HTTP/2 cannot share idle connections
+        yield f"upstream {pool} {{ {listed}{_KEEPALIVE} }}"
+
+
 class Upstreams:
     """Hands out directives for `location` blocks, and remembers what the `http` block must define for them."""
 
-    def __init__(self, addresses: Mapping[str, str]) -> None:
+    def __init__(self, addresses: Mapping[str, str], instance_addresses: Mapping[str, Sequence[str]] = {}) -> None:
         self._addresses = addresses
+        self._instance_addresses = instance_addresses
         self._upstreams: dict[tuple[str, int], str] = {}
+        self._sticky_upstreams: dict[tuple[str, int], str] = {}
+        self._cookies: dict[tuple[str, StickyCookie], str] = {}  # the prefixes of their variables
         self._log_formats: dict[str, str] = {}
 
     def log(self, service: str) -> str:
@@ -73,21 +84,48 @@ class Upstreams:
         name = self._log_formats.setdefault(service, f"service{len(self._log_formats)}")
         return f"access_log requests {name} buffer=4k flush=1s;"  # a pipe keeps writes of this size whole
 
-    def forward(self, service: str, port: int, headers: Mapping[str, str] | None = None, uri: str = "") -> str:
+    def forward(
+        self,
+        service: str,
+        port: int,
+        headers: Mapping[str, str] | None = None,
+        uri: str = "",
+        sticky: StickyCookie | None = None,
+    ) -> str:
         """Log and proxy the requests of a `location` block. It must come before any `rewrite ... break`.
 
         `headers` are set in addition to the usual ones. Their values, and a `uri` that replaces the request's, are
         nginx's syntax.
         """
-        name = self._upstreams.setdefault((service, port), f"upstream{len(self._upstreams)}")
+        directives = [self.log(service), _set_headers(headers) if headers else ""]
+        if sticky and self._instance_addresses.get(service):
+            variable = self._cookies.setdefault((service, sticky), f"sticky{len(self._cookies)}")
+            name = self._sticky_upstreams.setdefault((service, port), f"sticky{len(self._sticky_upstreams)}")
+            name += f"${{{variable}_upstream}}"
+            directives.append(f"add_header Set-Cookie ${variable}_cookie always;")
+            directives.append("error_log stderr crit;")  # or each refusal of a free IP would be logged
+        else:
+            name = self._upstreams.setdefault((service, port), f"upstream{len(self._upstreams)}")
         passes = f"if ($is_grpc) {{ grpc_pass grpc://{name}-grpc; }} proxy_pass http://{name}{uri};"
-        return f"{self.log(service)} {_set_headers(headers) if headers else ''} {passes}"
+        return " ".join([*directives, passes])
 
     def definitions(self) -> Iterator[str]:
         """Yield the upstreams and log formats, which must precede the blocks that use them."""
         yield _VARIABLES + _set_headers({})
         for (service, port), name in self._upstreams.items():
-            for pool in (name, f"{name}-grpc"):  # HTTP/1.1 and HTTP/2 cannot share idle connections
-                yield f"upstream {pool} {{ {servers(self._addresses[service], port)}{_KEEPALIVE} }}"
+            yield from _upstream(name, servers(self._addresses[service], port))
+        yield from self._sticky_definitions()
         for service, name in self._log_formats.items():
             yield f"log_format {name} '{service} $status $request_time $failed_query\\t{_LOG_LINE}';"
+
+    def _sticky_definitions(self) -> Iterator[str]:
+        if self._cookies:
+            yield "variables_hash_max_size 16384; variables_hash_bucket_size 128;"
+        for (service, cookie), variable in self._cookies.items():
+            yield from cookie_variables(variable, service, cookie, self._instance_addresses[service])
+        for (service, port), name in self._sticky_upstreams.items():
+            addresses = self._instance_addresses[service]
+            last_resort = servers(self._addresses[service], port, is_backup=True)
+            yield from _upstream(f"{name}-new", instance_servers(addresses, port, None) + last_resort)
+            for position in range(len(addresses)):
+                yield from _upstream(f"{name}-{position}", instance_servers(addresses, port, position) + last_resort)

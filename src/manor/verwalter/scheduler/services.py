@@ -22,8 +22,10 @@ from manor.model.allowed_domains import read_allowed_domains
 from manor.model.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
 from manor.model.network.allocation import PORTS_PER_ROLE_MAX, TUNNEL, allocate, routable_ipv4
 from manor.model.network.expected_ports import ExpectedPorts
+from manor.model.network.service_map import InstanceIp
 from manor.model.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.generations import number_map
+from manor.verwalter.scheduler.instance_ips import assign_positions
 from manor.verwalter.scheduler.pauses import with_pause
 
 T = TypeVar("T")
@@ -79,7 +81,8 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     previous = _first_wins(parent.services for parent in parents)
     declared = {name: _with_moves(service, previous.get(name), document["now"]) for name, service in declared.items()}
     has_overlay = any(declaration.networks for declaration in declared.values())
-    numbers = allocate(declared, {name: service.number for name, service in previous.items()}, lithos.SERVICE_NUMBERS)
+    previous_numbers = _numbers_of(previous)
+    numbers = allocate(declared, previous_numbers, lithos.SERVICE_NUMBERS)
     port_names = [TUNNEL] if has_overlay else []
     port_names += [f"{name}:{port}" for name, declaration in declared.items() for port in declaration.ports]
     previous_tunnel = _first_wins({TUNNEL: parent.tunnel_port} for parent in parents if parent.tunnel_port)
@@ -123,6 +126,8 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
                 expected_ports=declaration.expected_ports,
                 never_ready=bool(declaration.networks) and _was_never_ready(backends, previous.get(name)),
             )
+    sticky = {name: services[name] for name in services if any(route.sticky for route in declared[name].routes)}
+    services |= _with_instance_ips(sticky, previous, _first_wins([numbers, previous_numbers]))
     reports = {name: host.instances for name, host in hosts.items()}
     for name, service in services.items():
         allowed, is_on_trial = _allowed_pause(data, name)
@@ -153,6 +158,30 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     compressed = [index for index, route in enumerate(extended) if (route.get("options") or {}).pop("compress", False)]
     extra = {"ingress": plain, "extended_ingress": extended, "compressed_ingress": compressed, "errors": errors}
     return {**msgspec.json.decode(msgspec.json.encode(result)), **{key: value for key, value in extra.items() if value}}
+
+
+def _numbers_of(services: Mapping[str, lithos.Service]) -> dict[str, int]:
+    """Return the numbers of the virtual IPs: by service, and by `SERVICE#POSITION` for those of instances."""
+    numbers = {name: service.number for name, service in services.items()}
+    for name, service in services.items():
+        numbers |= {f"{name}#{position}": ip.number for position, ip in enumerate(service.instance_ips)}
+    return numbers
+
+
+def _with_instance_ips(
+    services: Mapping[str, lithos.Service], previous: Mapping[str, lithos.Service], taken: Mapping[str, int]
+) -> dict[str, lithos.Service]:
+    """Return the services with virtual IPs for their instances. `taken` is like the result of `_numbers_of`."""
+    found = {}
+    for name, service in services.items():
+        addresses = [address for backend in service.backends.values() for address in backend.addresses]
+        before = [ip.address for ip in previous[name].instance_ips] if name in previous else []
+        wanted = {f"{name}#{position}": address for position, address in enumerate(assign_positions(addresses, before))}
+        numbers = allocate(wanted, taken, lithos.SERVICE_NUMBERS)
+        taken = _first_wins([numbers, taken])
+        ips = tuple(InstanceIp(number=number, address=wanted[key]) for key, number in numbers.items())
+        found[name] = msgspec.structs.replace(service, instance_ips=ips)
+    return found
 
 
 def _with_moves(service: _Declared, previous: lithos.Service | None, now: int) -> _Declared:
