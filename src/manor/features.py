@@ -20,6 +20,7 @@ class Feature(StrEnum):
     DELETE_VOLUME = "delete-volume"  # with a token
     EARLIER_CONTENT = "earlier-content"  # it deletes `.replaced/` with a volume
     FENCES = "fences"  # it stops the containers of a volume that another node takes over
+    HOST_MODE = "host-mode"  # of a published port
     LISTENERS = "listeners"  # `/v1/listeners`
     MAINTENANCE = "maintenance"
     MANUAL_RUNS = "manual-runs"  # `manor run JOB` counts as a run of that job

@@ -12,9 +12,12 @@ from manor.compose.service import NOT_ENCRYPTED_YET
 from manor.compose.traefik.rules import Match, parse_rule
 from manor.config.errors import ConfigError
 from manor.deployment.published_routes import route_problems, routes_of
+from manor.features import Feature
 from manor.lithos.formats.default_sandbox import DefaultSandbox
+from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes, scheduled_routes
 from manor.model.reports import INGRESS_FORMAT
+from manor.model.rules.releases import declared_role, for_older_clients
 from tests.cli.planned_cluster import PlannedCluster
 from tests.compose.test_compiler import Compiled
 from tests.compose.unbuilt_release import unbuilt_release
@@ -188,6 +191,79 @@ def test_only_compress_needs_the_newest_ingress(known, compress, refused):
     routes = declared_routes("shop/web", {"routes": [{"domain": "a.test", "compress": compress}]})
     problems = route_problems(SimpleNamespace(get=lambda path, *_: responses[path]), ["shop"], routes)
     assert list(problems.values()) == ["manor on a is too old for `compress`; upgrade with `manor setup`"] * refused
+
+
+@pytest.mark.parametrize(
+    ("labels", "sticky"),
+    [
+        ([".cookie=true"], True),
+        (["=true"], True),
+        ([".cookie=false", ".cookie.name=a"], None),
+        ([".cookie.name=a", ".cookie.httpOnly=true"], {"name": "a"}),
+        (
+            [".cookie.secure=true", ".cookie.sameSite=None", ".cookie.maxAge=42", ".cookie.domain=a.test"],
+            {"secure": True, "same-site": "none", "max-age": 42, "domain": "a.test"},
+        ),
+        ([".cookie.partitioned=true"], True),
+    ],
+)
+def test_sticky_labels_become_an_option(tmp_path, labels, sticky):
+    compiled = Compiled(tmp_path, labelled(RULE, *(f"services.a.loadbalancer.sticky{label}" for label in labels)))
+    assert compiled.role["daemons"]["web"]["routes"][0].get("sticky") == sticky
+    assert ("is ignored" in compiled.warnings) == ("partitioned" in labels[0])
+    assert "sticky" not in str(for_older_clients(compiled.role))
+
+
+def test_sticky_sessions_are_never_dropped_silently(tmp_path):
+    text = WEB + "    x-manor: {routes: [{domain: a.test, sticky: %s}]}\n"
+    assert (
+        "`sticky` is ignored" in Compiled(tmp_path, text % "true" + "    network_mode: host", own_sandbox=True).warnings
+    )
+    for value, problem in (("{nmae: a}", "nmae"), ("{name: a b}", "invalid cookie name"), ("cookie", "true")):
+        with pytest.raises(ConfigError, match=f"compose.yaml:5:.*{problem}"):
+            Compiled(tmp_path, text % value)
+    with pytest.raises(ConfigError, match="give them `networks`"):
+        declared_role({"daemons": {"web": {"routes": [{"domain": "a.test", "sticky": True}]}}}, (), ())
+
+
+@pytest.mark.parametrize(
+    ("port", "published", "warning"),
+    [
+        ("mode: host", "25:26 host", ""),
+        ("mode: host, protocol: udp", "25:26/udp host", ""),
+        ("mode: ingress", "25:26", ""),
+        ("mode: host, host_ip: 127.0.0.1", "127.0.0.1:25:26", "ignored on loopback"),
+        ("mode: Host", "25:26", "write `host` or `ingress`"),
+    ],
+)
+def test_the_mode_of_a_port(tmp_path, port, published, warning):
+    compiled = Compiled(tmp_path, f"{WEB}    ports: [{{published: 25, target: 26, {port}}}]")
+    assert compiled.role["daemons"]["web"]["publish"] == [published]
+    assert warning in compiled.warnings if warning else not compiled.warnings
+    assert for_older_clients(compiled.role)["daemons"]["web"]["publish"] == [published.removesuffix(" host")]
+
+
+def test_host_mode_needs_direct_ports():
+    sandbox = SimpleNamespace(allowances_of=lambda _: Allowances(ports=((25, 25),)))
+    responses = {"/v1/schedule": {}, "/v1/default-sandbox": sandbox, "/v1/nodes?brief=1": {}}
+    routes = declared_routes("shop/web", {"publish": ["25:25 host"]})
+    (problem,) = route_problems(SimpleNamespace(get=lambda path, *_: responses[path]), ["shop"], routes).values()
+    assert "`manor sandbox allow shop --direct-ports`" in problem
+
+
+@pytest.mark.parametrize(
+    ("key", "declared"),
+    [("sticky", {"routes": [{"domain": "a.test", "sticky": True}]}), ("mode: host", {"publish": ["25:25 host"]})],
+)
+@pytest.mark.parametrize("features", [None, list(Feature)])
+def test_older_nodes_are_named(key, declared, features):
+    report = SimpleNamespace(ingress_format=INGRESS_FORMAT, state_format=2, features=features)
+    nodes = {"a": SimpleNamespace(state="alive", report=report)}
+    responses = {"/v1/schedule": {}, "/v1/default-sandbox": DefaultSandbox(), "/v1/nodes?brief=1": nodes}
+    routes = declared_routes("shop/web", declared)
+    problems = route_problems(SimpleNamespace(get=lambda path, *_: responses[path]), ["shop"], routes)
+    expected = [] if features else [f"manor on a is too old for `{key}`; upgrade with `manor setup`"]
+    assert list(problems.values()) == expected
 
 
 def test_labels_of_traefik_1_are_ignored_unless_they_restrict_access(tmp_path):

@@ -60,7 +60,10 @@ _SUPPORTED: Final = {
         "order of the first start; `service_healthy` also holds after a reboot. A service awaited with "
         "`service_completed_successfully` runs once per deployment, before anything is replaced."
     ),
-    "ports": "opened on every node and load-balanced; `127.0.0.1:…` only on each node's loopback",
+    "ports": (
+        "opened on every node and load-balanced; `127.0.0.1:…` only on each node's loopback. "
+        "`mode: host` [keeps the client's address](networking.md#host-mode)."
+    ),
     "expose": "names the port that shows when the service is ready; other services reach all its ports without it",
     "networks links hostname container_name": (
         "[names, and who reaches whom](networking.md). An external network connects projects whose sandboxes allow it."

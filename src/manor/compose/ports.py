@@ -15,7 +15,15 @@ from manor.compose.routes import long_routes
 from manor.compose.service import KeyPath, Service, Target
 from manor.model.allowances import Allowances
 from manor.model.ingress.route_options import DeclaredRoute
-from manor.model.ingress.routes import ROUTES_PER_DAEMON_MAX, Route, grant, long_route, parse_domain, parse_published
+from manor.model.ingress.routes import (
+    HOST_MODE_SUFFIX,
+    ROUTES_PER_DAEMON_MAX,
+    Route,
+    grant,
+    long_route,
+    parse_domain,
+    parse_published,
+)
 
 DATABASE_PORTS: Final = (1433, 3306, 5432, 5672, 6379, 9200, 11211, 27017)
 HTTP_PORTS: Final = (80, 3000, 5000, 8000, 8080)
@@ -89,7 +97,7 @@ def _domains(service: Service) -> dict[KeyPath, str]:
 
 
 def published_ports(service: Service) -> list[str]:
-    """Return `[ADDRESS:]PUBLISHED:TARGET[/udp]` for each port that the ingress opens."""
+    """Return `[ADDRESS:]PUBLISHED:TARGET[/udp][ host]` for each port that the ingress opens."""
     return list(dict.fromkeys(_published_ports(service).values()))
 
 
@@ -117,6 +125,12 @@ def _published_ports(service: Service) -> dict[KeyPath, str]:
             service.warn(path, f"port {published} serves this service under its `domains` only; {remedy}")
             continue
         by_key[path] = f"{prefix}{published}:{target}/{port.protocol}".removesuffix("/tcp")
+        if port.mode == "host" and not prefix:
+            by_key[path] += HOST_MODE_SUFFIX
+        elif port.mode == "host":
+            service.warn((*path, "mode"), "`mode: host` is ignored on loopback, which leads to any instance; remove it")
+        elif port.mode != "ingress":
+            service.warn((*path, "mode"), "this `mode` is ignored; write `host` or `ingress`")
     return by_key
 
 

@@ -70,6 +70,7 @@ class Port(_Section, frozen=True, kw_only=True):
     published: str = ""  # a number or a range; empty or "0" means any
     protocol: str = "tcp"
     host_ip: str | None = None
+    mode: str = "ingress"
 
 
 class Attachment(_Section, frozen=True, kw_only=True):

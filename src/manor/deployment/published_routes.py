@@ -9,9 +9,12 @@ from typing import Any, Final
 import msgspec
 
 from manor.client.connection import Connection
+from manor.deployment.node_features import nodes_without
 from manor.deployment.release import BuiltRelease, DeployFailed, fetch_default_sandbox
 from manor.deployment.services import schedule_of
+from manor.features import Feature
 from manor.http.client import Client, ClientError, Refused
+from manor.model.allowances import Allowances
 from manor.model.allowed_domains import read_allowed_domains
 from manor.model.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
 from manor.model.network.allocation import PORTS_PER_ROLE_MAX
@@ -84,14 +87,29 @@ def route_problems(agent: Client | Connection, names: Collection[str], wanted: S
         allowed = allowances[route.role]
         if allowed and (problem := sandbox_problem(route, allowed)):
             problems[route] = problem
+        elif allowed and route.host_mode and not allowed.direct_ports:
+            command = Allowances(direct_ports=True).command(route.role)
+            problems[route] = (
+                f"the sandbox does not allow `mode: host`; remove it, or have an administrator run `{command}`"
+            )
+    sticky = [route for route in wanted if route.sticky]
+    in_host_mode = [route for route in wanted if route.host_mode]
+    for routes, key, feature in (
+        (sticky, "sticky", Feature.STICKY_SESSIONS),
+        (in_host_mode, "mode: host", Feature.HOST_MODE),
+    ):
+        if routes and (outdated := nodes_without(agent, feature)):
+            problems[routes[0]] = _too_old(outdated, key)
     extended = [route for route in wanted if route.options]
     compressed = [route for route in wanted if route.options and route.options.compress]
     for routes, key, needed in ((compressed, "compress", COMPRESS_FORMAT), (extended, "routes", LONG_ROUTES_FORMAT)):
         if routes and (outdated := old_ingress_nodes(agent, needed)):
-            problems[routes[0]] = (
-                f"manor on {', '.join(outdated[:5])} is too old for `{key}`; upgrade with `manor setup`"
-            )
+            problems[routes[0]] = _too_old(outdated, key)
     return problems
+
+
+def _too_old(nodes: Sequence[str], key: str) -> str:
+    return f"manor on {', '.join(nodes[:5])} is too old for `{key}`; upgrade with `manor setup`"
 
 
 def old_ingress_nodes(agent: Client | Connection, needed: int = LONG_ROUTES_FORMAT) -> list[str]:

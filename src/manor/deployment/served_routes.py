@@ -197,7 +197,7 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
                         survey.causes[subject, cause].add(name)
                 if None in causes.values():
                     survey.served.append((route, port))
-    survey.target_warnings += port_warnings(routes, reports)
+    survey.target_warnings += port_warnings(routes, reports, schedule)
     return survey
 
 

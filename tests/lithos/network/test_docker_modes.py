@@ -2,6 +2,7 @@
 
 import json
 import os
+import select
 import signal
 import socket
 
@@ -97,7 +98,7 @@ def test_direct_ports_pass_the_firewall_and_keep_the_address(lan, tmp_path):
     a.machine.sandbox("shop", network="routed", **{"allow-published-ports": ["25-26"], "direct-ports": True})
     a.machine.sandbox("blog", network="routed", **{"allow-published-ports": [27]})
     lan.schedule["roles"] = {
-        role: {"services": {"mail": service("front", listen=[80, 25])}} for role in ("shop", "blog")
+        role: {"services": {"mail": service("front", listen=[80, 25, "25/udp"])}} for role in ("shop", "blog")
     }
     for role in ("shop", "blog"):
         lan.place(a, role, mail="mail")
@@ -140,6 +141,32 @@ def test_direct_ports_pass_the_firewall_and_keep_the_address(lan, tmp_path):
     b.machine.signal(signal.SIGHUP)
     settle(lan, b, "shop/mail.0")
     assert is_open(outsider, a.address, 25) and client_of(ingress[25]) == outsider.address
+
+    listed[0]["host_mode"] = True
+    write_whole(ports_file, json.dumps([*listed, listed[0] | {"protocol": "udp", "host_mode": False}]).encode())
+    wait_until(lambda: "25/udp" in a.machine.status().network.checked_ports, a.machine.describe)
+    assert is_open(outsider, a.address, 25) and client_of(server) == outsider.address
+
+    udp_client = lan.enter_context(outsider.socket(socket.SOCK_DGRAM))
+    udp_ingress, udp_server = (lan.enter_context(place.socket(socket.SOCK_DGRAM)) for place in (a, mail))
+    for listener in (udp_ingress, udp_server):
+        listener.bind(("", 25))
+
+    def arrives_at(listener):
+        """One client keeps sending, so its flow never expires."""
+        udp_client.sendto(b"x", (a.address, 25))
+        return select.select([listener], [], [], 0.1)[0] and listener.recvfrom(1)[1][0] == outsider.address
+
+    wait_until(lambda: arrives_at(udp_ingress), a.machine.describe)
+    write_whole(ports_file, json.dumps([*listed, listed[0] | {"protocol": "udp"}]).encode())
+    wait_until(lambda: arrives_at(udp_server), a.machine.describe)
+
+    lan.place(a, "shop")  # without an instance of its own, the node still serves the port
+    lan.publish()
+    assert is_open(outsider, a.address, 25) and client_of(ingress[25]) == outsider.address
+    while select.select([udp_ingress], [], [], 0)[0]:
+        udp_ingress.recv(1)
+    wait_until(lambda: arrives_at(udp_ingress), a.machine.describe)
 
     ports_file.unlink()  # the ingress has stopped
     wait_until(lambda: "--dport 26" not in a.run("ip6tables-save"), a.machine.describe)

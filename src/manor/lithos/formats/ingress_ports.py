@@ -22,12 +22,14 @@ class IngressPort(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         target: the service's port, if the ingress passes the bytes on unchanged.
+        host_mode: this node's instances get the port, although other nodes have some too.
     """
 
     service: str
     protocol: Literal["tcp", "udp"]
     port: _Port
     target: _Port | None = None
+    host_mode: bool = False
 
 
 def read_ingress_ports(path: Path) -> list[IngressPort]:

@@ -11,6 +11,7 @@ import errno
 import ipaddress
 import os
 import random
+import socket
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -74,6 +75,13 @@ def claim_ranges(config: MasterConfig) -> None:
 
 def are_routed(networks: Iterable[str]) -> bool:
     return {route for route, _ in netlink.route_links()}.issuperset(map(ipaddress.IPv4Network, networks))
+
+
+def is_own_address(address: str) -> bool:
+    with socket.socket(type=socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError):
+        probe.bind((address, 0))
+        return True
+    return False
 
 
 def restore_claims(config: MasterConfig) -> None:

@@ -1,13 +1,15 @@
 """The published ports of sandboxes with `direct-ports`, which behave like Docker's. No I/O.
 
-They pass the node's firewall, and TCP goes straight to a local instance, so that it sees its client's address. Only
-ports that the ingress holds count: otherwise, publishing the port of a program on the node would expose or hijack it.
+They pass the node's firewall, and go straight to a local instance, so that it sees its client's address; UDP does so
+only in host mode. Only ports that the ingress holds count: otherwise, publishing the port of a program on the node
+would expose or hijack it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from manor.kernel.conntrack import Flow
 from manor.lithos.formats.field_types import contains
 from manor.lithos.formats.ingress_ports import IngressPort
 from manor.lithos.formats.master_config import MasterConfig
@@ -26,7 +28,7 @@ def plan_published_ports(
 ) -> dict[tuple[str, int], list[Endpoint]]:
     """(protocol, port) -> the instances that get its connections directly; with none, the ingress gets them.
 
-    While another node has a ready instance, the ingress balances over all nodes.
+    While another node has a ready instance, the ingress balances over all nodes, unless the port is in host mode.
     """
     published: dict[tuple[str, int], list[Endpoint]] = {}
     for port in ports:
@@ -36,11 +38,20 @@ def plan_published_ports(
         if not sandbox.direct_ports or not contains(sandbox.allow_published_ports, port.port):
             continue
         endpoints = []
-        if port.protocol == "tcp" and port.target is not None:
-            endpoints = routes.frontends.get(Frontend(virtual_ip(config, service), "tcp", port.target), [])
-        is_local = all(address in routes.container_addresses for address, _ in endpoints)
-        published[port.protocol, port.port] = endpoints if is_local else []
+        if port.target is not None and (port.protocol == "tcp" or port.host_mode):
+            endpoints = routes.frontends.get(Frontend(virtual_ip(config, service), port.protocol, port.target), [])
+        local = [(address, target) for address, target in endpoints if address in routes.container_addresses]
+        published[port.protocol, port.port] = local if port.host_mode or local == endpoints else []
     return published
+
+
+def is_stale_udp_flow(routes: Routes, is_own_address: Callable[[str], bool], flow: Flow) -> bool:
+    """Return whether a client of a published UDP port would keep sending to where the port no longer leads."""
+    address, port = flow.destination
+    endpoints = routes.published.get(("udp", port))
+    if flow.protocol != "udp" or endpoints is None:
+        return False
+    return flow.backend not in (endpoints or [flow.destination]) and is_own_address(address)
 
 
 def leave_denied_to_firewall(

@@ -49,7 +49,7 @@ from manor.lithos.network.listeners import (
 from manor.lithos.network.name_service import NameService, installed_version, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
 from manor.lithos.network.pauses import Hold, divert_paused, track_pauses
-from manor.lithos.network.published_ports import leave_denied_to_firewall, plan_published_ports
+from manor.lithos.network.published_ports import is_stale_udp_flow, leave_denied_to_firewall, plan_published_ports
 from manor.lithos.network.relay_service import RelayService
 from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
 from manor.lithos.network.ruleset import DIGEST_SET, TABLE, Ruleset, build_ruleset, update_commands
@@ -74,7 +74,7 @@ class _Applied(msgspec.Struct, frozen=True, kw_only=True):
     listening: set[str] = set()  # container ids
     dead: list[str] = []
     dead_networks: list[str] = []  # whose connections were ended
-    udp: set[str] = set()  # every UDP frontend with each of its endpoints, and every pool with each target
+    udp: set[str] = set()  # every UDP frontend, pool and published port, with where it leads
     overlay: Overlay | None = None
     overlay_error: str = ""
     published: list[tuple[str, int]] = []
@@ -320,6 +320,7 @@ class Router:
         internal = [group for access, group in groups.items() if access.internal]
         udp = {f"{key} {one}" for key, listed in routes.frontends.items() if key.protocol == "udp" for one in listed}
         udp |= {f"{address} {target}" for address, pool in routes.pools.items() for target in pool.targets}
+        udp |= {f"{port} {listed}" for (protocol, port), listed in routes.published.items() if protocol == "udp"}
         new = _Applied(
             map_stamp=stamp,
             ruleset=build_ruleset(self._config, routes, allowed, old.ruleset, internal),
@@ -458,8 +459,11 @@ def _tunnel_port(applied: _Applied) -> int | None:
 
 
 def _delete_stale_flows(routes: Routes) -> None:
+    def is_stale(flow: conntrack.Flow) -> bool:
+        return routes.is_stale(flow) or is_stale_udp_flow(routes, links.is_own_address, flow)
+
     try:
-        log.info("Deleted %d stale conntrack entries", conntrack.delete_flows(routes.is_stale))
+        log.info("Deleted %d stale conntrack entries", conntrack.delete_flows(is_stale))
     except OSError as error:
         log.error("cannot delete stale conntrack entries: %s", error)
 

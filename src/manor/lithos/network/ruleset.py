@@ -167,6 +167,7 @@ _HELD: Final = (
     "ip daddr @paused tcp flags & (syn | ack) == syn ip saddr != @never_held"
     f" meta priority != {PRIORITY >> 16:x}:{PRIORITY & 0xFFFF:x}"
 )
+_FROM_OUTSIDE: Final = f'iifname != "{LINK_PREFIX}*" fib daddr type local'
 # What later releases have added, by one of its sets. It is not in the rules, so an upgrade keeps the table.
 _ADDITIONS: Final = {
     DIGEST_SET: f"add set {TABLE} {DIGEST_SET} {{ type mark; }}",
@@ -183,6 +184,9 @@ insert rule {TABLE} from_tunnel ip daddr @closed goto refuse""",
 add set {TABLE} mirror {{ type ipv4_addr; }}
 insert rule {TABLE} nat_prerouting iifname "{LINK_PREFIX}*" meta l4proto udp ip daddr @mirror dnat ip to ip saddr
 insert rule {TABLE} nat_postrouting ct original ip daddr @mirror masquerade""",
+    "direct_udp": f"""\
+add map {TABLE} direct_udp {{ type inet_service : ipv4_addr . inet_service; }}
+add rule {TABLE} nat_prerouting {_FROM_OUTSIDE} meta l4proto udp dnat ip to udp dport map @direct_udp""",
 }
 
 
@@ -269,11 +273,14 @@ def _overlay_elements(routes: Routes, allowed: Mapping[int, Iterable[str]]) -> d
 
 
 def _host_elements(routes: Routes) -> dict[str, dict[str, str]]:
-    direct = {port: endpoints for (_, port), endpoints in routes.published.items() if endpoints}
+    served = {key: endpoints for key, endpoints in routes.published.items() if endpoints}
+    direct = {port: endpoints for (protocol, port), endpoints in served.items() if protocol == "tcp"}
+    direct_udp = {port: min(endpoints) for (protocol, port), endpoints in served.items() if protocol == "udp"}
     return {
         "host_ports": {f"{group} . {port}": "" for group, ports in routes.host_ports.items() for port in ports},
         "published": {f"{protocol} . {port}": "" for protocol, port in routes.published},
         "direct": {str(port): f"goto direct_{len(endpoints)}" for port, endpoints in direct.items()},
+        "direct_udp": {str(port): f"{address} . {target}" for port, (address, target) in direct_udp.items()},
         "direct_endpoints": {
             f"{port} . {index}": f"{address} . {target}"
             for port, endpoints in direct.items()

@@ -3,18 +3,32 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 
-from manor.model.ingress.routes import Route
+from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.names import name_nodes
 from manor.model.reports import NodeReport
+from manor.model.schedule import found_at
 
 
-def port_warnings(routes: Iterable[Route], reports: Mapping[str, NodeReport | None]) -> Iterator[str]:
+def port_warnings(routes: Iterable[Route], reports: Mapping[str, NodeReport | None], schedule: object) -> Iterator[str]:
     """Yield the warnings for some routes. `reports` are those of the live nodes with an ingress."""
     for route in routes:
         if route.domain is None and not route.loopback:
             yield from _bypassed_firewalls(route, reports)
+        if route.host_mode:
+            yield from _hidden_addresses(route, reports.keys(), schedule)
+
+
+def _hidden_addresses(route: Route, nodes: Set[str], schedule: object) -> Iterator[str]:
+    subject = f"{route.service}: despite `mode: host`, {route}"
+    backends = found_at(schedule, "network", "services", route.service, "backends")
+    without_instance = [node for node in nodes if not found_at(backends, node, "entries")]
+    if route.is_http and any(other.domain for other in scheduled_routes(schedule)):
+        yield f"{subject} goes through the ingress, which serves domains; the client's address is in X-Forwarded-For"
+    elif without_instance:
+        cause = f"hides the client's address on {name_nodes(without_instance)}, where no instance runs"
+        yield f"{subject} {cause}; send clients to an instance's node, or write `deploy: {{ mode: global }}`"
 
 
 def _bypassed_firewalls(route: Route, reports: Mapping[str, NodeReport | None]) -> Iterator[str]:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 HTTP_PORTS: Final = (80, 443)
 ROUTES_PER_DAEMON_MAX: Final = 256
+HOST_MODE_SUFFIX: Final = " host"  # of a published port
 _RESERVED_PORTS: Final = (CANTAL_PORT, VERWALTER_PORT, VERWALTER_PORT - 1)  # the last is for image transfers
 
 Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
@@ -40,6 +41,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     loopback: bool = False
     options: RouteOptions | None = None  # of the long form
     sticky: StickyCookie | None = None  # not among `options`, where an older node would reject it
+    host_mode: bool = False  # a node that runs an instance sends the port straight to it
 
     def __post_init__(self) -> None:
         for part in (self.options, self.sticky):
@@ -116,14 +118,20 @@ def parse_domain(text: str, service: str = "") -> Route:
 
 
 def parse_published(text: str, service: str = "") -> Route:
-    """Parse `[127.0.0.1:]PORT:TARGET_PORT[/udp]`. Raises ValueError."""
-    match = re.fullmatch(r"(127\.0\.0\.1:)?([0-9]+):([0-9]+(?:/.*)?)", text)
+    """Parse `[127.0.0.1:]PORT:TARGET_PORT[/udp][ host]`. Raises ValueError."""
+    match = re.fullmatch(r"(127\.0\.0\.1:)?([0-9]+):([0-9]+(?:/.*)?)", text.removesuffix(HOST_MODE_SUFFIX))
     if match is None:
         raise ValueError(f"{text[:80]!r} is not a port mapping; write `8080:80`, `127.0.0.1:8080:80` or `53:53/udp`")
     port, (target, protocol) = parse_service_port(match[2])[0], parse_service_port(match[3])
     if port in _RESERVED_PORTS or port in NODE_PORTS:
         raise ValueError(f"manor itself uses port {port}; publish another")
-    return Route(service=service, port=port, target=target, udp=protocol == "udp", loopback=bool(match[1]))
+    is_loopback = bool(match[1])
+    is_host_mode = text.endswith(HOST_MODE_SUFFIX)
+    if is_loopback and is_host_mode:
+        raise ValueError("a port on 127.0.0.1 cannot be in host mode; remove one of the two")
+    return Route(
+        service=service, port=port, target=target, udp=protocol == "udp", loopback=is_loopback, host_mode=is_host_mode
+    )
 
 
 def _check(parse: Callable[[str], Route]) -> Check:

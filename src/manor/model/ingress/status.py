@@ -51,8 +51,8 @@ def options_digest(routes: Iterable[Route]) -> int:
 
 def balancing_digest(routes: Iterable[Route]) -> int:
     """Return a digest of how the routes choose an instance. It must not change either."""
-    encoded = (msgspec.json.encode((str(route), route.sticky)) for route in routes if route.sticky)
-    return zlib.crc32(b"".join(sorted(encoded)))
+    keys = ((str(route), route.sticky, route.host_mode) for route in routes if route.sticky or route.host_mode)
+    return zlib.crc32(b"".join(sorted(map(msgspec.json.encode, keys))))
 
 
 def chain_checksum(pem: str) -> int:

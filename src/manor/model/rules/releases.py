@@ -18,6 +18,7 @@ from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError
 from manor.config.loader import load
 from manor.model.declaration import Command, Daemon, Pin, Role
+from manor.model.ingress.routes import HOST_MODE_SUFFIX
 from manor.model.rules.nodes import Node
 from manor.model.schedule import ENTRY_SUFFIX, found_at
 from manor.model.versions import Version, Versions
@@ -44,7 +45,7 @@ def _parse(text: str) -> Role:
 
 
 def for_older_clients(declaration: Any) -> Any:
-    """Return a valid `role:` section without `volumes` and the routes' newer options, as a slot stores it.
+    """Return a valid `role:` section without `volumes`, `compress`, `sticky` and host mode, as a slot stores it.
 
     `manor run` and `manor start` parse it from the schedule, and older ones reject an option that they do not know.
     """
@@ -56,6 +57,8 @@ def for_older_clients(declaration: Any) -> Any:
                 {key: value for key, value in route.items() if key not in ("compress", "sticky")} for route in routes
             ]
             daemons[name] = daemon | {"routes": kept}
+        if isinstance(published := found_at(daemon, "publish"), list):
+            daemons[name] = daemons[name] | {"publish": [text.removesuffix(HOST_MODE_SUFFIX) for text in published]}
     return declaration | {"daemons": daemons} if daemons else declaration
 
 

@@ -50,13 +50,22 @@ def public_ports(plan: IngressPlan, available: Collection[Listener]) -> list[Ing
             service=route.service,
             protocol="udp" if route.udp else "tcp",
             port=listener.port,
-            target=None if route.is_http else route.target,
+            target=None if _needs_nginx(plan, route) else route.target,
+            host_mode=route.host_mode,
         )
         for route in plan.routes
         for listener in listeners_of(route)
         if listener.address == "0.0.0.0" and listener in available
     )
     return list(dict.fromkeys(ports))
+
+
+def _needs_nginx(plan: IngressPlan, route: Route) -> bool:
+    """Return whether nginx must read a route's requests. In host mode, it leaves port 80 alone where it can."""
+    if not (route.is_http and route.host_mode):
+        return route.is_http
+    has_domains = any(other.domain for other in plan.routes)
+    return has_domains or plan.proxies.proxy_protocol or route.service in plan.services_in_maintenance
 
 
 _MAIN: Final = """\
