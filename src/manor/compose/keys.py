@@ -1,6 +1,7 @@
 """What manor does with each key of a service. Validation, `manor up` and the reference page all read this table.
 
 A key covers the keys below it, unless they have a row of their own. A key that no row covers is refused.
+The keys of top-level resources, such as `volumes.NAME.labels`, have a row only if they have no effect.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ _SUPPORTED: Final = {
     "environment env_file secrets configs": (
         "[encrypted for the nodes](deployments.md#what-is-encrypted); build arguments and `PATH` are not"
     ),
-    "restart deploy.restart_policy": "see [Processes](#processes); `delay` and `window` are ignored",
+    "restart deploy.restart_policy": "see [Processes](#processes)",
     "post_start pre_stop": "see [Lifecycle hooks](#lifecycle-hooks)",
     "init": "the command is PID 1, or with `true` the child of a minimal init",
     "sysctls": (
@@ -88,6 +89,15 @@ _CLUSTER_ONLY: Final = {
 _HARMLESS: Final = {
     "attach develop": "they concern a developer's terminal",
     "logging.options": "manor collects and rotates all logs",
+    "deploy.restart_policy.delay deploy.restart_policy.window": "manor backs off between restarts by itself",
+    "ports.name ports.app_protocol volumes.volume.labels": "they only describe",
+    "volumes.consistency volumes.bind.selinux": "they are for Docker Desktop and SELinux",
+    "build.secrets.uid build.secrets.gid build.secrets.mode": "`RUN --mount` sets these",
+    "networks.NAME.attachable": "at the top level; `manor run` always joins its service's networks",
+    "volumes.NAME.labels secrets.NAME.labels configs.NAME.labels secrets.NAME.name configs.NAME.name": (
+        "at the top level; they describe objects in Docker's API"
+    ),
+    "secrets.NAME.driver_opts configs.NAME.driver_opts": "at the top level; they need a `driver`, which is refused",
     "credential_spec build.isolation": "they are for Windows",
     "deploy.resources.reservations.generic_resources": "Docker Compose ignores it too",
     "platform": "images are for the nodes' architecture; it only chooses in a cluster that has several",

@@ -196,7 +196,8 @@ def shared_networks(service: Service) -> list[str]:
             shared.append(name)
             service.require_allowance(("networks", key), f"the shared network `{name}`", Allowances(networks=(name,)))
         for option in network.keys() - {"name", "external", "attachable", "internal"}:
-            if network[option] and network[option] not in ("bridge", "overlay") and not option.startswith("x-"):
+            is_set = not network[option] if option == "enable_ipv4" else network[option]
+            if is_set and network[option] not in ("bridge", "overlay") and not option.startswith("x-"):
                 warning = f"`{option}` is ignored; manor assigns the IPv4 addresses, so use the services' names"
                 service.diagnostics.warn(project.at("networks", key, option), warning)
     return shared

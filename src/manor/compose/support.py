@@ -30,7 +30,9 @@ _ALREADY_SO: Final = {
     "build.network": ("default",),
 }
 _HARMLESS_SECURITY_OPTION: Final = re.compile("label[:=].*|apparmor[:=]unconfined")
-_SECTIONS: Final = {key.rsplit(".", depth)[0] for key in KEYS for depth in range(1, key.count(".") + 1)}
+_SECTIONS: Final = {
+    key.rsplit(".", depth)[0] for key in KEYS.keys() - HARMLESS for depth in range(1, key.count(".") + 1)
+}
 
 
 def check_keys(service: Service, section: KeyPath = ()) -> None:
@@ -86,6 +88,9 @@ def check_usage(service: Service) -> None:
         if "x-manor" in mount:
             remedy = "list its path in `files` or `data` of a top-level `x-manor`"
             service.warn(("volumes", index, "x-manor"), f"`x-manor` is ignored on a mount; {remedy}")
+        if mount.get("bind", {}).get("recursive", "enabled") != "enabled":
+            remedy = "mount a directory that has no other file system below it"
+            service.warn(("volumes", index, "bind", "recursive"), f"`recursive` is ignored; {remedy}")
     for name, value in service.spec.variables.items():
         if re.search("(PASSWORD|PASSWD|SECRET|SECRET_KEY)$", name) and getattr(value, "literal", False) and value[3:]:
             service.warn(("environment", name), f"a password is in this file; write `${{{name}}}` and set it in .env")

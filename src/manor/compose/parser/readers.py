@@ -179,7 +179,7 @@ def _placed(value: Any, node: Node) -> Any:
 
 
 def one_or_list(item: Reader) -> Reader:
-    return list_or(list_of(item), converted(item, lambda value: [value]))
+    return list_or(list_of(item), converted(item, lambda value: value if value is INVALID else [value]))
 
 
 def mapping_of(value_reader: Reader, *, are_services: bool = False) -> Reader:
