@@ -74,6 +74,19 @@ services:
     x-manor:
       routes: [{domain: shop.example.com, port: 8000, path: /health, hsts: true, basic-auth: {ann: "${DB_PASSWORD}"}}]
 """
+CHAT = """
+name: chat
+services:
+  web:
+    image: oci:busybox
+    command: sh -c 'busybox mkdir -p cgi-bin; echo "$$WHO" >cgi-bin/who; busybox chmod +x */who; exec busybox httpd -f'
+    environment: {WHO: "#!/bin/sh\\necho; echo $$(busybox hostname) $$REMOTE_ADDR"}
+    working_dir: /www
+    stop_grace_period: 1s
+    deploy: {mode: global}
+    ports: [{published: 8002, target: 80, mode: host}]
+    x-manor: {routes: [{domain: chat.test, sticky: true}]}
+"""
 
 
 def checkout(directory):
@@ -254,6 +267,37 @@ def test_a_completed_global_service_does_not_run_again_after_a_drain(user, tmp_p
     manor("deploy")  # it waits for every instance that is wanted
     instances = manor("ps", "--instances")
     assert instances.count("completed") == 2 and "node3" not in instances
+    manor("down", "--yes")
+
+
+def test_a_session_stays_on_its_instance_and_host_mode_keeps_the_address(user, tmp_path):
+    manor = partial(user.manor, checkout(tmp_path))
+    (tmp_path / "compose.yaml").write_text(CHAT)
+    assert "warning" not in manor("deploy")
+    nodes = user.cluster.names
+
+    def instances_of(browser):
+        jar = ("-b", tmp_path / browser, "-c", tmp_path / browser)
+        return {curl(user, node, "http://chat.test/cgi-bin/who", *jar).split()[0] for node in [*nodes] * 3}
+
+    def direct(node):
+        return curl(user, node, "http://chat.test:8002/cgi-bin/who", "-w%{local_ip}").split()
+
+    for node in nodes:
+        responses = [direct(node) for _ in range(5)]
+        assert all(client in seen for _, seen, client in responses), responses
+    sessions = {browser: instances_of(browser) for browser in "abcdefgh"}
+    assert {len(instances) for instances in sessions.values()} == {1}
+    lost = sessions["a"]
+    node = next(node for node in nodes if {direct(node)[0]} == lost)
+
+    manor("node", "drain", node)
+    moved = {browser: instances_of(browser) for browser in sessions}
+    manor("node", "activate", node)
+    assert all(len(instances - lost) == len(instances) == 1 for instances in moved.values())
+    assert all(moved[browser] == before for browser, before in sessions.items() if before != lost)
+    manor("deploy")
+    assert {browser: instances_of(browser) for browser in sessions} == moved
     manor("down", "--yes")
 
 

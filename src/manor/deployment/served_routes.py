@@ -17,7 +17,7 @@ from manor.deployment.services import schedule_of
 from manor.deployment.target_ports import wait_for_targets
 from manor.features import Feature, has_feature
 from manor.http.client import Client, ClientError
-from manor.model.ingress.port_warnings import port_warnings
+from manor.model.health.port_warnings import port_warnings
 from manor.model.ingress.route_options import RouteOptions
 from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.names import name_nodes

@@ -3,8 +3,8 @@
 import msgspec
 
 from manor.lithos.network.closed_ports import Connection, closed_by_iptables
+from manor.model.health.port_warnings import port_warnings
 from manor.model.ingress.maintenance import Maintenance
-from manor.model.ingress.port_warnings import port_warnings
 from manor.model.ingress.proxies import TrustedProxies
 from manor.model.ingress.routes import declared_routes
 from manor.model.network.status import NetworkStatus

@@ -361,6 +361,7 @@ export type IngressStatus = {
   is_enabled?: boolean
   is_reloaded?: boolean
   options?: number | null
+  balancing?: number | null
   in_maintenance?: Array<string> | null
   certificates?: number | null
 }
