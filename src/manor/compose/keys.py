@@ -63,7 +63,7 @@ _SUPPORTED: Final = {
     ),
     "ports": (
         "opened on every node and load-balanced; `127.0.0.1:…` only on each node's loopback. "
-        "`mode: host` [keeps the client's address](networking.md#host-mode)."
+        "`mode: host` [keeps the client's address](ingress.md#host-mode)."
     ),
     "expose": "names the port that shows when the service is ready; other services reach all its ports without it",
     "networks links hostname container_name": (
