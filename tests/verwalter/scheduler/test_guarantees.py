@@ -245,6 +245,13 @@ def test_a_new_project_depends_on_as_many_nodes_as_predicted(tmp_path, options, 
     assert len({host for host, name in instances if is_held.get(re.split("[/-]", name)[1], True)}) == count
 
 
+@pytest.mark.parametrize(("state", "count"), [("suspect", 1), ("dead", 2)])
+def test_the_prediction_awaits_a_node_as_the_scheduler_does(tmp_path, state, count):
+    facts = cluster(pins={"shop/data": VolumePin(host="n1", ts=1, exists=True)})
+    facts.nodes["n1"] = NodeInfo(state=state)
+    assert find_guarantees(stateful_project(tmp_path), facts)[-1].node_count == count
+
+
 @pytest.mark.parametrize(
     ("options", "dead", "moves"),
     [

@@ -139,7 +139,7 @@ class _Choice(msgspec.Struct, frozen=True, dict=True):
 
     def _is_candidate(self, node: Node) -> bool:
         """Return whether one instance of each service can run on a node, now or after a wait for it."""
-        is_awaited = node.host in self._homes and node.state != "dead" and node.mode != "drain"
+        is_awaited = node.host in self._homes and is_worth_awaiting(node)
         if node.host not in self.group.allowed_hosts or not (_is_active(node) or is_awaited):
             return False
         setups = self.group.services.values()
@@ -183,6 +183,11 @@ def _best(nodes: Sequence[Node], score: Callable[[Node], int]) -> list[Node]:
     scores = [score(node) for node in nodes]
     highest = max(scores, default=0)
     return [node for node, points in zip(nodes, scores, strict=True) if points == highest]
+
+
+def is_worth_awaiting(node: Node) -> bool:
+    """Return whether a node with a role's other volumes is expected to take new ones, now or soon."""
+    return node.state != "dead" and node.mode != "drain"
 
 
 def _is_active(node: Node) -> bool:

@@ -6,8 +6,10 @@ import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from manor.model.responses import NodeInfo
-from manor.model.rules.new_volumes import pin_volumes
+from manor.model.rules.new_volumes import is_worth_awaiting, pin_volumes
 from manor.model.rules.node_usage import NodeUsage
 from manor.model.rules.nodes import ARCHITECTURE_FACT, Node, machine_labels
 from manor.model.rules.residents import Occupancy, followers
@@ -26,15 +28,15 @@ def with_new_volumes(role: RoleRound, nodes: Mapping[str, NodeInfo]) -> RoleRoun
 
     It knows neither the disks nor the other projects, so it predicts which volumes share a node, but not which node.
     """
-    placed = dataclasses.replace(
-        role,
-        nodes={host: _idle_node(host, node) for host, node in sorted(nodes.items())},
-        pins=dict(role.pins),
-        unpinned={},
-        changes=[],
-    )
+    present = {host: _idle_node(host, node) for host, node in sorted(nodes.items())}
+    awaited = {
+        host: msgspec.structs.replace(node, state="alive", mode="active")
+        for host, node in present.items()
+        if is_worth_awaiting(node)
+    }
+    placed = dataclasses.replace(role, nodes=present | awaited, pins=dict(role.pins), unpinned={}, changes=[])
     pin_volumes(placed, placed.pins, NodeUsage(placed.nodes), majority=True)
-    return placed
+    return dataclasses.replace(placed, nodes=present)
 
 
 def host_of(role: RoleRound, group: Sequence[str]) -> str | None:
@@ -45,7 +47,8 @@ def host_of(role: RoleRound, group: Sequence[str]) -> str | None:
 def gathering_moves(role: RoleRound, groups: Collection[Sequence[str]], targets: Sequence[str]) -> list[Move]:
     """Return the moves that bring groups of volumes to the first target that suits all, or none if none does now."""
     hosts = {host_of(role, group) for group in groups}
-    if len(hosts) < 2 or not all(host in role.nodes and role.nodes[host].state == "alive" for host in hosts):
+    alive = {host for host, node in role.nodes.items() if node.state == "alive"}
+    if len(hosts) < 2 or not hosts <= alive:
         return []
     volumes = {volume for group in groups for volume in group}
     target = next((host for host in targets if host in hosts and _can_take(role, role.nodes[host], volumes)), None)

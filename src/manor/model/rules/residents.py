@@ -36,7 +36,7 @@ def expected_residents(role: RoleRound) -> Iterator[Resident]:
         pins = (role.pins.get(f"{role.sandbox}/{volume}") for volume in binding_volumes(role, setup))
         host = next((pin.host for pin in pins if pin is not None), None)
         is_there = any(host in counts for counts in role.state.place.get(daemon, {}).values())
-        if host in role.nodes and not is_there:
+        if host is not None and host in role.nodes and not is_there:
             yield _resident(role, daemon, setup, host, _full_count(role, daemon))
 
 

@@ -201,7 +201,7 @@ def _require_images(this: RoleRound, version: str) -> None:
 
 def _proceed(this: RoleRound, _action: Action) -> str:
     update = _running(this)
-    if update.hold_ts is None or update.backward:
+    if not update.is_holding:
         raise ActionRefused("the update is not waiting at a `hold`")
     update.proceed = True
     return "update proceeds"
