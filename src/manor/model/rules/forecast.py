@@ -39,7 +39,7 @@ def forecast_role(
     role = role_without_nodes(name, Role(), state, {version: release}, pins)
     role.state.slots[role.state.slot] = role.new_slot(version)
     role.refresh_role()
-    for daemon, declared in role.role.daemons.items():
+    for daemon, declared in role.declaration.daemons.items():
         match declared.instances:
             case PerNode():
                 role.hosts[daemon] = {}

@@ -31,14 +31,14 @@ class _Handover(NamedTuple):
 def awaits_successor(this: RoleRound, daemon: str) -> bool:
     """Return whether a removed daemon must keep running for one of its routes."""
     successors = {handover.new for handover in _handovers(this) if handover.old == daemon}
-    awaited = (new for new in successors if this.role.daemons[new].update_order != "stop-first")
+    awaited = (new for new in successors if this.declaration.daemons[new].update_order != "stop-first")
     return not all(_is_ready(this, new) and _has_taken_over(this, new) for new in awaited)
 
 
 def awaits_ingress(this: RoleRound) -> bool:
     """Return whether the update must not end yet, because that would stop a daemon that may still get requests."""
     update = this.state.update
-    if update is None or this.role.update.strategy == "blue-green":  # which has `keep-old`
+    if update is None or this.declaration.update.strategy == "blue-green":  # which has `keep-old`
         return False
     removed = this.state.slots[update.shrinking].daemons.keys() - this.state.slots[update.growing].daemons.keys()
     successors = (new for _, old, new in _handovers(this) if old in removed and this.state.place.get(old))
@@ -62,7 +62,7 @@ def standby_routes(this: RoleRound) -> dict[str, list[str]]:
     if (update := this.state.update) is None:
         return standby
     for route, old, new in _handovers(this):
-        if this.role.update.strategy == "blue-green":
+        if this.declaration.update.strategy == "blue-green":
             has_moved = this.state.slot == update.growing
         else:
             has_moved = _is_ready(this, new, any_age=True) or not this.state.place.get(old)
@@ -101,14 +101,14 @@ def _routes(name: str, daemon: Daemon, slot: Slot) -> list[Route]:
     return routes + [long_route(name, route) for route in routes_with_ports(daemon, slot.daemons.get(name))]
 
 
-def _has_taken_over(this: RoleRound, daemon: str) -> bool:
+def _has_taken_over(role: RoleRound, daemon: str) -> bool:
     """Return whether every ingress sends the requests of the moved routes to their new daemon."""
-    routes = scheduled_routes(this.previous_schedule)
-    moved = {handover.route for handover in _handovers(this) if handover.new == daemon}
-    served = {str(route) for route in routes if route.service == f"{this.name}/{daemon}"}
+    routes = scheduled_routes(role.previous_schedule)
+    moved = {handover.route for handover in _handovers(role) if handover.new == daemon}
+    served = {str(route) for route in routes if route.service == f"{role.name}/{daemon}"}
     digest = routes_digest(routes) if moved <= served else None
-    wait_ms = max((_reload_wait_ms(node, digest) for node in this.nodes.values()), default=0)
-    return wait_ms == 0 or _is_ready(this, daemon, age_ms=wait_ms)
+    wait_ms = max((_reload_wait_ms(node, digest) for node in role.nodes.values()), default=0)
+    return wait_ms == 0 or _is_ready(role, daemon, age_ms=wait_ms)
 
 
 def _reload_wait_ms(node: Node, digest: int | None) -> int:
@@ -130,28 +130,28 @@ def _is_rejected(node: Node) -> bool:
     return any(fault.get("port") is None for fault in node.ingress.get("faults") or ())
 
 
-def _handovers(this: RoleRound) -> Iterator[_Handover]:
-    update = this.state.update
-    if update is None or not this.from_release:
+def _handovers(role: RoleRound) -> Iterator[_Handover]:
+    update = role.state.update
+    if update is None or not role.from_release:
         return
-    before = _owners(this, update.shrinking)
-    for route, new in _owners(this, update.growing).items():
+    before = _owners(role, update.shrinking)
+    for route, new in _owners(role, update.growing).items():
         if before.get(route, new) != new:
             yield _Handover(route, before[route], new)
 
 
-def _owners(this: RoleRound, slot: str) -> dict[str, str]:
+def _owners(role: RoleRound, slot: str) -> dict[str, str]:
     """Return the daemon of each route."""
     owners = {}
-    content = this.state.slots[slot]
-    for name, daemon in this.role_of(content).daemons.items():
+    content = role.state.slots[slot]
+    for name, daemon in role.role_of(content).daemons.items():
         owners.update({str(route): name for route in _routes(name, daemon, content)})
     return owners
 
 
-def _is_ready(this: RoleRound, daemon: str, *, any_age: bool = False, age_ms: int = 0) -> bool:
-    update = this.state.update
+def _is_ready(role: RoleRound, daemon: str, *, any_age: bool = False, age_ms: int = 0) -> bool:
+    update = role.state.update
     assert update is not None
-    slot = this.state.slot if this.is_unchanged(daemon) else update.growing
-    ready = this.ready(daemon, slot, this.placed(daemon, slot), since=update.goal_ts, any_age=any_age, age_ms=age_ms)
-    return ready >= this.total(daemon)
+    slot = role.state.slot if role.is_unchanged(daemon) else update.growing
+    ready = role.ready(daemon, slot, role.placed(daemon, slot), since=update.goal_ts, any_age=any_age, age_ms=age_ms)
+    return ready >= role.total(daemon)

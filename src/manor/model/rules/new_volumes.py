@@ -128,7 +128,7 @@ class _Choice(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def _required_hosts(self) -> set[str]:
-        rules = (daemon.placement.require for daemon in self.role.role.daemons.values())
+        rules = (daemon.placement.require for daemon in self.role.declaration.daemons.values())
         allowed = ([host for host, node in self.role.nodes.items() if not node.unmet(rule)] for rule in rules)
         return {hosts[0] for hosts in allowed if len(hosts) == 1}
 
@@ -213,7 +213,7 @@ def _may_have_anonymous_volumes(role: RoleRound, daemon: str) -> bool:
         if content is None or release is None or release.project is None or release.container_format == 1:
             return True
         before = role.role_of(content).daemons.get(daemon)
-        after = role.role.daemons.get(daemon)
+        after = role.declaration.daemons.get(daemon)
         if before is not None and after is not None and before.instances not in (0, 1) and after.instances in (0, 1):
             return True
     return False

@@ -28,8 +28,8 @@ def scaling_refusal(daemon: str, volume: str) -> str:
 def note_databases(role: RoleRound) -> None:
     """Record which daemons the nodes report as database servers. That is remembered while one is stopped."""
     state = role.state
-    databases = {daemon: volume for daemon, volume in state.databases.items() if daemon in role.role.daemons}
-    for daemon in role.role.daemons:
+    databases = {daemon: volume for daemon, volume in state.databases.items() if daemon in role.declaration.daemons}
+    for daemon in role.declaration.daemons:
         slots = [name for name, slot in state.slots.items() if daemon in slot.daemons]
         instances = [instance for slot in slots for _, instance in reported_instances(role, daemon, slot)]
         volume = next((instance["database"] for instance in instances if instance.get("database")), None)
@@ -91,7 +91,7 @@ def _has_removed_neighbor(role: RoleRound, daemon: str) -> bool:
         if node is None or node.state == "dead":
             continue
         for found in filter(None, map(_DAEMON_INSTANCE.fullmatch, node.instances or ())):
-            if found["sandbox"] == role.sandbox and found["daemon"] not in role.role.daemons:
+            if found["sandbox"] == role.sandbox and found["daemon"] not in role.declaration.daemons:
                 return True
     return False
 
@@ -103,7 +103,7 @@ def _counterparts(role: RoleRound, daemon: str, slot: str, other_slot: str) -> l
         return []
     return [
         other
-        for other in role.role.daemons
+        for other in role.declaration.daemons
         if passed & (_volumes(role, other, other_slot) - _volumes(role, other, slot))
     ]
 

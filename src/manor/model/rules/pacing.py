@@ -43,16 +43,16 @@ def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:
     """Return why the daemon stops before its successor starts, or None if the two overlap."""
     if must_stop_first(role, daemon):
         return PauseCause.ONE_WRITER
-    declared = role.role.daemons[daemon].update_order
+    declared = role.declaration.daemons[daemon].update_order
     if declared is not None:
         return PauseCause.DECLARED if declared == "stop-first" else None
     if writable_volumes(role, daemon):
         return PauseCause.WRITES_VOLUME
-    return PauseCause.RESTART_STRATEGY if role.role.update.strategy == "restart" else None
+    return PauseCause.RESTART_STRATEGY if role.declaration.update.strategy == "restart" else None
 
 
 def update_order(this: RoleRound, daemon: str) -> Order:
-    strategy = this.role.update.strategy
+    strategy = this.declaration.update.strategy
     if pause_cause(this, daemon) is None:
         return Order.SIDE_BY_SIDE if strategy == "blue-green" else Order.START_FIRST
     shares_volume = bool(writable_volumes(this, daemon)) and daemon not in this.hosts
@@ -68,7 +68,7 @@ def batch_size(this: RoleRound, daemon: str, wanted: int) -> int:
 
     A bad release is replaced all at once, unless the role limits its batches or the daemon would be down.
     """
-    batch = this.role.update.batch
+    batch = this.declaration.update.batch
     is_urgent = this.is_leaving_bad_release and batch == Update().batch and not stops_first(this, daemon)
     return wanted if is_urgent else batch.of(wanted)
 
@@ -82,7 +82,7 @@ def starts_ahead(this: RoleRound, daemon: str) -> int:
     if update is None or update.backward or daemon in this.hosts or update_order(this, daemon) is not Order.START_FIRST:
         return 0
     process = this.released_daemon(daemon, update.target)
-    if process is None or not process.start_ahead or this.role.update.max_surge is not None:
+    if process is None or not process.start_ahead or this.declaration.update.max_surge is not None:
         return 0
     return len(this.placed(daemon, update.source))
 
@@ -126,43 +126,43 @@ def counts_on_nodes(this: RoleRound, daemon: str) -> dict[str, dict[str, int]]:
 
 
 def _split(
-    this: RoleRound, daemon: str, wanted: int, goal: int, placed: Mapping[str, Mapping[str, int]], host: str | None
+    role: RoleRound, daemon: str, wanted: int, goal: int, placed: Mapping[str, Mapping[str, int]], host: str | None
 ) -> dict[str, int]:
     """Divide `wanted` instances between the slots, on one host or in the whole cluster."""
-    state, update, settings = this.state, this.state.update, this.role.update
-    if this.is_unchanged(daemon):
+    state, update, settings = role.state, role.state.update, role.declaration.update
+    if role.is_unchanged(daemon):
         return {state.slot: wanted}
     growing = state.slot if update is None else update.growing
     shrinking = other_slot(growing)
     grown, left = sum(placed[growing].values()), sum(placed[shrinking].values())
     if update is None or update.switched_ts is not None:
         goal = wanted
-    if stops_first(this, daemon):
-        if goal and update_order(this, daemon) is Order.STOP_ALL_FIRST:
+    if stops_first(role, daemon):
+        if goal and update_order(role, daemon) is Order.STOP_ALL_FIRST:
             goal = wanted
         grows, shrinks = min(grown, wanted), wanted - goal
-        if update is not None and any(update.goals.get(successor) for successor in successors(this, daemon)):
+        if update is not None and any(update.goals.get(successor) for successor in successors(role, daemon)):
             shrinks = 0
         if (
             grows < goal
             and left <= shrinks
-            and this.lingering(daemon, shrinking, host or _holder(this, daemon)) <= shrinks
-            and (grown or not awaits_predecessor(this, daemon))
+            and role.lingering(daemon, shrinking, host or _holder(role, daemon)) <= shrinks
+            and (grown or not awaits_predecessor(role, daemon))
         ):
             grows = goal
     elif update is None:
         grows, shrinks = wanted, 0
-    elif update_order(this, daemon) is Order.SIDE_BY_SIDE:
+    elif update_order(role, daemon) is Order.SIDE_BY_SIDE:
         grows, shrinks = (wanted, 0) if update.backward else (goal, wanted)
     elif any(daemon not in slot.daemons for slot in state.slots.values()):
         grows, shrinks = max(goal, min(grown, wanted)), wanted - goal
-        if left > shrinks and awaits_successor(this, daemon):
+        if left > shrinks and awaits_successor(role, daemon):
             shrinks = min(left, wanted)
     else:
-        ready = this.ready(daemon, growing, placed[growing], since=update.goal_ts)
-        surge = settings.max_surge.of(wanted) if settings.max_surge else batch_size(this, daemon, wanted)
+        ready = role.ready(daemon, growing, placed[growing], since=update.goal_ts)
+        surge = settings.max_surge.of(wanted) if settings.max_surge else batch_size(role, daemon, wanted)
         unavailable = settings.max_unavailable.of(wanted)
-        surge = max(surge, starts_ahead(this, daemon))
+        surge = max(surge, starts_ahead(role, daemon))
         grows, shrinks = pace(wanted, grown, left, goal, ready, surge=surge, unavailable=unavailable)
     if update is not None and update.backward:  # a failed version never grows again, even if more are wanted now
         shrinks = min(shrinks, left)
@@ -170,11 +170,11 @@ def _split(
     return {slot: n if daemon in state.slots[slot].daemons else 0 for slot, n in both.items() if slot in state.slots}
 
 
-def _holder(this: RoleRound, daemon: str) -> str | None:
+def _holder(role: RoleRound, daemon: str) -> str | None:
     """Return the node of a replicated volume that all its versions mount.
 
     Ceph fences the others, whatever they report.
     """
-    mounts = [set(slot.daemons[daemon].volumes) for slot in this.state.slots.values() if daemon in slot.daemons]
-    pins = (this.pins.get(f"{this.sandbox}/{name}") for name in sorted(set.intersection(*mounts) if mounts else ()))
+    mounts = [set(slot.daemons[daemon].volumes) for slot in role.state.slots.values() if daemon in slot.daemons]
+    pins = (role.pins.get(f"{role.sandbox}/{name}") for name in sorted(set.intersection(*mounts) if mounts else ()))
     return next((pin.host for pin in pins if pin is not None and pin.is_movable), None)

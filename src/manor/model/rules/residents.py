@@ -76,8 +76,8 @@ class Occupancy:
 
 def avoid_each_other(role: RoleRound, daemon: str, other_role: RoleRound, other_daemon: str) -> bool:
     """Return whether `not-with` keeps a daemon away from another, whichever of the two declares it."""
-    own_rules = role.role.daemons[daemon].placement.not_with
-    other_rules = other_role.role.daemons[other_daemon].placement.not_with
+    own_rules = role.declaration.daemons[daemon].placement.not_with
+    other_rules = other_role.declaration.daemons[other_daemon].placement.not_with
     if other_role.from_release and other_role.name != role.name:  # a release's rules do not bind other roles
         other_rules = ()
     return _names(own_rules, other_role.name, other_daemon) or _names(other_rules, role.name, daemon)
@@ -109,7 +109,7 @@ def _resident(role: RoleRound, daemon: str, setup: Setup, host: str, count: int)
 def _newest_daemons(role: RoleRound) -> dict[str, Setup]:
     state = role.state
     slot = state.slot if state.update is None else state.update.growing
-    return {daemon: setup for daemon, setup in state.slots[slot].daemons.items() if daemon in role.role.daemons}
+    return {daemon: setup for daemon, setup in state.slots[slot].daemons.items() if daemon in role.declaration.daemons}
 
 
 def _full_count(role: RoleRound, daemon: str) -> int:
@@ -119,7 +119,7 @@ def _full_count(role: RoleRound, daemon: str) -> int:
         return 0
     if override is not None and override.count is not None:
         return override.count
-    match role.role.daemons[daemon].instances:
+    match role.declaration.daemons[daemon].instances:
         case PerNode(per_node=count):
             return count
         case Scaled(autoscale=rules):

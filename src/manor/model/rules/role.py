@@ -59,6 +59,11 @@ class RoleRound:
     disproved: dict[str, str] = field(default_factory=dict, kw_only=True)  # daemon -> why it gets no more time to start
 
     @property
+    def declaration(self) -> Role:
+        """The field `role`, under a name that tells it apart from the `RoleRound` itself."""
+        return self.role
+
+    @property
     def sandbox(self) -> str | None:
         return self.name if self.role.sandbox == OF_THE_ROLE else self.role.sandbox
 

@@ -54,20 +54,20 @@ def hosts_of_sharers(this: RoleRound, shipped: Collection[str]) -> set[str]:
     return _hosts(this, (name for setup in services for name in (*setup.volumes, *setup.shipped_volumes)))
 
 
-def _hosts(this: RoleRound, names: Iterable[str]) -> set[str]:
-    return {pin.host for name in names if (pin := this.pins.get(f"{this.sandbox}/{name}")) is not None}
+def _hosts(role: RoleRound, names: Iterable[str]) -> set[str]:
+    return {pin.host for name in names if (pin := role.pins.get(f"{role.sandbox}/{name}")) is not None}
 
 
-def _fixed_hosts(this: RoleRound, names: Iterable[str]) -> set[str]:
-    pins = (this.pins.get(f"{this.sandbox}/{name}") for name in names)
+def _fixed_hosts(role: RoleRound, names: Iterable[str]) -> set[str]:
+    pins = (role.pins.get(f"{role.sandbox}/{name}") for name in names)
     return {pin.host for pin in pins if pin is not None and not pin.is_movable}
 
 
-def _setups(this: RoleRound) -> list[Setup]:
-    return [setup for slot in this.state.slots.values() for setup in (*slot.daemons.values(), *slot.commands.values())]
+def _setups(role: RoleRound) -> list[Setup]:
+    return [setup for slot in role.state.slots.values() for setup in (*slot.daemons.values(), *slot.commands.values())]
 
 
-def _is_per_node(this: RoleRound, setup: Setup) -> bool:
+def _is_per_node(role: RoleRound, setup: Setup) -> bool:
     """Return whether the setup belongs to a `per-node` daemon, which keeps a copy on each node."""
-    per_node = [name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)]
-    return any(slot.daemons.get(name) == setup for name in per_node for slot in this.state.slots.values())
+    per_node = [name for name, daemon in role.declaration.daemons.items() if isinstance(daemon.instances, PerNode)]
+    return any(slot.daemons.get(name) == setup for name in per_node for slot in role.state.slots.values())

@@ -81,7 +81,7 @@ def describe_probation(role: RoleRound) -> str | None:
 def overdue_daemon(this: RoleRound) -> str | None:
     """Return such a daemon once it has taken longer than any other may, or listens on the wrong port."""
     for daemon, since in _initializing(this):
-        due_at = since + int(this.role.update.up_timeout * 1000)
+        due_at = since + int(this.declaration.update.up_timeout * 1000)
         if this.now >= due_at or daemon in this.wrong_ports:
             return daemon
         this.wake(due_at)
@@ -104,18 +104,18 @@ def has_waited_for_start(this: RoleRound, daemon: str, dependency: str) -> bool:
     return False
 
 
-def _initializing(this: RoleRound) -> Iterator[tuple[str, int]]:
+def _initializing(role: RoleRound) -> Iterator[tuple[str, int]]:
     """Yield the daemon and the start time of each instance that is awaited without a time limit."""
-    update = this.state.update
+    update = role.state.update
     if update is None or update.backward:
         return
-    for daemon in this.changed_daemons(update.target):
-        if daemon in this.disproved:
+    for daemon in role.changed_daemons(update.target):
+        if daemon in role.disproved:
             continue
-        if not may_convert_data(this, update, daemon) and not _is_restarting(this, update, daemon):
+        if not may_convert_data(role, update, daemon) and not _is_restarting(role, update, daemon):
             continue
         restarts_max = RESTARTS_MAX + update.excused_starts.get(daemon, 0)
-        for _, instance in reported_instances(this, daemon, update.target):
+        for _, instance in reported_instances(role, daemon, update.target):
             is_hopeless = instance.get("check_cannot_run") or (instance.get("restarts") or 0) > restarts_max
             if instance["state"] == "starting" and not is_hopeless and not _cannot_start(instance):
                 yield daemon, instance["since"]
@@ -148,8 +148,8 @@ def may_convert_data(this: RoleRound, update: Update, daemon: str) -> bool:
     return before.image != process.image
 
 
-def _released(this: RoleRound, slot: Slot, daemon: str) -> Process | None:
-    release = this.versions.usable.get(slot.version)
+def _released(role: RoleRound, slot: Slot, daemon: str) -> Process | None:
+    release = role.versions.usable.get(slot.version)
     return None if release is None else release.daemons.get(daemon)
 
 

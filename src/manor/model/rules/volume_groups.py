@@ -30,7 +30,7 @@ def local_hosts(role: RoleRound) -> Counter[str]:
 
 def is_replicated(role: RoleRound, volume: str) -> bool:
     """Return whether a volume is declared as replicated, or stays so because nothing is declared."""
-    declared = role.role.volumes.get(volume)
+    declared = role.declaration.volumes.get(volume)
     if declared is not None:
         return declared.replicated
     pin = role.pins.get(f"{role.sandbox}/{volume}")
@@ -50,14 +50,14 @@ def setups_of(this: RoleRound) -> Iterator[tuple[str, Setup]]:
 
 
 def per_node_volumes(this: RoleRound) -> set[str]:
-    per_node = {name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)}
-    mounts = [(name, setup.volumes) for name, setup in setups_of(this) if name in this.role.daemons]
+    per_node = {name for name, daemon in this.declaration.daemons.items() if isinstance(daemon.instances, PerNode)}
+    mounts = [(name, setup.volumes) for name, setup in setups_of(this) if name in this.declaration.daemons]
     return unpinned_volumes(mounts, per_node)
 
 
 def why_cannot_run(this: RoleRound, user: str, setup: Setup, node: Node) -> str | None:
     """Return what keeps a service with a volume off a node, apart from its image's delivery and its resources."""
-    if user in this.role.daemons and (rule := node.unmet(this.role.daemons[user].placement.require)):
+    if user in this.declaration.daemons and (rule := node.unmet(this.declaration.daemons[user].placement.require)):
         return f"{this.name}/{user} requires `{rule}`, which {node.host} does not satisfy"
     if not this.can_run(node, setup.image):
         return f"{node.host} is {node.architecture}, and cannot run the image {setup.image}"

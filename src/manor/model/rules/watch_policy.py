@@ -23,7 +23,7 @@ def watch_settings(role: RoleRound, version: str) -> UpdateWatch | None:
 
 def first_migration(role: RoleRound) -> str | None:
     """Return a command that runs in every update."""
-    return next((step.run for step in role.role.steps if step.run is not None), None)
+    return next((step.run for step in role.declaration.steps if step.run is not None), None)
 
 
 def data_risk(role: RoleRound, slot: str, changed: Iterable[str]) -> str | None:
@@ -44,6 +44,6 @@ def why_only_reported(role: RoleRound, settings: UpdateWatch, risk: str | None) 
         return "its watch is set to `alert`"
     if settings.action == "rollback":
         return None
-    if role.role.update.on_failure == "pause":
+    if role.declaration.update.on_failure == "pause":
         return "its updates are set to pause on failure"
     return risk

@@ -150,7 +150,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
 
         Ports do not tell a worker from a server, because the two often share an image.
         """
-        daemons = self.role.role.daemons
+        daemons = self.role.declaration.daemons
         servers = {name for name, daemon in daemons.items() if daemon.domains or daemon.routes or daemon.publish}
         servers.update(*(daemon.after for daemon in daemons.values()))
         single = (name for name in self.services if name not in servers and self._count(name) == 1)
@@ -178,7 +178,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
     def _describe_failed_start(self, service: str) -> str:
         """Return the end of a pause's detail: what happens if the successor does not become ready."""
         role = self.role
-        if role.role.update.on_failure == "pause":
+        if role.declaration.update.on_failure == "pause":
             return "; a failed update needs `manor rollback`"
         process = role.released_daemon(service, role.state.slot)
         is_patient = process is not None and process.patient and bool(pacing.writable_volumes(role, service))
@@ -339,7 +339,9 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         """Return the nodes that meet its constraints, and those of the services that share its volumes."""
         group = self._volume_group(service)
         companions = [name for name in self.services if group and self._volume_group(name) == group]
-        rules = [rule for name in (service, *companions) for rule in self.role.role.daemons[name].placement.require]
+        rules = [
+            rule for name in (service, *companions) for rule in self.role.declaration.daemons[name].placement.require
+        ]
         return [host for host, node in sorted(self.facts.nodes.items()) if _meets(host, node, rules)]
 
     def _volumes(self, service: str) -> list[str]:

@@ -46,12 +46,12 @@ class Allocator:
     def count(self, this: RoleRound) -> None:
         """Set the wanted count of each daemon. Before the first migrations, only their dependencies run."""
         this.wanted, this.hosts = {}, {}
-        starting = this.role.daemons.keys() if this.state.preparing_ts is None else rollout.needed_first(this)
-        for key, daemon in this.role.daemons.items():
+        starting = this.declaration.daemons.keys() if this.state.preparing_ts is None else rollout.needed_first(this)
+        for key, daemon in this.declaration.daemons.items():
             self._settle_count(this, key, daemon, starts=key in starting)
 
     def place(self, this: RoleRound) -> dict[str, Placed]:
-        state, daemons = this.state, this.role.daemons
+        state, daemons = this.state, this.declaration.daemons
         if self.rebalancer is not None:
             self.rebalancer.withdraw(this)
         state.place = {key: slots for key, slots in state.place.items() if key in daemons}
@@ -59,43 +59,43 @@ class Allocator:
         state.ports = {key: slots for key, slots in state.ports.items() if key in daemons}
         return {key: self._place(this, key, daemon) for key, daemon in daemons.items()}
 
-    def _settle_count(self, this: RoleRound, key: str, daemon: Daemon, *, starts: bool) -> None:
-        override = this.state.overrides.get(key, Override(count=None, ts=0))
+    def _settle_count(self, role: RoleRound, key: str, daemon: Daemon, *, starts: bool) -> None:
+        override = role.state.overrides.get(key, Override(count=None, ts=0))
         by = f"set by {override.by or 'an operator'}"
-        stopped = not starts or (not self.majority and this.role.in_minority == "stop")
+        stopped = not starts or (not self.majority and role.declaration.in_minority == "stop")
         match daemon.instances:
             case PerNode(per_node=count):
                 count = 0 if stopped else count if override.count is None else override.count
                 busy = self.busy_hosts() if any(node.mode == "drain" for node in self.nodes.values()) else set()
                 hosts = [node.host for node in self.nodes.values() if self._belongs_to(daemon, node, busy)]
-                hosts = [host for host in hosts if this.can_run_daemon(self.nodes[host], key)]
+                hosts = [host for host in hosts if role.can_run_daemon(self.nodes[host], key)]
                 if not stopped:
-                    hosts = completion.without_completed_nodes(this, key, hosts, count)
-                this.hosts[key] = dict.fromkeys(hosts, count)
-                this.why[key] = by if override.count is not None else f"{count} on each node"
+                    hosts = completion.without_completed_nodes(role, key, hosts, count)
+                role.hosts[key] = dict.fromkeys(hosts, count)
+                role.why[key] = by if override.count is not None else f"{count} on each node"
             case Scaled(autoscale=rules):
-                state = this.state.scaling.get(key, Scaling(count=max(rules.min, 0)))
-                load = this.load(f"{key}.scale")
-                trouble = this.troubles.get(f"{this.name}.{key}.scale")
+                state = role.state.scaling.get(key, Scaling(count=max(rules.min, 0)))
+                load = role.load(f"{key}.scale")
+                trouble = role.troubles.get(f"{role.name}.{key}.scale")
                 if override.count is not None:  # `auto` resumes from this count, avoiding a sudden scale-down
                     state = Scaling(count=min(max(override.count, rules.min), rules.max))
-                elif not stopped and not completion.is_completed(this, key):
-                    state = scale(rules, state, load, this.now, complete=trouble is None)
+                elif not stopped and not completion.is_completed(role, key):
+                    state = scale(rules, state, load, role.now, complete=trouble is None)
                     if (at := next_step_at(rules, state)) is not None:
-                        this.wake(at)
-                    if state.count != this.state.scaling.get(key, state).count:
-                        this.say(f"{key}: load {load:g}, scaling to {state.count}")
-                this.state.scaling = {**this.state.scaling, key: state}
-                this.wanted[key] = 0 if stopped else state.count if override.count is None else override.count
+                        role.wake(at)
+                    if state.count != role.state.scaling.get(key, state).count:
+                        role.say(f"{key}: load {load:g}, scaling to {state.count}")
+                role.state.scaling = {**role.state.scaling, key: state}
+                role.wanted[key] = 0 if stopped else state.count if override.count is None else override.count
                 told = "no answer" if load is None else f"{load:g} / {rules.target:g}"
-                this.why[key] = by if override.count is not None else f"load {told}{f'; {trouble}' if trouble else ''}"
+                role.why[key] = by if override.count is not None else f"load {told}{f'; {trouble}' if trouble else ''}"
             case int(count):
-                this.wanted[key] = 0 if stopped else count if override.count is None else override.count
-                this.why[key] = by if override.count is not None else "declared"
+                role.wanted[key] = 0 if stopped else count if override.count is None else override.count
+                role.why[key] = by if override.count is not None else "declared"
         if stopped:
-            this.why[key] = this.waits_for or "no majority here"
-        elif key in this.wanted:
-            this.wanted[key] = completion.without_completed(this, key, this.wanted[key])
+            role.why[key] = role.waits_for or "no majority here"
+        elif key in role.wanted:
+            role.wanted[key] = completion.without_completed(role, key, role.wanted[key])
 
     def _belongs_to(self, daemon: Daemon, node: Node, busy: set[str]) -> bool:
         """Return whether a `per-node` daemon runs on a node.
@@ -112,43 +112,43 @@ class Allocator:
         """Return the nodes that have instances other than `per-node` ones."""
         return {
             host
-            for this in self.rounds.values()
-            for key, slots in this.state.place.items()
-            if key in this.role.daemons and not isinstance(this.role.daemons[key].instances, PerNode)
+            for role in self.rounds.values()
+            for key, slots in role.state.place.items()
+            if key in role.declaration.daemons and not isinstance(role.declaration.daemons[key].instances, PerNode)
             for counts in slots.values()
             for host in counts
         }
 
-    def _place(self, this: RoleRound, key: str, daemon: Daemon) -> Placed:
-        state = this.state
-        self._placed.add((this.name, key))
+    def _place(self, role: RoleRound, key: str, daemon: Daemon) -> Placed:
+        state = role.state
+        self._placed.add((role.name, key))
         before = state.place.get(key, {})
-        if not before and (dependency := _awaited_dependency(this, key)) is not None:
-            this.waits_for = this.why[key] = f"{dependency}, which {key} needs"
+        if not before and (dependency := _awaited_dependency(role, key)) is not None:
+            role.waits_for = role.why[key] = f"{dependency}, which {key} needs"
             return Placed({})
-        kept = {slot: this.placed(key, slot, in_maintenance=True) for slot in before}
-        if key in this.hosts:
+        kept = {slot: role.placed(key, slot, in_maintenance=True) for slot in before}
+        if key in role.hosts:
             wanted_on = {
-                slot: {host: n for host, n in counts.items() if not completion.has_left_node(this, key, slot, host)}
-                for slot, counts in pacing.counts_on_nodes(this, key).items()
+                slot: {host: n for host, n in counts.items() if not completion.has_left_node(role, key, slot, host)}
+                for slot, counts in pacing.counts_on_nodes(role, key).items()
             }
-            request = self._request(this, key, daemon, {slot: sum(one.values()) for slot, one in wanted_on.items()})
+            request = self._request(role, key, daemon, {slot: sum(one.values()) for slot, one in wanted_on.items()})
             placed = place_on(request, wanted_on, before, self.nodes, self.room)
         else:
-            this.wanted[key] = max(0, this.wanted[key] - sum(sum(one.values()) for one in kept.values()))
-            request = self._request(this, key, daemon, pacing.counts(this, key))
-            moving = {slot: this.placed(key, slot) for slot in before}
-            placed = self._place_counted(this, key, request, moving)
+            role.wanted[key] = max(0, role.wanted[key] - sum(sum(one.values()) for one in kept.values()))
+            request = self._request(role, key, daemon, pacing.counts(role, key))
+            moving = {slot: role.placed(key, slot) for slot in before}
+            placed = self._place_counted(role, key, request, moving)
             if self.rebalancer is not None:
-                self.rebalancer.restore(this, request, placed)
-        is_held_back = key in state.slots[state.slot].daemons and sum(request.wanted.values()) < this.total(key)
+                self.rebalancer.restore(role, request, placed)
+        is_held_back = key in state.slots[state.slot].daemons and sum(request.wanted.values()) < role.total(key)
         if is_held_back and state.update is None:  # or it would look complete, with none of none ready
-            this.waits_for = this.waits_for or f"the old {key} to stop"
+            role.waits_for = role.waits_for or f"the old {key} to stop"
         for slot, counts in kept.items():
             for host, count in counts.items():
                 placed.slots.setdefault(slot, {})[host] = count
         if daemon.ports:
-            self.ports.give(this, key, daemon, placed)
+            self.ports.give(role, key, daemon, placed)
         slots = {slot: dict(sorted(counts.items())) for slot, counts in sorted(placed.slots.items()) if counts}
         state.place = {
             **{name: one for name, one in state.place.items() if name != key},
@@ -157,27 +157,27 @@ class Allocator:
         state.place = dict(sorted(state.place.items()))
         return placed
 
-    def _place_counted(self, this: RoleRound, key: str, request: Request, before: Mapping[str, Counts]) -> Placed:
+    def _place_counted(self, role: RoleRound, key: str, request: Request, before: Mapping[str, Counts]) -> Placed:
         """Place a daemon that has a cluster-wide count.
 
         Draining nodes are emptied like a rolling update, with their instances as the old version.
         """
-        slot = this.state.slot
+        slot = role.state.slot
         leaving = {
             host: count
             for host, count in before.get(slot, {}).items()
             if host in self.nodes and self.nodes[host].mode == "drain" and not self.nodes[host].leaves_at_once
         }
-        if not leaving or this.state.update is not None or request.locations[slot] is not None:
+        if not leaving or role.state.update is not None or request.locations[slot] is not None:
             return place(request, before, self.nodes, self.room, self.budget)
-        settings, wanted = this.role.update, request.wanted[slot]
+        settings, wanted = role.declaration.update, request.wanted[slot]
         staying = {host: count for host, count in before[slot].items() if host not in leaving}
         grows, shrinks = pacing.pace(
             wanted,
             sum(staying.values()),
             sum(leaving.values()),
             wanted,
-            this.ready(key, slot, staying, since=this.state.version_ts),
+            role.ready(key, slot, staying, since=role.state.version_ts),
             surge=(settings.max_surge or settings.batch).of(wanted),
             unavailable=settings.max_unavailable.of(wanted),
         )
@@ -203,62 +203,62 @@ class Allocator:
                 self.room.take(host, needs, -count)
 
     def _later_instances(self) -> Iterator[tuple[str, Needs, int]]:
-        for name, this in self.rounds.items():
-            for slot, content in this.state.slots.items():
+        for name, role in self.rounds.items():
+            for slot, content in role.state.slots.items():
                 for key, setup in content.daemons.items():
                     if (name, key) not in self._placed:
                         needs = amounts(setup.cpu, setup.memory)
-                        yield from ((host, needs, count) for host, count in this.placed(key, slot).items())
+                        yield from ((host, needs, count) for host, count in role.placed(key, slot).items())
 
-    def _request(self, this: RoleRound, key: str, daemon: Daemon, wanted: Mapping[str, int]) -> Request:
-        setups = {slot: this.state.slots[slot].daemons.get(key) for slot in wanted}
-        locations = {slot: volumes.locate(this, setup, is_daemon=True) for slot, setup in setups.items()}
+    def _request(self, role: RoleRound, key: str, daemon: Daemon, wanted: Mapping[str, int]) -> Request:
+        setups = {slot: role.state.slots[slot].daemons.get(key) for slot in wanted}
+        locations = {slot: volumes.locate(role, setup, is_daemon=True) for slot, setup in setups.items()}
         movable = [setup for slot, setup in setups.items() if setup is not None and locations[slot] is None]
         may_write = any(setup.shipped_volumes for setup in movable)  # its first write pins the volume where it runs
         needs_room = any(setup.cpu or setup.memory for setup in movable)
-        expected = expected_residents(this) if needs_room else ()
+        expected = expected_residents(role) if needs_room else ()
         return Request(
-            role=this.name,
+            role=role.name,
             daemon=key,
             rules=daemon.placement,
-            sandbox=this.sandbox,
+            sandbox=role.sandbox,
             wanted=wanted,
             images={slot: setup.image if setup is not None else "" for slot, setup in setups.items()},
             needs={
                 slot: amounts(setup.cpu, setup.memory) if setup is not None else {} for slot, setup in setups.items()
             },
-            most=self.ports.room(this, key, daemon) if daemon.ports else {},
-            avoid=self._avoided(this.name, key),
+            most=self.ports.room(role, key, daemon) if daemon.ports else {},
+            avoid=self._avoided(role.name, key),
             locations=locations,
-            outgoing=this.state.update.shrinking if this.from_release and this.state.update is not None else None,
-            in_place=pacing.stops_first(this, key),
-            container_formats={slot: this.container_format(slot) for slot in wanted},
-            architectures=this.versions.architectures,
-            completed=completion.completed_slots(this, key),
-            preferred=[host for host, _ in local_hosts(this).most_common()] if may_write else (),
+            outgoing=role.state.update.shrinking if role.from_release and role.state.update is not None else None,
+            in_place=pacing.stops_first(role, key),
+            container_formats={slot: role.container_format(slot) for slot in wanted},
+            architectures=role.versions.architectures,
+            completed=completion.completed_slots(role, key),
+            preferred=[host for host, _ in local_hosts(role).most_common()] if may_write else (),
             reserved=[(resident.host, resident.needs) for resident in expected if resident.daemon != key],
         )
 
-    def _avoided(self, role: str, key: str) -> dict[str, str]:
+    def _avoided(self, role_name: str, key: str) -> dict[str, str]:
         """Return the conflicting daemon on each host, whichever of the two declares the anti-affinity."""
         found: dict[str, str] = {}
-        rules = self.rounds[role].role.daemons[key].placement.not_with
+        rules = self.rounds[role_name].declaration.daemons[key].placement.not_with
         for other in self.rounds if rules else filter(self.rounds.__contains__, self._with_rules):
-            this = self.rounds[other]
-            for name, slots in this.state.place.items():
-                if (other, name) == (role, key) or name not in this.role.daemons:
+            role = self.rounds[other]
+            for name, slots in role.state.place.items():
+                if (other, name) == (role_name, key) or name not in role.declaration.daemons:
                     continue
-                if avoid_each_other(self.rounds[role], key, this, name):
+                if avoid_each_other(self.rounds[role_name], key, role, name):
                     found |= {host: f"{other}/{name}" for counts in slots.values() for host in counts}
         return found
 
 
-def _awaited_dependency(this: RoleRound, daemon: str) -> str | None:
+def _awaited_dependency(role: RoleRound, daemon: str) -> str | None:
     """Return a daemon in `after` that is not ready yet. It only delays the first start, never a replacement."""
-    state = this.state
+    state = role.state
     is_new = state.unproven or daemon not in state.slots[state.slot].daemons
-    for other in this.role.daemons[daemon].after if is_new and this.total(daemon) else ():
-        is_ready = any(this.ready(other, slot, this.placed(other, slot), any_age=True) for slot in state.slots)
-        if this.total(other) and not is_ready and not has_waited_for_start(this, daemon, other):
+    for other in role.declaration.daemons[daemon].after if is_new and role.total(daemon) else ():
+        is_ready = any(role.ready(other, slot, role.placed(other, slot), any_age=True) for slot in state.slots)
+        if role.total(other) and not is_ready and not has_waited_for_start(role, daemon, other):
             return other
     return None

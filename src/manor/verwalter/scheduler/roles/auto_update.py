@@ -15,7 +15,7 @@ from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, is
 
 def follow_policy(this: RoleRound) -> None:
     """Start an update to the newest or pinned version, or to a changed declaration of the current one."""
-    state, policy = this.state, this.role.version
+    state, policy = this.state, this.declaration.version
     pin = policy.pin if isinstance(policy, Pin) else None
     if pin is not None and state.pin not in (None, pin):  # pinning a version anew asks for it, rolled back or not
         state.failed.pop(pin, None)
@@ -27,15 +27,15 @@ def follow_policy(this: RoleRound) -> None:
         _follow_declaration(this)
 
 
-def _follow_declaration(this: RoleRound) -> None:
-    state = this.state
-    slot, declared = state.slots[state.slot], this.new_slot(state.version)
+def _follow_declaration(role: RoleRound) -> None:
+    state = role.state
+    slot, declared = state.slots[state.slot], role.new_slot(state.version)
     if not differs(declared, slot):
         state.rejected_setups = {}
     elif declared.daemons != state.rejected_setups:
-        if not _is_migrating(this):
-            this.say(f"the declaration of {state.version} has changed")
-            slots.begin(this, state.version, auto=True)
+        if not _is_migrating(role):
+            role.say(f"the declaration of {state.version} has changed")
+            slots.begin(role, state.version, auto=True)
         return
     daemons = {key: slot.daemons.get(key, setup) for key, setup in declared.daemons.items()}
     state.slots = {state.slot: msgspec.structs.replace(declared, daemons=daemons, suffixes=slot.suffixes)}
@@ -61,7 +61,7 @@ def follow_partners(this: RoleRound) -> None:
 def will_join(this: RoleRound, partner: RoleRound) -> bool:
     """Return whether the role has yet to start the update that its partner is running."""
     update, version = partner.state.update, partner.incoming_version
-    if update is None or version is None or update.rollback or isinstance(this.role.version, Pin):
+    if update is None or version is None or update.rollback or isinstance(this.declaration.version, Pin):
         return False
     if version not in this.versions.usable or version == this.state.version or this.incoming_version is not None:
         return False
@@ -69,38 +69,38 @@ def will_join(this: RoleRound, partner: RoleRound) -> bool:
     return update.switched_ts is None and (failure is None or failure.ts < update.started_ts)
 
 
-def _begin_when_idle(this: RoleRound, version: str, why: str, *, auto: bool) -> None:
-    state = this.state
-    if state.update is not None and state.update.backward and slots.is_lost(this):
-        slots.finish(this, state.update.source)  # the old version does not come up either
-    if state.update is None and not _is_migrating(this):
-        this.say(f"update {state.version} -> {version} ({why})")
+def _begin_when_idle(role: RoleRound, version: str, why: str, *, auto: bool) -> None:
+    state = role.state
+    if state.update is not None and state.update.backward and slots.is_lost(role):
+        slots.finish(role, state.update.source)  # the old version does not come up either
+    if state.update is None and not _is_migrating(role):
+        role.say(f"update {state.version} -> {version} ({why})")
         state.failed.pop(version, None)
-        slots.begin(this, version, auto=auto)
+        slots.begin(role, version, auto=auto)
         if auto:
-            _pause_hazardous_rollback(this, version)
+            _pause_hazardous_rollback(role, version)
 
 
-def _pause_hazardous_rollback(this: RoleRound, version: str) -> None:
+def _pause_hazardous_rollback(role: RoleRound, version: str) -> None:
     """Pause an update that has just begun, if a lowered pin or a deleted release would take data from a service."""
-    if this.state.update is None or not is_earlier(this, version):
+    if role.state.update is None or not is_earlier(role, version):
         return
-    if hazards := hazards_of_change(this, version):
-        remedy = f"`verwalter-ctl update {this.name} resume` continues anyway, and `revert` keeps {this.state.version}"
-        rollback.pause_update(this, f"{hazards[0].consequence}; {remedy}")
+    if hazards := hazards_of_change(role, version):
+        remedy = f"`verwalter-ctl update {role.name} resume` continues anyway, and `revert` keeps {role.state.version}"
+        rollback.pause_update(role, f"{hazards[0].consequence}; {remedy}")
 
 
-def _is_migrating(this: RoleRound) -> bool:
-    run = this.state.preparing_run
-    return run is not None and jobs.outcome(this, run) is None
+def _is_migrating(role: RoleRound) -> bool:
+    run = role.state.preparing_run
+    return run is not None and jobs.outcome(role, run) is None
 
 
 def link_partners(roles: Mapping[str, RoleRound]) -> None:
     """Give each role all others that it is connected to by `with`, in either direction."""
     groups = {name: {name} for name in roles}
-    for name, this in roles.items():
-        for other in roles.keys() & this.role.with_:
+    for name, role in roles.items():
+        for other in roles.keys() & role.declaration.with_:
             group = groups[name] | groups[other]
             groups |= dict.fromkeys(group, group)
-    for name, this in roles.items():
-        this.partners = [roles[other] for other in sorted(groups[name] - {name})]
+    for name, role in roles.items():
+        role.partners = [roles[other] for other in sorted(groups[name] - {name})]

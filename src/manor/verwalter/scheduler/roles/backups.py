@@ -32,9 +32,13 @@ def job_names(volume: str) -> tuple[str, str]:
 
 
 def advance(this: RoleRound) -> None:
-    schedules = {volume: one.schedule for volume, one in this.role.backups.items() if one.schedule}
+    schedules = {volume: one.schedule for volume, one in this.declaration.backups.items() if one.schedule}
     for volume in sorted({*schedules, *this.state.backups}):
-        key, declared, known = f"{this.sandbox}/{volume}", this.role.backups.get(volume), this.state.backups.get(volume)
+        key, declared, known = (
+            f"{this.sandbox}/{volume}",
+            this.declaration.backups.get(volume),
+            this.state.backups.get(volume),
+        )
         if (
             declared
             and volume in schedules
@@ -55,30 +59,30 @@ def advance(this: RoleRound) -> None:
             this.state.backups[volume] = Cron(last_ts=this.now, run=_start(this, volume, declared))
 
 
-def _with_run(this: RoleRound, known: Cron, run: str | None) -> Cron:
+def _with_run(role: RoleRound, known: Cron, run: str | None) -> Cron:
     """Record the current backup run.
 
     Times that came due during a backup are skipped, or a slow one would keep the volume's services stopped.
     """
-    return known if run == known.run else Cron(last_ts=this.now, run=run)
+    return known if run == known.run else Cron(last_ts=role.now, run=run)
 
 
-def _prepare(this: RoleRound, key: str, declared: Backup) -> bool:
+def _prepare(role: RoleRound, key: str, declared: Backup) -> bool:
     """Return whether the backup can start now; stops the volume's services if it needs that."""
-    pin = this.pins.get(key)
-    node = None if pin is None else this.nodes.get(pin.host)
-    if pin is None or node is None or node.state != "alive" or not pin.exists or is_gone(key, pin, this.nodes):
-        unlock(this, key)
+    pin = role.pins.get(key)
+    node = None if pin is None else role.nodes.get(pin.host)
+    if pin is None or node is None or node.state != "alive" or not pin.exists or is_gone(key, pin, role.nodes):
+        unlock(role, key)
         return False
     if pin.lock is not None:
         give_up_at = pin.lock.until_ts - TIMEOUT_MS
-        this.wake(give_up_at)
-        return pin.lock.id == LOCK_ID and (pin.lock.stopped or this.now >= give_up_at)
-    if this.state.update is not None or this.state.preparing_ts is not None:
+        role.wake(give_up_at)
+        return pin.lock.id == LOCK_ID and (pin.lock.stopped or role.now >= give_up_at)
+    if role.state.update is not None or role.state.preparing_ts is not None:
         return False
     if not declared.command:
-        lock = VolumeLock(id=LOCK_ID, reason="a backup", until_ts=this.now + STOP_WITHIN_MS + TIMEOUT_MS)
-        this.pins[key] = replace(pin, lock=lock)
+        lock = VolumeLock(id=LOCK_ID, reason="a backup", until_ts=role.now + STOP_WITHIN_MS + TIMEOUT_MS)
+        role.pins[key] = replace(pin, lock=lock)
     return bool(declared.command)
 
 
@@ -97,53 +101,53 @@ def backup_instance(this: RoleRound, volume: str, declared: Backup) -> tuple[str
     return None
 
 
-def _start(this: RoleRound, volume: str, declared: Backup) -> str:
-    host, instance = this.pins[f"{this.sandbox}/{volume}"].host, ""
+def _start(role: RoleRound, volume: str, declared: Backup) -> str:
+    host, instance = role.pins[f"{role.sandbox}/{volume}"].host, ""
     if declared.command:  # without an instance the job fails, and so shows as a problem
-        host, instance = backup_instance(this, volume, declared) or (host, "")
-    file = f"{datetime.fromtimestamp(this.now // 1000, UTC):%Y%m%dT%H%M%SZ}.{'dump' if declared.command else 'tar.gz'}"
+        host, instance = backup_instance(role, volume, declared) or (host, "")
+    file = f"{datetime.fromtimestamp(role.now // 1000, UTC):%Y%m%dT%H%M%SZ}.{'dump' if declared.command else 'tar.gz'}"
     job = BackupJob(
         volume=volume,
         file=file,
         keep=declared.keep,
         instance=instance,
         command=list(declared.command),
-        volume_id=this.pins[f"{this.sandbox}/{volume}"].id,
+        volume_id=role.pins[f"{role.sandbox}/{volume}"].id,
     )
-    return _add_run(this, job_names(volume)[0], host, job)
+    return _add_run(role, job_names(volume)[0], host, job)
 
 
-def _follow(this: RoleRound, key: str, id: str) -> str | None:
+def _follow(role: RoleRound, key: str, id: str) -> str | None:
     """Return the run to wait for from now on: this one, the copy that follows it, or none."""
-    if (ended := jobs.outcome(this, id)) is None:
+    if (ended := jobs.outcome(role, id)) is None:
         return id
-    unlock(this, key)
-    if not ended.ok or key not in this.pins:
+    unlock(role, key)
+    if not ended.ok or key not in role.pins:
         return None
-    run, pin = this.state.runs[id], this.pins[key]
+    run, pin = role.state.runs[id], role.pins[key]
     job = msgspec.convert(run.backup, BackupJob)
     if job.source is not None:
-        this.pins[key] = replace(
+        role.pins[key] = replace(
             pin, backups=[StoredBackup(ts=run.started_ts, file=job.file, hosts=[job.source, run.host])]
         )
         return None
     copied = [one for one in pin.backups if len(one.hosts) > 1]
-    this.pins[key] = replace(pin, backups=[StoredBackup(ts=this.now, file=job.file, hosts=[run.host]), *copied])
+    role.pins[key] = replace(pin, backups=[StoredBackup(ts=role.now, file=job.file, hosts=[run.host]), *copied])
     others = [
-        node for node in this.nodes.values() if node.state == "alive" and node.host != run.host and not node.outdated
+        node for node in role.nodes.values() if node.state == "alive" and node.host != run.host and not node.outdated
     ]
     if not others:
         return None
-    target = min(others, key=lambda node: (node.mode != "active", tie_value(this.name, job.volume, node.host)))
-    return _add_run(this, job_names(job.volume)[1], target.host, replace(job, source=run.host))
+    target = min(others, key=lambda node: (node.mode != "active", tie_value(role.name, job.volume, node.host)))
+    return _add_run(role, job_names(job.volume)[1], target.host, replace(job, source=run.host))
 
 
-def _add_run(this: RoleRound, name: str, host: str, job: BackupJob) -> str:
-    id = f"{this.name}.{name}.{this.now // 1000}"
-    this.state.runs[id] = Run(
-        command=name, host=host, started_ts=this.now, deadline_ts=this.now + TIMEOUT_MS, backup=msgspec.to_builtins(job)
+def _add_run(role: RoleRound, name: str, host: str, job: BackupJob) -> str:
+    id = f"{role.name}.{name}.{role.now // 1000}"
+    role.state.runs[id] = Run(
+        command=name, host=host, started_ts=role.now, deadline_ts=role.now + TIMEOUT_MS, backup=msgspec.to_builtins(job)
     )
-    this.say(f"run {name} on {host}")
+    role.say(f"run {name} on {host}")
     return id
 
 

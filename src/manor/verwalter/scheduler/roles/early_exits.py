@@ -71,9 +71,9 @@ def _excusable_starts(role: RoleRound, update: Update, daemon: str) -> int:
     down = {
         other
         for other in role.changed_daemons(update.target)
-        if daemon not in role.role.with_dependencies([other]) and not _is_reachable(role, other)
+        if daemon not in role.declaration.with_dependencies([other]) and not _is_reachable(role, other)
     }
-    needed = set(role.role.with_dependencies([daemon]))
+    needed = set(role.declaration.with_dependencies([daemon]))
     if daemon not in role.state.databases:
         needed.update(role.state.databases)
     starts = sum(_count_starts(instance) for _, instance in reported_instances(role, daemon, update.target))

@@ -45,7 +45,7 @@ def start(
     at: int | None = None,
 ) -> str | None:
     """Schedule a run and return its id; None if no node can run it now."""
-    declared = this.role.commands[command]
+    declared = this.declaration.commands[command]
     suffix = f".{host}" if host is not None and declared.on == "each" else ""
     id = _unused_id(this, command, this.now if at is None else at, suffix)
     able = _able_nodes(this, command, slot, host)
@@ -104,7 +104,7 @@ def claim(role: RoleRound, command: str, host: str, user: str) -> str:
         command=command,
         host=host,
         started_ts=role.now,
-        deadline_ts=role.now + int(role.role.commands[command].timeout * 1000),
+        deadline_ts=role.now + int(role.declaration.commands[command].timeout * 1000),
         slot=role.state.slot,
         started_by=user,
     )
@@ -149,13 +149,13 @@ def unfinished_run(this: RoleRound, command: str) -> str | None:
     return None
 
 
-def _may_be_running(this: RoleRound, id: str, run: Run) -> bool:
-    node = this.nodes.get(run.host)
-    if node is None or _is_overdue(id, run, node, this.now):
+def _may_be_running(role: RoleRound, id: str, run: Run) -> bool:
+    node = role.nodes.get(run.host)
+    if node is None or _is_overdue(id, run, node, role.now):
         return False
     if id in node.jobs:
         return node.jobs[id]["status"] not in ENDED
-    return not (run.abandoned and run.host in this.up_to_date)
+    return not (run.abandoned and run.host in role.up_to_date)
 
 
 def _is_overdue(id: str, run: Run, node: Node, now: int) -> bool:
@@ -222,7 +222,7 @@ def forget_ended(this: RoleRound) -> None:
 
 def start_due(this: RoleRound) -> None:
     """Start the cron jobs that are due. Several missed times count as one; those of a pause are not made up for."""
-    for name, command in this.role.commands.items():
+    for name, command in this.declaration.commands.items():
         if command.schedule is None:
             continue
         due = due_time(command, this.now)
@@ -266,7 +266,7 @@ def blocking_run(role: RoleRound, name: str) -> str | None:
 
     A command that runs on each node goes on without the dead ones.
     """
-    command = role.role.commands[name]
+    command = role.declaration.commands[name]
     if command.overlap == "allow":
         return None
     for id, run in role.state.runs.items():
@@ -279,7 +279,7 @@ def describe(role: RoleRound, name: str, schedule: str | None) -> dict[str, Any]
     """Return the scheduler's part of a `JobInfo`."""
     info = {"schedule": schedule, "next_at": role.next_runs.get(name)}
     known = role.state.cron.get(name)
-    if known is None or name not in role.next_runs or name not in role.role.commands:
+    if known is None or name not in role.next_runs or name not in role.declaration.commands:
         return info
     if known.unplaced_ts is not None and not _able_nodes(role, name, role.state.slot):
         reported_at = known.unplaced_ts + _UNPLACED_GRACE_MS
@@ -311,17 +311,17 @@ def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:
     return found
 
 
-def _is_able(node: Node, this: RoleRound, image: str) -> bool:
+def _is_able(node: Node, role: RoleRound, image: str) -> bool:
     is_usable = node.state == "alive" and node.mode == "active" and node.reported
-    return is_usable and this.can_run(node, image) and node.has_image(this.sandbox, image)
+    return is_usable and role.can_run(node, image) and node.has_image(role.sandbox, image)
 
 
-def _is_failing(node: Node, this: RoleRound) -> bool:
+def _is_failing(node: Node, role: RoleRound) -> bool:
     """Return whether the node has failed to render the role.
 
     A job starts only once its role is rendered, which a full disk prevents.
     """
-    return not (node.roles.get(this.name) or {}).get("ok", True)
+    return not (node.roles.get(role.name) or {}).get("ok", True)
 
 
 def _running(node: Node) -> int:

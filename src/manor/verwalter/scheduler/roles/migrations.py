@@ -16,7 +16,7 @@ from manor.volumes.pin import VolumePin
 
 def migrations_of(role: RoleRound) -> list[str]:
     """Return the commands that an update runs before it starts any new instance."""
-    return [step.run for step in itertools.takewhile(lambda step: step.run, role.role.steps) if step.run]
+    return [step.run for step in itertools.takewhile(lambda step: step.run, role.declaration.steps) if step.run]
 
 
 def finished_fills(role: RoleRound) -> dict[str, int]:

@@ -28,7 +28,7 @@ def record_backup_exclusions(roles: Iterable[RoleRound], pins: dict[str, VolumeP
     excluded = set[str]()
     mounted = set[str]()
     for role in roles:
-        excluded.update(f"{role.sandbox}/{name}" for name in role.role.no_backup)
+        excluded.update(f"{role.sandbox}/{name}" for name in role.declaration.no_backup)
         for _, setup in setups_of(role):
             mounted.update(f"{role.sandbox}/{name}" for name in (*setup.volumes, *setup.shipped_volumes))
     for key in (excluded | mounted) & pins.keys():

@@ -49,7 +49,7 @@ class Part:
 
 def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any], *, explain: bool = True) -> Part:
     """Return the role's output for this round. `newest` is the previous schedule."""
-    role, versions, state = this.role, this.versions, this.state
+    role, versions, state = this.declaration, this.versions, this.state
     named = {*history(this)[-max(1, role.keep_versions - 1) :], *(slot.version for slot in state.slots.values())}
     if state.watch is not None and state.watch.verdict.outcome in ("watching", "worse"):
         named |= {fallback.version for fallback in (state.watch.fallback, state.watch.earlier) if fallback is not None}
@@ -95,9 +95,11 @@ def removed_part(this: RoleRound) -> Part:
     state, prefix = this.state, f"{this.sandbox}/"
     pins = {key: pin for key, pin in this.pins.items() if key.startswith(prefix) and pin.confirmed}
     left = {key.removeprefix(prefix): pin.host for key, pin in pins.items()}  # its next deployment looks for them
+    declaration = this.declaration
     role = {
-        **this.role.vars, "template": this.role.template, "sandbox": this.sandbox, "version": None, "rollback_to": None,
-        "versions": (state.removed or [])[: this.role.keep_versions], "unplaced": {}, "volumes": left,
+        **declaration.vars, "template": declaration.template, "sandbox": this.sandbox, "version": None,
+        "rollback_to": None, "versions": (state.removed or [])[: declaration.keep_versions], "unplaced": {},
+        "volumes": left,
         "info": {"title": f"{this.name} (removed)"}, **({"declared_by": "release"} if this.from_release else {}),
     }  # fmt: skip
     return Part(
@@ -112,27 +114,27 @@ def metric_queries(this: RoleRound) -> dict[str, str]:
         | watch_queries(this)
         | {
             f"{this.name}.{key}.scale": daemon.instances.autoscale.metric
-            for key, daemon in this.role.daemons.items()
+            for key, daemon in this.declaration.daemons.items()
             if isinstance(daemon.instances, Scaled)
         }
     )
 
 
-def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
+def _details(role: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
     """Return fields of the role that are left out of the schedule when empty."""
-    role, state = this.role, this.state
-    current = this.versions.usable.get(state.version) or state.slots[state.slot]
-    schedules = {name: command.schedule for name, command in role.commands.items()}
-    for volume, backup in role.backups.items():
+    declaration, state = role.declaration, role.state
+    current = role.versions.usable.get(state.version) or state.slots[state.slot]
+    schedules = {name: command.schedule for name, command in declaration.commands.items()}
+    for volume, backup in declaration.backups.items():
         schedules |= dict.fromkeys(backups.job_names(volume) if backup.schedule else (), backup.schedule)
     contained = ", ".join(f"`{name}`" for name in sorted(current.daemons))
-    up_timeout_s = role.update.up_timeout
+    up_timeout_s = declaration.update.up_timeout
     return {
         "up_timeout_s": up_timeout_s if up_timeout_s > Update().up_timeout else None,
-        "bad_versions": dict(this.versions.bad),
+        "bad_versions": dict(role.versions.bad),
         "failed_versions": {version: _describe_failure(failure) for version, failure in sorted(state.failed.items())},
         "unplaced_reasons": {key: _why_unplaced(one) for key, one in placed.items() if one.unplaced},
-        "per_node": sorted(this.hosts),
+        "per_node": sorted(role.hosts),
         "volume_waits": {
             key: msgspec.to_builtins(one.location.wait)
             for key, one in placed.items()
@@ -140,35 +142,35 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
         },
         "missing_daemons": {
             key: f"version {state.version} has {f'only {contained}' if contained else 'no daemons'}"
-            for key in role.daemons
+            for key in declaration.daemons
             if all(key not in slot.daemons for slot in state.slots.values())
         },
-        "jobs": {name: jobs.describe(this, name, text) for name, text in schedules.items()},
-        "migrations": migrations_of(this),
-        "unmigrated_volumes": unmigrated_volumes(this),
-        "no_backup": list(role.no_backup),
-        "volume_options": msgspec.to_builtins(role.volumes),
+        "jobs": {name: jobs.describe(role, name, text) for name, text in schedules.items()},
+        "migrations": migrations_of(role),
+        "unmigrated_volumes": unmigrated_volumes(role),
+        "no_backup": list(declaration.no_backup),
+        "volume_options": msgspec.to_builtins(declaration.volumes),
         "backup_commands": {
             volume: {"node": found[0], "instance": found[1], "command": list(one.command)}
-            for volume, one in role.backups.items()
-            if one.command and (found := backups.backup_instance(this, volume, one))
+            for volume, one in declaration.backups.items()
+            if one.command and (found := backups.backup_instance(role, volume, one))
         },
         "backup_restores": {
-            volume: {"daemons": backups.backup_daemons(this, volume, one), "command": list(one.restore)}
-            for volume, one in role.backups.items()
+            volume: {"daemons": backups.backup_daemons(role, volume, one), "command": list(one.restore)}
+            for volume, one in declaration.backups.items()
             if one.command or one.restore
         },
-        "setup_only": this.is_setup_release(state.version),
-        "given_up": this.wrong_ports if this.slot_on_trial else None,
+        "setup_only": role.is_setup_release(state.version),
+        "given_up": role.wrong_ports if role.slot_on_trial else None,
         "restart_error": state.restart_error,
-        "maintenance_services": sorted(filter(state.maintenance.covers, role.daemons)),
-        "declared_by": "release" if this.from_release else None,
-        "with": list(role.with_),
-        "volumes": pinned_hosts(this),
-        "services": _services(this),
-        "allowed_pauses": _allowed_pauses(this),
-        "networks": list(role.networks),
-        "upcoming_images": sorted(set(upcoming_images(this).values())),
+        "maintenance_services": sorted(filter(state.maintenance.covers, declaration.daemons)),
+        "declared_by": "release" if role.from_release else None,
+        "with": list(declaration.with_),
+        "volumes": pinned_hosts(role),
+        "services": _services(role),
+        "allowed_pauses": _allowed_pauses(role),
+        "networks": list(declaration.networks),
+        "upcoming_images": sorted(set(upcoming_images(role).values())),
     }
 
 
@@ -190,11 +192,11 @@ def _why_unplaced(placed: Placed) -> str:
     )
 
 
-def _services(this: RoleRound) -> dict[str, dict[str, Any]]:
+def _services(role: RoleRound) -> dict[str, dict[str, Any]]:
     """Return ports, aliases and networks for service discovery; during an update those of both versions."""
     found: dict[str, dict[str, Any]] = {}
-    for _, slot in sorted(this.state.slots.items(), key=lambda item: item[0] != this.state.slot):
-        for key, daemon in this.role_of(slot).daemons.items():
+    for _, slot in sorted(role.state.slots.items(), key=lambda item: item[0] != role.state.slot):
+        for key, daemon in role.role_of(slot).daemons.items():
             setup = slot.daemons.get(key)
             ports = listening_ports(daemon, setup)
             if ports or daemon.domains or daemon.publish or daemon.networks or daemon.routes:
@@ -211,15 +213,15 @@ def _services(this: RoleRound) -> dict[str, dict[str, Any]]:
                 routes = [*known.get("routes", ()), *declared]
                 if routes:
                     found[key]["routes"] = routes
-    for key, standby in standby_routes(this).items():
+    for key, standby in standby_routes(role).items():
         found[key]["standby_routes"] = standby
     for key, service in found.items():
-        moves = moved_ports(this, key)
+        moves = moved_ports(role, key)
         if moves:
             service["moved_ports"] = [{"old": old, "new": new} for old, new in moves]
-        expected = expected_ports(this, key)
-        if expected is not None and this.state.update is not None:
-            entry = this.entry(key, this.state.update.target)
+        expected = expected_ports(role, key)
+        if expected is not None and role.state.update is not None:
+            entry = role.entry(key, role.state.update.target)
             service["expected_ports"] = {entry: msgspec.json.decode(msgspec.json.encode(expected))}
     if any("routes" in service for service in found.values()):
         for service in found.values():
@@ -234,7 +236,7 @@ def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:
     release = role.versions.usable.get(state.slots[slot].version)
     if release is None or not release.max_wait_s:
         return {}
-    daemons = role.role.daemons
+    daemons = role.declaration.daemons
     return {
         name: {
             "max_wait_s": release.max_wait_s,
@@ -246,38 +248,38 @@ def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:
     }
 
 
-def _update(this: RoleRound) -> dict[str, Any]:
-    update, steps = this.state.update, this.role.steps
+def _update(role: RoleRound) -> dict[str, Any]:
+    update, steps = role.state.update, role.declaration.steps
     assert update is not None
     step = steps[update.step] if update.step < len(steps) else rollout.EVERYTHING
     shown: dict[str, Any] = {
-        "from": this.state.slots[update.source].version,
-        "to": this.state.slots[update.target].version,
+        "from": role.state.slots[update.source].version,
+        "to": role.state.slots[update.target].version,
         "step": f"run {step.run}" if step.run is not None else f"share {step.share:g}%",
         "direction": "backward" if update.backward else "forward",
         "paused": update.paused_ts is not None,
-        "waits_for": this.waits_for,
+        "waits_for": role.waits_for,
     }
     if update.rollback:
         shown["rollback"] = True
     if update.is_holding:
         shown["holding"] = True
-    if (daemon := overdue_daemon(this)) is not None:
+    if (daemon := overdue_daemon(role)) is not None:
         shown["overdue"] = daemon
     return {**shown, "reason": update.reason} if update.reason else shown
 
 
-def _on_node(this: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str, Any]:
+def _on_node(role: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str, Any]:
     """Return the role's variables on one node. A node in maintenance keeps its previous ones."""
-    state = this.state
-    if this.is_in_maintenance(host) and isinstance(known := found_at(newest, "nodes", host, "roles", this.name), dict):
+    state = role.state
+    if role.is_in_maintenance(host) and isinstance(known := found_at(newest, "nodes", host, "roles", role.name), dict):
         return {name: value for name, value in known.items() if name != "template"}
     daemons: dict[str, Any] = {}
     for key, slots in state.place.items():
         for slot, counts in slots.items():
             setup = state.slots[slot].daemons.get(key) if slot in state.slots else None
             if host in counts and setup is not None:
-                daemons |= _entries(this, key, slot, setup, host, counts[host])
+                daemons |= _entries(role, key, slot, setup, host, counts[host])
     runs = [run for run in state.runs.values() if run.host == host]
     commands = dict(state.slots[state.slot].commands) if daemons or runs else {}
     for run in runs:  # a running job's command uses that job's version
@@ -291,31 +293,31 @@ def _on_node(this: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str,
         },
         "active": state.slot,
     }
-    if state.update is not None and this.role.update.strategy == "blue-green":
+    if state.update is not None and role.declaration.update.strategy == "blue-green":
         part["hidden"] = "b" if state.slot == "a" else "a"
     return part
 
 
-def _entries(this: RoleRound, key: str, slot: str, setup: Setup, host: str, count: int) -> dict[str, Any]:
+def _entries(role: RoleRound, key: str, slot: str, setup: Setup, host: str, count: int) -> dict[str, Any]:
     """Return one lithos entry for all instances, or one for each where they have ports of their own."""
     # Blue-green hides one slot from load balancers, but a stop-first daemon has no second set to fall back on.
-    always_active = this.role.update.strategy == "blue-green" and (
-        pacing.stops_first(this, key) or is_predecessor(this, key)
+    always_active = role.declaration.update.strategy == "blue-green" and (
+        pacing.stops_first(role, key) or is_predecessor(role, key)
     )
     entry = {
         "daemon": key,
-        "slot": this.state.slot if always_active else slot,
-        "version": this.state.slots[slot].version,
+        "slot": role.state.slot if always_active else slot,
+        "version": role.state.slots[slot].version,
         "image": setup.image,
         "config": setup.config,
         "instances": count,
         "variables": dict(setup.variables),
     }
-    ports = this.state.ports.get(key, {}).get(slot, {}).get(host)
+    ports = role.state.ports.get(key, {}).get(slot, {}).get(host)
     if ports is None:
-        return {this.entry(key, slot): entry}
+        return {role.entry(key, slot): entry}
     return {
-        this.entry(key, slot, int(index)): {
+        role.entry(key, slot, int(index)): {
             **entry, "instances": 1, "variables": {**setup.variables, **{name: str(port) for name, port in one.items()}}
         }
         for index, one in ports.items()
@@ -325,78 +327,78 @@ def _entries(this: RoleRound, key: str, slot: str, setup: Setup, host: str, coun
 # A changed template.
 
 
-def _old_templates(this: RoleRound, newest: Mapping[str, Any]) -> dict[str, str]:
+def _old_templates(role: RoleRound, newest: Mapping[str, Any]) -> dict[str, str]:
     """Return, by host name, the old template that a node keeps for now.
 
     A new template may restart everything on a node, so it is rolled out node by node: to the next when all instances
     are ready or `up-timeout` has passed, and at once to nodes where nothing is ready.
     """
-    role, state = this.role, this.state
-    before = ((newest.get("roles") or {}).get(this.name) or {}).get("template", role.template)
+    declaration, state = role.declaration, role.state
+    before = ((newest.get("roles") or {}).get(role.name) or {}).get("template", declaration.template)
     previous = newest.get("nodes") or {}
     old = {
         host: template
         for host in state.hosts
-        if (part := previous.get(host, {}).get("roles", {}).get(this.name)) is not None
-        and (template := part.get("template", before)) != role.template
-        and host in this.nodes
-        and this.nodes[host].state != "dead"
+        if (part := previous.get(host, {}).get("roles", {}).get(role.name)) is not None
+        and (template := part.get("template", before)) != declaration.template
+        and host in role.nodes
+        and role.nodes[host].state != "dead"
     }
     if not old:
         return {}
-    placed = [(key, slot, this.placed(key, slot)) for key, slots in state.place.items() for slot in slots]
+    placed = [(key, slot, role.placed(key, slot)) for key, slots in state.place.items() for slot in slots]
 
     def serve(hosts: Collection[str]) -> int:
         return sum(
-            this.ready(key, slot, {host: counts[host] for host in hosts if host in counts})
+            role.ready(key, slot, {host: counts[host] for host in hosts if host in counts})
             for key, slot, counts in placed
         )
 
-    waiting = [host for host in old if not this.is_in_maintenance(host)]
-    moving = [host for host in waiting if this.nodes[host].reported and not serve((host,))]
+    waiting = [host for host in old if not role.is_in_maintenance(host)]
+    moving = [host for host in waiting if role.nodes[host].reported and not serve((host,))]
     waiting = [host for host in waiting if host not in moving]
     ends_at = state.renewed_ts + SETTLED_MS
-    if waiting and not moving and this.now >= ends_at:
-        whole = serve(this.nodes) >= sum(sum(counts.values()) for _, _, counts in placed)
-        ends_at = state.renewed_ts + int(role.update.up_timeout * 1000)
-        if whole or this.now >= ends_at:
+    if waiting and not moving and role.now >= ends_at:
+        whole = serve(role.nodes) >= sum(sum(counts.values()) for _, _, counts in placed)
+        ends_at = state.renewed_ts + int(declaration.update.up_timeout * 1000)
+        if whole or role.now >= ends_at:
             moving.append(waiting.pop(0))
     for host in moving:
-        this.say(f"template {role.template} on {host}")
-        state.renewed_ts = this.now
+        role.say(f"template {declaration.template} on {host}")
+        state.renewed_ts = role.now
     if waiting:
-        this.wake(max(ends_at, state.renewed_ts + SETTLED_MS))
-        this.waits_for = this.waits_for or f"template {role.template} on {', '.join(waiting[:5])}"
+        role.wake(max(ends_at, state.renewed_ts + SETTLED_MS))
+        role.waits_for = role.waits_for or f"template {declaration.template} on {', '.join(waiting[:5])}"
     return {host: template for host, template in old.items() if host not in moving}
 
 
 # Reasons for `explain`.
 
 
-def _reasons(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any]) -> dict[str, Any]:
-    before: Any = found_at(newest, "state", this.name, "place") or {}
+def _reasons(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any]) -> dict[str, Any]:
+    before: Any = found_at(newest, "state", role.name, "place") or {}
     daemons = {}
     for key, one in placed.items():
-        versions = {slot: this.state.slots[slot].version for slot in one.slots if slot in this.state.slots}
+        versions = {slot: role.state.slots[slot].version for slot in one.slots if slot in role.state.slots}
         daemons[key] = {
-            "wanted": this.total(key),
-            "why": this.why[key],
-            **({"per_node": max(this.hosts[key].values(), default=0)} if key in this.hosts else {}),
+            "wanted": role.total(key),
+            "why": role.why[key],
+            **({"per_node": max(role.hosts[key].values(), default=0)} if key in role.hosts else {}),
             "versions": {
                 versions[slot]: sum(counts.values()) for slot, counts in one.slots.items() if slot in versions
             },
             "nodes": {
-                f"{host}/{this.entry(key, slot)}": "kept"
+                f"{host}/{role.entry(key, slot)}": "kept"
                 if before.get(key, {}).get(slot, {}).get(host, 0) >= count
-                else _why_here(this.role.daemons[key], this.nodes[host])
+                else _why_here(role.declaration.daemons[key], role.nodes[host])
                 for slot, counts in one.slots.items()
                 for host, count in counts.items()
-                if host in this.nodes
+                if host in role.nodes
             },
             "unplaced": one.unplaced,
             "excluded": dict(sorted(one.excluded.items())),
         }
-    return {"daemons": daemons, "waits_for": this.waits_for}
+    return {"daemons": daemons, "waits_for": role.waits_for}
 
 
 def _why_here(daemon: Daemon, node: Node) -> str:

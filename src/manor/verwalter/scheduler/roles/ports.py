@@ -36,7 +36,7 @@ class PortAllocator:
 
     def _update_index(self) -> None:
         """Index the ports of each daemon that was placed since the last call. Placing replaces its `place` entry."""
-        current = {(name, key): slots for name, this in self.rounds.items() for key, slots in this.state.place.items()}
+        current = {(name, key): slots for name, role in self.rounds.items() for key, slots in role.state.place.items()}
         for owner in current.keys() | self._indexed.keys():
             if current.get(owner) is self._indexed.get(owner):
                 continue
@@ -98,11 +98,11 @@ class PortAllocator:
         this.state.ports = {**this.state.ports, **ports}
 
 
-def _ports_of(this: RoleRound, key: str, slot: str, host: str) -> set[int]:
+def _ports_of(role: RoleRound, key: str, slot: str, host: str) -> set[int]:
     """Return the ports given to single instances, or else the constant one that all share."""
-    known = this.state.ports.get(key, {}).get(slot, {}).get(host)
+    known = role.state.ports.get(key, {}).get(slot, {}).get(host)
     if known is not None:
         return {port for one in known.values() for port in one.values()}
-    setup = this.state.slots[slot].daemons.get(key) if slot in this.state.slots else None
+    setup = role.state.slots[slot].daemons.get(key) if slot in role.state.slots else None
     constant = setup.variables.get("port", "") if setup is not None else ""
     return {int(constant)} if constant.isdecimal() else set()

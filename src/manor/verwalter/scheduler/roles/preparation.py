@@ -18,7 +18,7 @@ def upcoming_images(this: RoleRound) -> dict[str, str]:
     update = this.state.update
     if update is None or update.backward or this.sandbox is None:
         return {}
-    setups, declared = this.state.slots[update.target].daemons, this.role.daemons
+    setups, declared = this.state.slots[update.target].daemons, this.declaration.daemons
     return {
         daemon: setups[daemon].image
         for daemon in this.changed_daemons(update.target)
@@ -37,7 +37,7 @@ def awaits_preparation(this: RoleRound, daemon: str) -> bool:
         if node and node.state != "dead" and node.prepared_images is not None
         and f"{this.sandbox}/{image}" not in node.prepared_images
     ]  # fmt: skip
-    ends_at = update.goal_ts + int(this.role.update.up_timeout * PREPARED_WITHIN * 1000)
+    ends_at = update.goal_ts + int(this.declaration.update.up_timeout * PREPARED_WITHIN * 1000)
     if not busy or this.now >= ends_at:
         return False
     this.wake(ends_at)

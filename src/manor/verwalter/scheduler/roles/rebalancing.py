@@ -55,7 +55,7 @@ class Rebalancer:
             return
         if has_started:
             _remove_one(counts, move.target)
-        deadline = move.started_ts + int(this.role.update.up_timeout * 1000)
+        deadline = move.started_ts + int(this.declaration.update.up_timeout * 1000)
         if is_valid and self.now < deadline:
             self._continued = move
             this.wake(deadline)
@@ -86,34 +86,34 @@ class Rebalancer:
             plan.not_before[host] = max(plan.not_before.get(host, 0), self.now + STABLE_MS)
         plan.unusable = sorted(self.nodes.keys() - usable)
         plan.not_before = {host: at for host, at in sorted(plan.not_before.items()) if at > self.now}
-        crowded = [(this, request) for this, request in self._crowded if this.name in rounds]
-        uneven = [(this, request) for this, request in crowded if self._find(this, request, usable)]
+        crowded = [(role, request) for role, request in self._crowded if role.name in rounds]
+        uneven = [(role, request) for role, request in crowded if self._find(role, request, usable)]
         if not uneven and plan.move is None:
             self.cluster.rebalancing = None
             return
-        plan.daemons = [f"{this.name}/{request.daemon}" for this, request in uneven]
+        plan.daemons = [f"{role.name}/{request.daemon}" for role, request in uneven]
         self.cluster.rebalancing = plan
         for at in (plan.not_before_ts, *plan.not_before.values()):
             wake(at)
         if plan.move is not None or self.now < plan.not_before_ts:
             return
-        for this, request in uneven:
-            move = self._find(this, request, usable - plan.not_before.keys())
-            counts = this.state.place[request.daemon][this.state.slot]
-            if move is not None and counts.keys() <= usable and _all_serve(this, move.daemon, counts):
+        for role, request in uneven:
+            move = self._find(role, request, usable - plan.not_before.keys())
+            counts = role.state.place[request.daemon][role.state.slot]
+            if move is not None and counts.keys() <= usable and _all_serve(role, move.daemon, counts):
                 plan.move = move
-                this.say(f"{move.daemon}: rebalancing from {move.source} to {move.target}")
+                role.say(f"{move.daemon}: rebalancing from {move.source} to {move.target}")
                 wake(self.now + 1)
                 return
 
-    def _find(self, this: RoleRound, request: Request, targets: set[str]) -> Move | None:
-        counts = this.placed(request.daemon, this.state.slot)
-        found = find_move(request, this.state.slot, counts, self.nodes, self.room, targets)
-        if found is None or not _is_movable(this, request.daemon):
+    def _find(self, role: RoleRound, request: Request, targets: set[str]) -> Move | None:
+        counts = role.placed(request.daemon, role.state.slot)
+        found = find_move(request, role.state.slot, counts, self.nodes, self.room, targets)
+        if found is None or not _is_movable(role, request.daemon):
             return None
         source, target = found
         return Move(
-            role=this.name,
+            role=role.name,
             daemon=request.daemon,
             source=source,
             target=target,
@@ -132,29 +132,29 @@ def _is_usable(node: Node | None) -> bool:
     return node is not None and node.state == "alive" and node.mode == "active" and node.reported
 
 
-def _is_movable(this: RoleRound, daemon: str) -> bool:
+def _is_movable(role: RoleRound, daemon: str) -> bool:
     """Return whether a daemon may be rebalanced. `find_move` leaves the services with volumes alone."""
-    release = this.versions.usable.get(this.state.version)
+    release = role.versions.usable.get(role.state.version)
     process = None if release is None else release.daemons.get(daemon)
-    if process is None or not process.rebalance or this.state.update is not None or daemon not in this.wanted:
+    if process is None or not process.rebalance or role.state.update is not None or daemon not in role.wanted:
         return False
-    counts = this.placed(daemon, this.state.slot)
-    if not all(host in this.nodes and this.nodes[host].reports_host_writers for host in counts):
+    counts = role.placed(daemon, role.state.slot)
+    if not all(host in role.nodes and role.nodes[host].reports_host_writers for host in counts):
         return False
-    writes_to_host = any(instance.get("writes_to_host") for instance in _reported(this, daemon, counts))
-    return not writes_to_host and not pacing.stops_first(this, daemon)
+    writes_to_host = any(instance.get("writes_to_host") for instance in _reported(role, daemon, counts))
+    return not writes_to_host and not pacing.stops_first(role, daemon)
 
 
-def _all_serve(this: RoleRound, daemon: str, counts: Mapping[str, int], *, since: int = 0) -> bool:
+def _all_serve(role: RoleRound, daemon: str, counts: Mapping[str, int], *, since: int = 0) -> bool:
     """Return whether all instances serve. An instance that has completed does not: moving it would run it again."""
-    if any(instance.get("state") != READY for instance in _reported(this, daemon, counts)):
+    if any(instance.get("state") != READY for instance in _reported(role, daemon, counts)):
         return False
-    return this.ready(daemon, this.state.slot, counts, since=since) == sum(counts.values())
+    return role.ready(daemon, role.state.slot, counts, since=since) == sum(counts.values())
 
 
-def _reported(this: RoleRound, daemon: str, counts: Mapping[str, int]) -> Iterator[Mapping[str, Any]]:
+def _reported(role: RoleRound, daemon: str, counts: Mapping[str, int]) -> Iterator[Mapping[str, Any]]:
     for host, count in counts.items():
-        instances = this.nodes[host].instances
-        if instances is not None and this.sandbox is not None:
-            names = this.instance_names(daemon, this.state.slot, host, count)
-            yield from (instances.get(f"{this.sandbox}/{name}", {}) for name in names)
+        instances = role.nodes[host].instances
+        if instances is not None and role.sandbox is not None:
+            names = role.instance_names(daemon, role.state.slot, host, count)
+            yield from (instances.get(f"{role.sandbox}/{name}", {}) for name in names)

@@ -37,7 +37,7 @@ class ReplicationRound:
 
     def _facts(self) -> ReplicationFacts:
         replicated = [key for key, pin in self.pins.items() if pin.replication is not None]
-        declared = [f"{role.sandbox}/{name}" for role in self.rounds for name in role.role.volumes]
+        declared = [f"{role.sandbox}/{name}" for role in self.rounds for name in role.declaration.volumes]
         return ReplicationFacts(
             pins=self.pins,
             roles=[role_facts(role) for role in owners_of([*replicated, *declared], self.rounds)],
@@ -63,11 +63,11 @@ class Failover(ReplicationRound):
 def volumes_in_use_by_commands(rounds: Collection[RoleRound], pins: Mapping[str, VolumePin]) -> set[str]:
     """Return the volumes that a job or a one-off container mounts. The scheduler cannot stop these."""
     found = set()
-    for this in rounds:
-        jobs = jobs_holding_volumes(this)
-        for name, setup in setups_of(this):
-            for key in pins.keys() & {f"{this.sandbox}/{volume}" for volume in setup.volumes}:
-                node = this.nodes.get(pins[key].host)
-                if name in jobs or (node is not None and node.runs_command(this.sandbox, name)):
+    for role in rounds:
+        jobs = jobs_holding_volumes(role)
+        for name, setup in setups_of(role):
+            for key in pins.keys() & {f"{role.sandbox}/{volume}" for volume in setup.volumes}:
+                node = role.nodes.get(pins[key].host)
+                if name in jobs or (node is not None and node.runs_command(role.sandbox, name)):
                     found.add(key)
     return found

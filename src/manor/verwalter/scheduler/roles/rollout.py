@@ -38,7 +38,7 @@ EVERYTHING: Final = Step(share=100.0)
 
 def advance(this: RoleRound) -> None:
     """Let the update go on as far as it may in this round."""
-    update, settings = this.state.update, this.role.update
+    update, settings = this.state.update, this.declaration.update
     assert update is not None
     track_previous_owner(this, update)
     if update.paused_ts is not None:
@@ -73,159 +73,159 @@ def advance(this: RoleRound) -> None:
 
 def _suspend_timeout(role: RoleRound, update: Update) -> None:
     """Keep at least half of `up-timeout` for what follows a wait that says nothing against the release."""
-    half_ms = int(role.role.update.up_timeout * 500)
+    half_ms = int(role.declaration.update.up_timeout * 500)
     if role.now - update.goal_ts >= half_ms:
         update.goal_ts = role.now
     role.wake(update.goal_ts + half_ms + 1)
 
 
-def _go_forward(this: RoleRound, update: Update) -> None:
-    steps = this.role.steps
+def _go_forward(role: RoleRound, update: Update) -> None:
+    steps = role.declaration.steps
     while not update.backward and update.paused_ts is None:
         step = steps[update.step] if update.step < len(steps) else EVERYTHING
         if step.run is not None:
-            if not _has_run(this, update, step.run):
+            if not _has_run(role, update, step.run):
                 return
         else:
             assert step.share is not None
-            if not _reached(this, update.target, step.share) or not _hold_is_over(this, update, step):
+            if not _reached(role, update.target, step.share) or not _hold_is_over(role, update, step):
                 return
             if update.step >= len(steps):
-                verify = this.role.update.verify if this.role.update.strategy == "blue-green" else 0.0
-                this.complete = update.rollback or _hold_is_over(this, update, Step(share=100.0, hold=verify))
+                verify = role.declaration.update.verify if role.declaration.update.strategy == "blue-green" else 0.0
+                role.complete = update.rollback or _hold_is_over(role, update, Step(share=100.0, hold=verify))
                 return
-        _next_step(this, update)
+        _next_step(role, update)
 
 
-def _run_only_migrations(this: RoleRound, update: Update) -> None:
+def _run_only_migrations(role: RoleRound, update: Update) -> None:
     """Run the remaining migrations, then end the update. No health check applies: the release may fail until then."""
-    for command in migrations_of(this)[update.step :]:
-        if not _has_run(this, update, command):
+    for command in migrations_of(role)[update.step :]:
+        if not _has_run(role, update, command):
             return
-        _next_step(this, update)
-    finish(this, update.source)
+        _next_step(role, update)
+    finish(role, update.source)
 
 
-def _next_step(this: RoleRound, update: Update) -> None:
-    update.step, update.step_ts, update.goal_ts = update.step + 1, this.now, this.now
+def _next_step(role: RoleRound, update: Update) -> None:
+    update.step, update.step_ts, update.goal_ts = update.step + 1, role.now, role.now
     update.run, update.hold_ts, update.proceed = None, None, False
 
 
-def _has_run(this: RoleRound, update: Update, command: str) -> bool:
+def _has_run(role: RoleRound, update: Update, command: str) -> bool:
     """Return whether the step's command has succeeded; starts it if needed."""
     if update.run is None:
-        if not _dependencies_ready(this, update, command):
+        if not _dependencies_ready(role, update, command):
             return False
-        if (earlier := jobs.unfinished_run(this, command)) is not None:
-            this.waits_for = earlier
+        if (earlier := jobs.unfinished_run(role, command)) is not None:
+            role.waits_for = earlier
             return False
-        update.run = jobs.start_step(this, command, update.target)
+        update.run = jobs.start_step(role, command, update.target)
     if update.run is None:
-        this.waits_for = f"a node that can run {command}: {jobs.why_not_startable(this, command, update.target)}"
-        _check_timeout(this, update, this.waits_for)
+        role.waits_for = f"a node that can run {command}: {jobs.why_not_startable(role, command, update.target)}"
+        _check_timeout(role, update, role.waits_for)
         return False
-    ended = jobs.outcome(this, update.run)
+    ended = jobs.outcome(role, update.run)
     if ended is None:
-        this.waits_for = f"{command} to finish on {this.state.runs[update.run].host}"
-        this.wake(this.state.runs[update.run].deadline_ts + jobs.DEADLINE_GRACE_MS + 1_000)
+        role.waits_for = f"{command} to finish on {role.state.runs[update.run].host}"
+        role.wake(role.state.runs[update.run].deadline_ts + jobs.DEADLINE_GRACE_MS + 1_000)
         return False
     if not ended.ok:
-        fail_update(this, f"{command} failed: {ended.text}", entries=[command])
+        fail_update(role, f"{command} failed: {ended.text}", entries=[command])
     return ended.ok
 
 
-def _dependencies_ready(this: RoleRound, update: Update, command: str) -> bool:
+def _dependencies_ready(role: RoleRound, update: Update, command: str) -> bool:
     """Return whether the daemons in the command's `after` are ready.
 
     Those that are new, or changed and down, start first.
     """
     starting = []
-    for daemon in this.role.with_dependencies(this.role.commands[command].after):
-        if daemon not in update.goals and _is_up(this, daemon):
+    for daemon in role.declaration.with_dependencies(role.declaration.commands[command].after):
+        if daemon not in update.goals and _is_up(role, daemon):
             continue
-        if this.is_unchanged(daemon):
-            this.waits_for = f"{daemon}, which {command} needs"
-            if not _awaits_unmanaged(this, update, [daemon], this.state.slot):
-                _check_timeout(this, update, this.waits_for)
+        if role.is_unchanged(daemon):
+            role.waits_for = f"{daemon}, which {command} needs"
+            if not _awaits_unmanaged(role, update, [daemon], role.state.slot):
+                _check_timeout(role, update, role.waits_for)
             return False
         starting.append(daemon)
-    return not starting or _reached(this, update.target, 100.0, starting)
+    return not starting or _reached(role, update.target, 100.0, starting)
 
 
-def _is_up(this: RoleRound, daemon: str) -> bool:
-    slot = this.state.slot
-    ready = this.ready(daemon, slot, this.placed(daemon, slot), since=this.state.version_ts)
-    return ready > 0 or daemon in this.state.completed
+def _is_up(role: RoleRound, daemon: str) -> bool:
+    slot = role.state.slot
+    ready = role.ready(daemon, slot, role.placed(daemon, slot), since=role.state.version_ts)
+    return ready > 0 or daemon in role.state.completed
 
 
-def _waits_for_migrations(this: RoleRound) -> bool:
+def _waits_for_migrations(role: RoleRound) -> bool:
     """Return whether a role named in `with` has yet to run the commands that precede its new instances."""
-    for other in (partner for partner in this.partners if partner.name in this.role.with_):
+    for other in (partner for partner in role.partners if partner.name in role.declaration.with_):
         update, commands = other.state.update, len(migrations_of(other))
         is_migrating = update is not None and not update.backward and update.step < commands
-        if is_migrating or other.state.preparing_ts is not None or will_join(other, this):
-            this.waits_for = f"the migrations of {other.name}"
+        if is_migrating or other.state.preparing_ts is not None or will_join(other, role):
+            role.waits_for = f"the migrations of {other.name}"
             return True
     return False
 
 
-def _hold_is_over(this: RoleRound, update: Update, step: Step) -> bool:
+def _hold_is_over(role: RoleRound, update: Update, step: Step) -> bool:
     """Return whether a canary's `hold`, or blue-green's `verify`, has passed."""
     if update.hold_ts is None:
-        update.hold_ts = this.now
+        update.hold_ts = role.now
     if update.proceed or step.hold <= 0:
         return True
     if math.isinf(step.hold):
-        this.waits_for = "hold until `proceed`"
+        role.waits_for = "hold until `proceed`"
         return False
     ends_at = update.hold_ts + int(step.hold * 1000)
-    this.wake(ends_at)
-    this.waits_for = f"hold until {_clock(ends_at)}"
-    if this.now >= ends_at and (doubt := why_undecided(this)):
-        this.waits_for = f"hold while {doubt}, or until `proceed`"
+    role.wake(ends_at)
+    role.waits_for = f"hold until {_clock(ends_at)}"
+    if role.now >= ends_at and (doubt := why_undecided(role)):
+        role.waits_for = f"hold while {doubt}, or until `proceed`"
         return False
-    return this.now >= ends_at
+    return role.now >= ends_at
 
 
-def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str] = ()) -> bool:
+def _reached(role: RoleRound, growing: str, share: float, daemons: Sequence[str] = ()) -> bool:
     """Return whether that share of each changed daemon is ready in the growing slot.
 
     If not, raise its goal when possible.
     """
-    update = this.state.update
+    update = role.state.update
     assert update is not None
-    if not update.backward and _waits_for_images(this, update, growing):
+    if not update.backward and _waits_for_images(role, update, growing):
         return False
     unreached = []
-    for daemon in itertools.filterfalse(this.is_unchanged, daemons or this.role.daemons):
-        if awaits_preparation(this, daemon):
+    for daemon in itertools.filterfalse(role.is_unchanged, daemons or role.declaration.daemons):
+        if awaits_preparation(role, daemon):
             unreached.append(daemon)
             continue
-        at_once = update_order(this, daemon) in (Order.STOP_ALL_FIRST, Order.SIDE_BY_SIDE)
-        limit = 0 if at_once and share < 100 else part(units(this, daemon), share)
-        if daemon not in this.state.slots[update.shrinking].daemons:  # nothing to compare a canary with; others need it
-            limit = units(this, daemon)
+        at_once = update_order(role, daemon) in (Order.STOP_ALL_FIRST, Order.SIDE_BY_SIDE)
+        limit = 0 if at_once and share < 100 else part(units(role, daemon), share)
+        if daemon not in role.state.slots[update.shrinking].daemons:  # nothing to compare a canary with; others need it
+            limit = units(role, daemon)
         batch = (
-            limit if at_once else 1 if daemon in this.hosts else max(1, batch_size(this, daemon, units(this, daemon)))
+            limit if at_once else 1 if daemon in role.hosts else max(1, batch_size(role, daemon, units(role, daemon)))
         )
         while True:
             goal = min(update.goals.get(daemon, 0), limit)
             following = min(limit, goal + batch)
-            any_age = following <= starts_ahead(this, daemon)
+            any_age = following <= starts_ahead(role, daemon)
             if daemon in update.goals and (
-                goal == limit or not _daemon_reached(this, update, daemon, growing, goal, any_age=any_age)
+                goal == limit or not _daemon_reached(role, update, daemon, growing, goal, any_age=any_age)
             ):
                 break
-            update.goals[daemon], update.goal_ts = following, this.now
-        if not _daemon_reached(this, update, daemon, growing, limit):
+            update.goals[daemon], update.goal_ts = following, role.now
+        if not _daemon_reached(role, update, daemon, growing, limit):
             unreached.append(daemon)
-            this.waits_for = this.waits_for or _describe_wait(this, daemon, growing)
+            role.waits_for = role.waits_for or _describe_wait(role, daemon, growing)
     if unreached:
-        if not _awaits_unmanaged(this, update, unreached, growing):
-            _check_timeout(this, update, this.waits_for or "", only_forward=True)
+        if not _awaits_unmanaged(role, update, unreached, growing):
+            _check_timeout(role, update, role.waits_for or "", only_forward=True)
         return False
-    if share >= 100 and not daemons and awaits_ingress(this):
-        this.waits_for = "the ingress to move domains and ports"
+    if share >= 100 and not daemons and awaits_ingress(role):
+        role.waits_for = "the ingress to move domains and ports"
         return False
     return True
 
@@ -278,39 +278,39 @@ def part(whole: int, share: float) -> int:
 
 
 def _daemon_reached(
-    this: RoleRound, update: Update, daemon: str, growing: str, goal: int, *, any_age: bool = False
+    role: RoleRound, update: Update, daemon: str, growing: str, goal: int, *, any_age: bool = False
 ) -> bool:
     """Return whether so many of the growing side serve. The other side shrinks in the same round."""
-    if daemon not in this.state.slots[growing].daemons:
+    if daemon not in role.state.slots[growing].daemons:
         return True
-    placed = this.placed(daemon, growing)
-    if daemon not in this.hosts:
-        return this.ready(daemon, growing, placed, since=update.goal_ts, any_age=any_age) >= goal
+    placed = role.placed(daemon, growing)
+    if daemon not in role.hosts:
+        return role.ready(daemon, growing, placed, since=update.goal_ts, any_age=any_age) >= goal
     return all(
-        this.ready(daemon, growing, {host: placed.get(host, 0)}, since=update.goal_ts) >= this.hosts[daemon][host]
-        for host in sorted(this.hosts[daemon])[:goal]
+        role.ready(daemon, growing, {host: placed.get(host, 0)}, since=update.goal_ts) >= role.hosts[daemon][host]
+        for host in sorted(role.hosts[daemon])[:goal]
     )
 
 
-def _waits_for_images(this: RoleRound, update: Update, slot: str) -> bool:
+def _waits_for_images(role: RoleRound, update: Update, slot: str) -> bool:
     """Wait up to two minutes for eligible nodes that lack a new image."""
     lacking = set()
-    for daemon in this.role.daemons.keys() & this.changed_daemons(slot):
-        setup, rules = this.state.slots[slot].daemons[daemon], this.role.daemons[daemon].placement
+    for daemon in role.declaration.daemons.keys() & role.changed_daemons(slot):
+        setup, rules = role.state.slots[slot].daemons[daemon], role.declaration.daemons[daemon].placement
         request = Request(
-            role=this.name, daemon=daemon, rules=rules, sandbox=this.sandbox,
+            role=role.name, daemon=daemon, rules=rules, sandbox=role.sandbox,
             wanted={}, images={slot: setup.image}, needs={},
         )  # fmt: skip
-        lacking |= {host for host, node in this.nodes.items() if exclusion(request, node, slot) == NO_IMAGE}
+        lacking |= {host for host, node in role.nodes.items() if exclusion(request, node, slot) == NO_IMAGE}
     if not lacking:
         return False
     if update.image_ts is None:
-        update.image_ts = this.now
-    if this.now - update.image_ts >= IMAGES_WITHIN_MS:
+        update.image_ts = role.now
+    if role.now - update.image_ts >= IMAGES_WITHIN_MS:
         return False
-    update.goal_ts = this.now if not update.goals else update.goal_ts
-    this.wake(update.image_ts + IMAGES_WITHIN_MS)
-    this.waits_for = f"the image on {', '.join(sorted(lacking)[:5])}"
+    update.goal_ts = role.now if not update.goals else update.goal_ts
+    role.wake(update.image_ts + IMAGES_WITHIN_MS)
+    role.waits_for = f"the image on {', '.join(sorted(lacking)[:5])}"
     return True
 
 
@@ -326,7 +326,7 @@ def complete(this: RoleRound) -> None:
         if will_join(other, this) or (other.incoming_version not in (None, other.state.version) and not other.complete):
             this.waits_for = f"the update of {other.name}"
             return
-    if this.role.update.strategy != "blue-green":
+    if this.declaration.update.strategy != "blue-green":
         finish(this, update.target)
         return
     source = this.state.version
@@ -336,25 +336,25 @@ def complete(this: RoleRound) -> None:
     _keep_old(this, update)
 
 
-def _keep_old(this: RoleRound, update: Update) -> None:
+def _keep_old(role: RoleRound, update: Update) -> None:
     assert update.switched_ts is not None
-    ends_at = update.switched_ts + int(this.role.update.keep_old * 1000)
-    this.wake(ends_at)
-    this.waits_for = f"the end of the old instances at {_clock(ends_at)}"
-    if this.now >= ends_at:
-        finish(this, update.target)
+    ends_at = update.switched_ts + int(role.declaration.update.keep_old * 1000)
+    role.wake(ends_at)
+    role.waits_for = f"the end of the old instances at {_clock(ends_at)}"
+    if role.now >= ends_at:
+        finish(role, update.target)
 
 
-def _check_timeout(this: RoleRound, update: Update, what: str, *, only_forward: bool = False) -> None:
+def _check_timeout(role: RoleRound, update: Update, what: str, *, only_forward: bool = False) -> None:
     """Fail an update that makes no progress within `up-timeout`. A rollback has no time limit."""
     if update.backward and only_forward:
         return
-    ends_at = update.goal_ts + int(this.role.update.up_timeout * 1000)
-    this.wake(ends_at)
-    if this.now >= ends_at and not update.backward and not _still_waits_for_images(update, this.now):
-        trouble = this.trouble(update.target)
-        why = f"no progress within {this.role.update.up_timeout:g} s; waited for {what}"
-        fail_update(this, f"{why}; {trouble}" if trouble else why)
+    ends_at = update.goal_ts + int(role.declaration.update.up_timeout * 1000)
+    role.wake(ends_at)
+    if role.now >= ends_at and not update.backward and not _still_waits_for_images(update, role.now):
+        trouble = role.trouble(update.target)
+        why = f"no progress within {role.declaration.update.up_timeout:g} s; waited for {what}"
+        fail_update(role, f"{why}; {trouble}" if trouble else why)
 
 
 def _still_waits_for_images(update: Update, now: int) -> bool:
@@ -366,7 +366,7 @@ def _still_waits_for_images(update: Update, now: int) -> bool:
 
 def prepare_first(this: RoleRound) -> bool:
     """Run a first version's migrations; True when they are done. They are retried while the database starts."""
-    state, steps = this.state, this.role.steps
+    state, steps = this.state, this.declaration.steps
     while state.preparing_ts is not None:
         if _waits_for_migrations(this):
             return False
@@ -382,7 +382,7 @@ def prepare_first(this: RoleRound) -> bool:
         this.waits_for = f"{step.run}{f', which failed: {ended.text}' if ended is not None else ''}"
         if state.preparing_run is not None and ended is None:
             return False
-        if down := [daemon for daemon in this.role.commands[step.run].after if not _is_up(this, daemon)]:
+        if down := [daemon for daemon in this.declaration.commands[step.run].after if not _is_up(this, daemon)]:
             this.waits_for = f"{down[0]}, which {step.run} needs"
             return False
         if (earlier := jobs.unfinished_run(this, step.run)) is not None:
@@ -407,10 +407,10 @@ def needed_first(this: RoleRound) -> list[str]:
     One that is ready already, because `manor run` has started it, keeps running too.
     """
     commands = migrations_of(this)[: this.state.preparing + 1]
-    needed = [daemon for name in commands for daemon in this.role.commands[name].after]
+    needed = [daemon for name in commands for daemon in this.declaration.commands[name].after]
     slot = this.state.slot
-    ready = [name for name in this.role.daemons if this.ready(name, slot, this.placed(name, slot), any_age=True)]
-    return this.role.with_dependencies([*needed, *ready])
+    ready = [name for name in this.declaration.daemons if this.ready(name, slot, this.placed(name, slot), any_age=True)]
+    return this.declaration.with_dependencies([*needed, *ready])
 
 
 def _clock(moment_ms: int) -> str:

@@ -87,15 +87,15 @@ def load(sources: Sources) -> Run:
 
 
 def run_round(declaration: Declaration, document: Mapping[str, Any], *, explain: bool = False) -> Result:
-    this = _Round(declaration, document, explain=explain)
-    for name in this.names:
-        with this.isolated(name):
-            this.prepare(name)
-    auto_update.link_partners(this.rounds)
-    this.apply_actions()
-    this.read_nodes()
-    this.evaluate()
-    return this.finish()
+    current = _Round(declaration, document, explain=explain)
+    for name in current.names:
+        with current.isolated(name):
+            current.prepare(name)
+    auto_update.link_partners(current.rounds)
+    current.apply_actions()
+    current.read_nodes()
+    current.evaluate()
+    return current.finish()
 
 
 def _volumes_in_force(document: Mapping[str, Any]) -> list[Parent]:
@@ -171,9 +171,9 @@ class _Round:
             for key in self.answers:
                 if found_at(self.document, "actions", key, "role") == name:
                     self.answers[key] = {"ok": False, "error": f"role `{name}` is frozen: {reason}"}
-            if (this := self.rounds.pop(name, None)) is not None and (state := self._merged_state(name)) is not None:
-                this.state, this.complete = state, False  # its ports and jobs stay as they were
-                self.rounds[name] = this
+            if (role := self.rounds.pop(name, None)) is not None and (state := self._merged_state(name)) is not None:
+                role.state, role.complete = state, False  # its ports and jobs stay as they were
+                self.rounds[name] = role
 
     def _merged_state(self, name: str) -> RoleState | None:
         try:
@@ -185,8 +185,8 @@ class _Round:
         """Read the nodes. Call it again after actions, which may have changed their modes."""
         nodes = read_nodes(self.declaration, self.document["nodes"], self.cluster.modes, self.now)
         self.nodes = {host: node for host, node in nodes.items() if host not in self.cluster.forgotten}
-        for this in self.rounds.values():
-            this.nodes = self.nodes
+        for role in self.rounds.values():
+            role.nodes = self.nodes
         self._note_deaths()
         self.budget = self._budget()
         room = NodeUsage(self.nodes)
@@ -213,8 +213,8 @@ class _Round:
             return Budget(0)
         placed = sum(
             count
-            for this in self.rounds.values()
-            for by_slot in this.state.place.values()
+            for role in self.rounds.values()
+            for by_slot in role.state.place.values()
             for counts in by_slot.values()
             for count in counts.values()
         )
@@ -232,10 +232,10 @@ class _Round:
 
     def prepare(self, name: str) -> None:
         """Load the role's state, or start it on its first version."""
-        from_release, role = name not in self.declaration.roles, self.declaration.roles.get(name, Role())
+        from_release, declaration = name not in self.declaration.roles, self.declaration.roles.get(name, Role())
         if from_release and not self.document.get("roles_from_releases"):
             raise ManorError("a release declares it, but `roles-from-releases` is off in the leader's verwalter.yaml")
-        versions = read_versions(self.runtime.get(role.runtime or name))
+        versions = read_versions(self.runtime.get(declaration.runtime or name))
         if from_release:
             versions = declaring_versions(versions)
         state, hosts = self._merged_state(name), []
@@ -243,42 +243,42 @@ class _Round:
         if state is not None and state.removed is not None and newest:
             hosts = state.hosts
             state = None
-        pin = role.version.pin if isinstance(role.version, Pin) else None
+        pin = declaration.version.pin if isinstance(declaration.version, Pin) else None
         first = pin or next(iter(newest), "")
-        this = RoleRound(
-            name=name, role=role, versions=versions, nodes=self.nodes, now=self.now, wake=self.wake,
+        role = RoleRound(
+            name=name, role=declaration, versions=versions, nodes=self.nodes, now=self.now, wake=self.wake,
             state=state or RoleState(version=first, version_ts=self.now, slots={}, preparing_ts=0, unproven=True),
             values=self.document["metrics"], troubles=self.document["metrics_errors"], changes=self.changes,
             from_release=from_release, pins=self.cluster.volumes, members=self.members, up_to_date=self.up_to_date,
             awaits_majority=not self.document["partition"].get("minority_allowed", True),
             deleted_volumes=self.cluster.deleted_volumes, previous_schedule=self.newest,
         )  # fmt: skip
-        if this.state.removed is not None:
-            self._list_as_removed(this)
+        if role.state.removed is not None:
+            self._list_as_removed(role)
             return
         if state is None:
-            this.state.hosts = hosts
+            role.state.hosts = hosts
             if from_release and (problem := takeover_problem(name, self.nodes.values())):
-                self.parts[name] = self._empty(this, problem)
+                self.parts[name] = self._empty(role, problem)
                 return
             if first not in versions.usable:
-                self.parts[name] = self._empty(this, f"version {pin} is missing" if pin else RoleError.NO_VERSION.value)
+                self.parts[name] = self._empty(role, f"version {pin} is missing" if pin else RoleError.NO_VERSION.value)
                 return
-            this.state.slots = {"a": this.new_slot(first)}
-            this.say(f"first version {first}")
-        for key, slot in this.state.slots.items():
+            role.state.slots = {"a": role.new_slot(first)}
+            role.say(f"first version {first}")
+        for key, slot in role.state.slots.items():
             if from_release and slot.declaration is None:  # the role was in roles.yaml until now
                 release = versions.usable.get(slot.version) or versions.usable.get(first)
                 if release is None:
                     raise ManorError("it is not in roles.yaml, and no release has a valid `role:` section")
-                this.state.slots[key] = msgspec.structs.replace(slot, declaration=release.role)
-        this.refresh_role()
-        jobs.confirm(this)  # before the actions: the nodes have stored none of their runs yet
-        self.rounds[name] = this
+                role.state.slots[key] = msgspec.structs.replace(slot, declaration=release.role)
+        role.refresh_role()
+        jobs.confirm(role)  # before the actions: the nodes have stored none of their runs yet
+        self.rounds[name] = role
 
-    def _list_as_removed(self, this: RoleRound) -> None:
-        self.removed[this.name] = this
-        self.parts[this.name] = removed_part(this)
+    def _list_as_removed(self, role: RoleRound) -> None:
+        self.removed[role.name] = role
+        self.parts[role.name] = removed_part(role)
 
     def apply_actions(self) -> None:
         given: Mapping[str, Any] = self.document.get("actions") or {}
@@ -329,13 +329,14 @@ class _Round:
         if name in self.parts:
             raise ActionRefused(f"role `{name}`: {self.parts[name].role['info'].get('error', 'it was removed')}")
         if name not in self.rounds:
-            raise ActionRefused(f"unknown role `{name}`; known are {', '.join(f'`{role}`' for role in self.names)}")
-        this = self.rounds[name]
-        if not self.majority and this.role.in_minority == "keep":
+            known = ", ".join(f"`{other}`" for other in self.names)
+            raise ActionRefused(f"unknown role `{name}`; known are {known}")
+        role = self.rounds[name]
+        if not self.majority and role.declaration.in_minority == "keep":
             raise ActionRefused("this side of the partition has no majority; nothing is decided here")
-        text = operator_actions.apply(this, action)
-        receipts.record_response(this.state, action, text)
-        if this.state.removed is not None:
+        text = operator_actions.apply(role, action)
+        receipts.record_response(role.state, action, text)
+        if role.state.removed is not None:
             self._list_as_removed(self.rounds.pop(name))
             auto_update.link_partners(self.rounds)
         return text
@@ -365,8 +366,8 @@ class _Round:
 
         Each phase runs for all roles before the next, because roles linked by `with` affect each other.
         """
-        for name, this in self.rounds.items():
-            if not self.majority and this.role.in_minority == "keep":
+        for name, role in self.rounds.items():
+            if not self.majority and role.declaration.in_minority == "keep":
                 self.parts[name] = self._as_before(name, None)
         confirm_pins(self.cluster.volumes, self.nodes, self.only_parent, self.members)
         coordinator = self._coordinator()
@@ -378,7 +379,7 @@ class _Round:
         follow_copies(self.cluster.volumes, self.nodes, self.now, self._say)
         if self.majority:
             self._replicate_volumes()
-        graph = {name: this.role.with_ for name, this in self.rounds.items()}
+        graph = {name: role.declaration.with_ for name, role in self.rounds.items()}
         dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())
         for phase in (
             backups.advance,
@@ -399,7 +400,7 @@ class _Round:
 
     def _replicate_volumes(self) -> None:
         pins, rounds = self.cluster.volumes, self.rounds.values()
-        if not any(this.role.volumes for this in rounds) and not any(pin.replication for pin in pins.values()):
+        if not any(role.declaration.volumes for role in rounds) and not any(pin.replication for pin in pins.values()):
             return
         operations = self.cluster.volume_operations.values()
         shared = ReplicationRound(
@@ -421,52 +422,52 @@ class _Round:
                 with self.isolated(name):
                     phase(self.rounds[name])
 
-    def _follow_updates(self, this: RoleRound) -> None:
-        follow_updates(this, self.rounds.values())
+    def _follow_updates(self, role: RoleRound) -> None:
+        follow_updates(role, self.rounds.values())
 
-    def _judge_release(self, this: RoleRound) -> None:
-        judge_release(this, self.rounds.values(), self.cluster.died)
+    def _judge_release(self, role: RoleRound) -> None:
+        judge_release(role, self.rounds.values(), self.cluster.died)
 
-    def _advance(self, this: RoleRound) -> None:
-        note_databases(this)
-        note_ports(this)
-        undeployed = [name for name in this.role.with_ if name not in self.rounds]
-        if undeployed and this.state.preparing_ts is not None:
-            this.waits_for = f"the first version of {undeployed[0]}"
+    def _advance(self, role: RoleRound) -> None:
+        note_databases(role)
+        note_ports(role)
+        undeployed = [name for name in role.declaration.with_ if name not in self.rounds]
+        if undeployed and role.state.preparing_ts is not None:
+            role.waits_for = f"the first version of {undeployed[0]}"
         else:
-            rollout.prepare_first(this)
-        self.allocator.count(this)
-        if this.state.update is not None:
-            declared = this.role
-            note_exits(this)
-            rollout.advance(this)
-            if this.role is not declared:  # rolled back: the old release's counts apply again
-                self.allocator.count(this)
-        elif this.waits_for is None:
-            this.waits_for = describe_probation(this)
+            rollout.prepare_first(role)
+        self.allocator.count(role)
+        if role.state.update is not None:
+            declared = role.declaration
+            note_exits(role)
+            rollout.advance(role)
+            if role.declaration is not declared:  # rolled back: the old release's counts apply again
+                self.allocator.count(role)
+        elif role.waits_for is None:
+            role.waits_for = describe_probation(role)
 
-    def _place(self, this: RoleRound) -> None:
-        state = this.state
+    def _place(self, role: RoleRound) -> None:
+        state = role.state
         pin_volumes(
-            this,
+            role,
             self.cluster.volumes,
             self.allocator.room,
             majority=self.majority,
             deleted=self.cluster.deleted_volumes,
             neighbors=self.rounds.values(),
         )
-        record_mounts(this, self.cluster.volumes)
+        record_mounts(role, self.cluster.volumes)
         if state.preparing_ts is None:
-            jobs.start_due(this)
-        placed = self.allocator.place(this)
-        slots.has_served(this)  # records it
+            jobs.start_due(role)
+        placed = self.allocator.place(role)
+        slots.has_served(role)  # records it
         used = {host for by_slot in state.place.values() for counts in by_slot.values() for host in counts}
         state.hosts = sorted({*state.hosts, *used, *(run.host for run in state.runs.values())})
-        part = self.parts[this.name] = part_of(this, placed, self.newest, explain=self.explain)
-        self._note_unplaced(this.name, part.role["unplaced"])
+        part = self.parts[role.name] = part_of(role, placed, self.newest, explain=self.explain)
+        self._note_unplaced(role.name, part.role["unplaced"])
         for key, why in part.role.get("missing_daemons", {}).items():
-            if found_at(self.newest, "roles", this.name, "missing_daemons", key) != why:
-                this.say(f"daemon `{key}` is declared, but {why}")
+            if found_at(self.newest, "roles", role.name, "missing_daemons", key) != why:
+                role.say(f"daemon `{key}` is declared, but {why}")
 
     # Output.
 
@@ -496,18 +497,18 @@ class _Round:
         images = (data.get("images") or {}).get(sandbox, []) if sandbox else []
         return Part(part, nodes, newest.state(name) if newest is not None else {}, list(images))
 
-    def _empty(self, this: RoleRound, why: str) -> Part:
-        role = this.role
+    def _empty(self, role: RoleRound, why: str) -> Part:
+        declaration = role.declaration
         part: dict[str, Any] = {
-            **role.vars, "template": role.template, "sandbox": this.sandbox, "version": None, "versions": [],
-            "unplaced": {}, "info": {"title": role.title or this.name, "error": why},
+            **declaration.vars, "template": declaration.template, "sandbox": role.sandbox, "version": None,
+            "versions": [], "unplaced": {}, "info": {"title": declaration.title or role.name, "error": why},
         }  # fmt: skip
-        if this.from_release:
+        if role.from_release:
             part["declared_by"] = "release"
-        if role.with_:
-            part["with"] = list(role.with_)
-        if this.versions.bad:
-            part["bad_versions"] = dict(this.versions.bad)
+        if declaration.with_:
+            part["with"] = list(declaration.with_)
+        if role.versions.bad:
+            part["bad_versions"] = dict(role.versions.bad)
         return Part(part, {}, None)
 
     def finish(self) -> Result:
@@ -557,7 +558,7 @@ class _Round:
 
     def _jobs(self) -> dict[str, list[dict[str, Any]]]:
         found: dict[str, list[dict[str, Any]]] = {}
-        for _, this in sorted(self.rounds.items()):
-            for host, runs in jobs.document(this).items():
+        for _, role in sorted(self.rounds.items()):
+            for host, runs in jobs.document(role).items():
                 found.setdefault(host, []).extend(runs)
         return dict(sorted(found.items()))

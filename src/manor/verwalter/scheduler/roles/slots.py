@@ -86,32 +86,32 @@ def activate(this: RoleRound, slot: str, *, auto: bool) -> None:
         _record(this, state.slots[slot].version, auto=auto)
 
 
-def _fill(this: RoleRound, slot: str, version: str, *, restart: Container[str]) -> None:
-    state = this.state
-    old, new = state.slots[state.slot], this.new_slot(version)
+def _fill(role: RoleRound, slot: str, version: str, *, restart: Container[str]) -> None:
+    state = role.state
+    old, new = state.slots[state.slot], role.new_slot(version)
     # An outdated leader would name all entries after the slot, and so stop the unchanged instances all at once.
-    outdated = any(node.outdated for node in this.nodes.values())
-    before, after = this.role_of(old).daemons, this.role_of(new).daemons
+    outdated = any(node.outdated for node in role.nodes.values())
+    before, after = role.role_of(old).daemons, role.role_of(new).daemons
     suffixes = {}
     for name in sorted(old.daemons.keys() & new.daemons.keys() & after.keys()):
         same = old.daemons[name] == new.daemons[name] and before[name].placement == after[name].placement
-        suffix = this.suffix(name, state.slot)
+        suffix = role.suffix(name, state.slot)
         suffixes[name] = suffix if same and not outdated and name not in restart else other_slot(suffix)
     suffixes = {name: suffix for name, suffix in suffixes.items() if suffix != slot}
     # The new slot may reuse the entry name of a version before the old one.
     state.completed = {
         name: completion
         for name, completion in state.completed.items()
-        if completion.entry == this.entry(name, state.slot)
+        if completion.entry == role.entry(name, state.slot)
     }
     state.slots = {state.slot: old, slot: msgspec.structs.replace(new, suffixes=suffixes)}
 
 
-def _drop_other(this: RoleRound) -> None:
-    state = this.state
-    state.update, state.slots, state.retired_ts = None, {state.slot: state.slots[state.slot]}, this.now
-    this.waits_for = None
-    this.refresh_role()
+def _drop_other(role: RoleRound) -> None:
+    state = role.state
+    state.update, state.slots, state.retired_ts = None, {state.slot: state.slots[state.slot]}, role.now
+    role.waits_for = None
+    role.refresh_role()
 
 
 # Which versions have served.
@@ -122,21 +122,21 @@ def history(this: RoleRound) -> list[str]:
     return [*this.state.earlier, this.state.previous] if this.state.previous is not None else []
 
 
-def _record(this: RoleRound, version: str, *, auto: bool) -> None:
+def _record(role: RoleRound, version: str, *, auto: bool) -> None:
     """Update the history of versions.
 
     The history is a stack: a new version pushes the current one, and a return to an older one pops down to it.
     """
-    state, stack = this.state, history(this)
-    is_downgrade = version in stack or (not is_manual(this) and version_key(version) < version_key(state.version))
+    state, stack = role.state, history(role)
+    is_downgrade = version in stack or (not is_manual(role) and version_key(version) < version_key(state.version))
     if is_downgrade and not auto and state.version not in state.failed:  # or `latest` and `pin` would bring it back
-        reject(this, state.version, Failure(ts=this.now, reason="rolled back by an operator", manual=True))
+        reject(role, state.version, Failure(ts=role.now, reason="rolled back by an operator", manual=True))
     if version in stack:
         del stack[stack.index(version) :]
     elif not state.unproven and state.version not in state.failed:
         stack.append(state.version)
     state.earlier, state.previous = stack[-HISTORY_MAX:-1], stack[-1] if stack else None
-    state.version, state.version_ts, state.unproven = version, this.now, False
+    state.version, state.version_ts, state.unproven = version, role.now, False
     state.failed.pop(version, None)
 
 
@@ -158,7 +158,7 @@ def reject(this: RoleRound, version: str, failure: Failure) -> None:
 
 def is_manual(this: RoleRound) -> bool:
     """Return whether only operators change the role's version."""
-    policy, override = this.role.version, this.state.auto_update
+    policy, override = this.declaration.version, this.state.auto_update
     return not isinstance(policy, Pin) and not (override[0] if override is not None else policy == "latest")
 
 
@@ -170,7 +170,7 @@ def has_served(this: RoleRound, *, any_age: bool = False) -> bool:
     if this.is_setup_release(state.version):  # so nothing is ever rolled back to it
         return False
     if state.unproven or not state.served:
-        placed = {daemon: this.placed(daemon, state.slot) for daemon in this.role.daemons}
+        placed = {daemon: this.placed(daemon, state.slot) for daemon in this.declaration.daemons}
         ready = [this.ready(daemon, state.slot, hosts, any_age=any_age) for daemon, hosts in placed.items() if hosts]
         state.served = state.served or not placed or any(ready)
         if not placed or (ready and all(ready)):
@@ -180,7 +180,7 @@ def has_served(this: RoleRound, *, any_age: bool = False) -> bool:
 
 def is_lost(this: RoleRound) -> bool:
     """Return whether no instance of some daemon serves, old or new: the version before may never have come up."""
-    for daemon in this.role.daemons:
+    for daemon in this.declaration.daemons:
         placed = {slot: this.placed(daemon, slot) for slot in this.state.slots}
         if any(placed.values()) and not any(this.ready(daemon, slot, hosts) for slot, hosts in placed.items()):
             return True

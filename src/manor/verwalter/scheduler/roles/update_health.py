@@ -27,7 +27,7 @@ _NEW_RANGE: Final = re.compile(r"(?P<selector>\$new[^}]*\}\s*\[)\s*(?P<window>(?
 
 def health_query(this: RoleRound) -> dict[str, str]:
     """Return the query to evaluate during an update and its watch, by its name; empty if there is none, or none yet."""
-    update, health = this.state.update, this.role.update.health
+    update, health = this.state.update, this.declaration.update.health
     watch = this.state.watch
     watched = watch.changed if watch is not None and watch.verdict.outcome == "watching" else []
     if this.sandbox is None or (update is None and not watched) or (health and this.is_leaving_bad_release):
@@ -62,21 +62,21 @@ def track_previous_owner(this: RoleRound, update: Update) -> None:
     A slow node still runs a release that was rolled back. That is retired once it is gone, or after `up-timeout`.
     """
     was_in_use = update.names_in_use
-    is_recent = this.now < update.started_ts + this.role.update.up_timeout * 1000
+    is_recent = this.now < update.started_ts + this.declaration.update.up_timeout * 1000
     daemons = this.changed_daemons(update.target)
     update.names_in_use = is_recent and any(this.has_failing_predecessor(name, update.target) for name in daemons)
     if was_in_use and not update.names_in_use:
         this.state.retired_ts = this.now
 
 
-def _own_samples_only(this: RoleRound, query: str) -> str | None:
-    if this.state.retired_ts is None or _NEW_RANGE.search(query) is None:
+def _own_samples_only(role: RoleRound, query: str) -> str | None:
+    if role.state.retired_ts is None or _NEW_RANGE.search(query) is None:
         return query
-    if this.state.update is not None and this.state.update.names_in_use:
+    if role.state.update is not None and role.state.update.names_in_use:
         return None
-    own_ms = this.now - this.state.retired_ts - RETIRED_WITHIN_MS
+    own_ms = role.now - role.state.retired_ts - RETIRED_WITHIN_MS
     if own_ms < WINDOW_MS_MIN:
-        this.wake(this.now - own_ms + WINDOW_MS_MIN)
+        role.wake(role.now - own_ms + WINDOW_MS_MIN)
         return None
     return _shortened(query, own_ms)
 
@@ -93,7 +93,7 @@ def _shortened(query: str, at_most_ms: int) -> str:
 
 def why_unhealthy(this: RoleRound) -> str | None:
     """Return why the new instances fail the health check; None if they pass, or there is no result."""
-    health, value = this.role.update.health, this.load("health")
+    health, value = this.declaration.update.health, this.load("health")
     most = health.max if health is not None else FAILURES_MAX
     if value is not None and value > most and health_query(this):
         if health is None:  # `increase` extrapolates, so the value is no whole number
@@ -104,22 +104,28 @@ def why_unhealthy(this: RoleRound) -> str | None:
     return None
 
 
-def _has_crash_loop(this: RoleRound) -> bool:
+def _has_crash_loop(role: RoleRound) -> bool:
     """Return whether a node reports a crash loop. That can overload a small node until its metrics no longer arrive."""
-    update = this.state.update
-    if update is None or f"{this.name}.health" not in this.troubles:
+    update = role.state.update
+    if update is None or f"{role.name}.health" not in role.troubles:
         return False
     return any(
         instance.get("crash_loop") and instance["restarts"] > FAILURES_MAX and instance["since"] >= update.started_ts
-        for daemon in _without_excused(this, this.changed_daemons(update.target))
-        for _, instance in reported_instances(this, daemon, update.target)
+        for daemon in _without_excused(role, role.changed_daemons(update.target))
+        for _, instance in reported_instances(role, daemon, update.target)
     )
 
 
 def awaits_health(this: RoleRound) -> bool:
     """Return whether the role's own health query cannot be evaluated now; the update then waits. Rollbacks never do."""
     update = this.state.update
-    if this.role.update.health is None or this.sandbox is None or update is None or update.backward or update.rollback:
+    if (
+        this.declaration.update.health is None
+        or this.sandbox is None
+        or update is None
+        or update.backward
+        or update.rollback
+    ):
         return False
     error = this.troubles.get(f"{this.name}.health") if health_query(this) else "the previous update has just ended"
     if error is not None:

@@ -33,7 +33,7 @@ def role_facts(role: RoleRound) -> RoleFacts:
         groups=[[prefix + name for name in group] for group in volume_groups(role)],
         declared={
             prefix + name: WantedReplication(replicated=options.replicated, size=options.size)
-            for name, options in role.role.volumes.items()
+            for name, options in role.declaration.volumes.items()
         },
         is_updating=role.state.update is not None,
         starting={prefix + name for name in new if _is_starting_on(role, name)},

@@ -66,18 +66,18 @@ def hazards_of_action(this: RoleRound, action: Mapping[str, Any], rollback_targe
     return [hazard for role in roles if version in role.versions.usable for hazard in _hazards_of_jump(role, version)]
 
 
-def _hazards_of_jump(this: RoleRound, version: str) -> list[VolumeHazard]:
+def _hazards_of_jump(role: RoleRound, version: str) -> list[VolumeHazard]:
     """Return the hazards of going to a version, even in an update, where a daemon that has served has new data."""
-    update = this.state.update
+    update = role.state.update
     if update is None or update.backward:
-        return hazards_of_change(this, version)
-    target = this.state.slots[update.target].version
+        return hazards_of_change(role, version)
+    target = role.state.slots[update.target].version
     if version == target:  # it only completes the update
         return []
-    served = _metadata(this, target)
-    wanted = _metadata(this, version)
-    after = find_hazards(this.sandbox or "", served, wanted, _existing(this), is_rollback=is_earlier(this, version))
-    before = [hazard for hazard in hazards_of_change(this, version) if hazard.service not in update.served]
+    served = _metadata(role, target)
+    wanted = _metadata(role, version)
+    after = find_hazards(role.sandbox or "", served, wanted, _existing(role), is_rollback=is_earlier(role, version))
+    before = [hazard for hazard in hazards_of_change(role, version) if hazard.service not in update.served]
     return [*before, *(hazard for hazard in after if hazard.service in update.served)]
 
 
@@ -92,10 +92,10 @@ def record_served(this: RoleRound, update: Update) -> None:
             update.served = [*update.served, daemon]
 
 
-def _metadata(this: RoleRound, version: str) -> dict[str, Any]:
+def _metadata(role: RoleRound, version: str) -> dict[str, Any]:
     """Return the part of a release that concerns volumes, including those that only the role declares."""
-    slot = this.new_slot(version)
-    release = this.versions.usable.get(version) or Version()
+    slot = role.new_slot(version)
+    release = role.versions.usable.get(version) or Version()
     processes = release.commands | release.daemons
     services = {}
     for name, setup in (slot.commands | slot.daemons).items():
@@ -106,9 +106,9 @@ def _metadata(this: RoleRound, version: str) -> dict[str, Any]:
     return {"daemons": services, "commands": commands, "role": slot.declaration}
 
 
-def _existing(this: RoleRound) -> set[str]:
-    prefix = f"{this.sandbox}/"
-    names = {key.removeprefix(prefix) for key, pin in this.pins.items() if key.startswith(prefix) and pin.has_existed}
-    for node in this.nodes.values():
-        names.update(node.sandboxes.get(this.sandbox or "", {}).get("volumes") or ())
+def _existing(role: RoleRound) -> set[str]:
+    prefix = f"{role.sandbox}/"
+    names = {key.removeprefix(prefix) for key, pin in role.pins.items() if key.startswith(prefix) and pin.has_existed}
+    for node in role.nodes.values():
+        names.update(node.sandboxes.get(role.sandbox or "", {}).get("volumes") or ())
     return names

@@ -102,7 +102,7 @@ def _require_no_migration(operation: Operation, roles: Collection[RoleRound]) ->
                 f" run `manor down -p {role.name}`, repeat this, and then deploy"
             )
         for run in role.state.runs.values():
-            command = role.role.commands.get(run.command)  # None: its release was rolled back or replaced
+            command = role.declaration.commands.get(run.command)  # None: its release was rolled back or replaced
             if run.backup is None and not run.abandoned and (command is None or command.before_deploy):
                 raise ActionRefused(
                     f"`{run.command}` is still running on {run.host}, and could change the new data;"

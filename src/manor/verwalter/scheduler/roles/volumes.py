@@ -37,16 +37,16 @@ def locate(this: RoleRound, setup: Setup | None, *, is_daemon: bool = False) -> 
     return Location(hosts[names[0]], where)
 
 
-def _unavailable(this: RoleRound, name: str, *, is_daemon: bool) -> Location | None:
-    key = f"{this.sandbox}/{name}"
-    pin = this.pins.get(key)
-    if is_daemon and pin is not None and _lock_awaits_job(this, pin):
+def _unavailable(role: RoleRound, name: str, *, is_daemon: bool) -> Location | None:
+    key = f"{role.sandbox}/{name}"
+    pin = role.pins.get(key)
+    if is_daemon and pin is not None and _lock_awaits_job(role, pin):
         pin = replace(pin, lock=None)
-    wait = placement.why_unavailable(key, pin, this.nodes, this.unpinned.get(name))
+    wait = placement.why_unavailable(key, pin, role.nodes, role.unpinned.get(name))
     if wait is None:
         return None
     host = None if pin is None else pin.host
-    stale = [holder for holder in holders_of(key, this.nodes) if holder != host]
+    stale = [holder for holder in holders_of(key, role.nodes) if holder != host]
     return Location(
         None, f"volume `{name}` {wait.text}", VolumeWait(cause=wait.cause, volume=key, node=host, stale=stale)
     )

@@ -42,31 +42,31 @@ def follow_updates(this: RoleRound, roles: Iterable[RoleRound]) -> None:
         _follow_previous(this, state.previous_watch)
 
 
-def _begin(this: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:
-    state = this.state
+def _begin(role: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:
+    state = role.state
     previous = state.watch
     if previous is not None:
         if previous.verdict.outcome == "watching":
-            conclude(this, previous, "superseded", None, gather_evidence(this, previous))
+            conclude(role, previous, "superseded", None, gather_evidence(role, previous))
         state.previous_watch = previous
         state.watch = None
     version = state.slots[update.target].version
-    settings = watch_settings(this, version)
+    settings = watch_settings(role, version)
     if settings is None or state.unproven:
         return
     settled_ts = max(state.version_ts, state.retired_ts or 0) + _DRAINED_WITHIN_MS
     since_ts = min(max(settled_ts, update.started_ts - _BASELINE_MS), update.started_ts - SAMPLE_MS)
-    changed = this.changed_daemons(update.target)
+    changed = role.changed_daemons(update.target)
     watch = Watch(
         verdict=Verdict(version=version, compared_with=state.version, since=update.started_ts),
         settings=settings,
         baseline=Baseline(
             since_ts=since_ts,
             until_ts=update.started_ts,
-            down=down_daemons(reachable_roles(this, roles)),
-            restarted=_restarted_daemons(this),
+            down=down_daemons(reachable_roles(role, roles)),
+            restarted=_restarted_daemons(role),
         ),
-        fallback=Fallback(version=state.version, changed=changed, risk=data_risk(this, update.target, changed)),
+        fallback=Fallback(version=state.version, changed=changed, risk=data_risk(role, update.target, changed)),
     )
     if previous is not None and previous.verdict.version == state.version:
         _take_over(watch, previous)
@@ -86,12 +86,12 @@ def _keep_longer_baseline(watch: Watch, earlier: Baseline) -> None:
         watch.baseline = replace(earlier, down=own.down)
 
 
-def _restarted_daemons(this: RoleRound) -> list[str]:
-    slot = this.state.slot
+def _restarted_daemons(role: RoleRound) -> list[str]:
+    slot = role.state.slot
     return [
         daemon
-        for daemon in sorted(this.state.slots[slot].daemons)
-        if any(instance.get("restarts") for _, instance in reported_instances(this, daemon, slot))
+        for daemon in sorted(role.state.slots[slot].daemons)
+        if any(instance.get("restarts") for _, instance in reported_instances(role, daemon, slot))
     ]
 
 
@@ -120,35 +120,35 @@ def _take_over(watch: Watch, previous: Watch) -> None:
         watch.earlier = combined
 
 
-def _follow(this: RoleRound, watch: Watch) -> None:
-    state = this.state
+def _follow(role: RoleRound, watch: Watch) -> None:
+    state = role.state
     update = state.update
     verdict = watch.verdict
     failure = state.failed.get(verdict.version)
     is_current = verdict.version == state.version and failure is None
     if verdict.outcome == "watching":
         if failure is not None:
-            conclude(this, watch, "rolled back", failure.reason)
-        elif not is_current and verdict.version != this.incoming_version:
-            conclude(this, watch, "superseded", None)
+            conclude(role, watch, "rolled back", failure.reason)
+        elif not is_current and verdict.version != role.incoming_version:
+            conclude(role, watch, "superseded", None)
         elif verdict.until is None and (update is None or update.switched_ts is not None):
-            watch.verdict = replace(verdict, until=this.now + watch.settings.seconds * 1000)
+            watch.verdict = replace(verdict, until=role.now + watch.settings.seconds * 1000)
     elif verdict.outcome == "worse" and is_current and update is not None:
         if state.slots[update.target].version == state.version and update.started_ts > (verdict.until or 0):
             _resume(watch)  # a restart gets a second opinion
     elif watch.is_rolling_back and is_current:
         watch.verdict = replace(verdict, kept_because=f"the rollback to {verdict.fallback} did not succeed")
-        conclude(this, watch, "worse", verdict.reason)
+        conclude(role, watch, "worse", verdict.reason)
     elif watch.is_rolling_back and update is None:
-        watch.returned_ts = this.now
+        watch.returned_ts = role.now
 
 
-def _follow_previous(this: RoleRound, previous: Watch) -> None:
-    state = this.state
+def _follow_previous(role: RoleRound, previous: Watch) -> None:
+    state = role.state
     verdict = previous.verdict
     if verdict.version != state.version:
         if verdict.outcome == "worse":
-            slots.forget(this, verdict.version)
+            slots.forget(role, verdict.version)
         return
     if state.watch is not None and state.watch.verdict.version == state.version:
         return

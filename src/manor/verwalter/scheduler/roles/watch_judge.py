@@ -89,11 +89,11 @@ def conclude(
     this.say(f"verdict on {watch.verdict.version}: {outcome}{f'; {reason}' if reason else ''}")
 
 
-def _changed_behind(this: RoleRound, watch: Watch) -> dict[str, list[str]]:
+def _changed_behind(role: RoleRound, watch: Watch) -> dict[str, list[str]]:
     changed = set(watch.changed)
     return {
-        daemon: sorted(changed.intersection(this.role.with_dependencies([daemon])))
-        for daemon in watch_pauses.affected_daemons(this, watch.changed)
+        daemon: sorted(changed.intersection(role.declaration.with_dependencies([daemon])))
+        for daemon in watch_pauses.affected_daemons(role, watch.changed)
         if daemon not in changed
     }
 
@@ -102,98 +102,98 @@ def _shown(evidence: Sequence[Evidence]) -> list[Evidence]:
     return sorted(evidence, key=lambda one: (not rule.is_doubtful(one), not one.new.requests))[:_EVIDENCE_MAX]
 
 
-def _confirmed_finding(this: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> _Finding | None:
-    findings = list(_findings(this, watch, evidence))
+def _confirmed_finding(role: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> _Finding | None:
+    findings = list(_findings(role, watch, evidence))
     if not findings:
         watch.suspected_ts = None
-    elif _fails_elsewhere(this, watch) and not any(one.new.oom_kills >= rule.CRASHES_MIN for one in evidence):
+    elif _fails_elsewhere(role, watch) and not any(one.new.oom_kills >= rule.CRASHES_MIN for one in evidence):
         watch_pauses.interrupt(watch)
         watch.doubt = "services that it did not change failed too"
     elif watch.suspected_ts is None:
-        watch.suspected_ts = this.now
+        watch.suspected_ts = role.now
     elif all(finding.standing == "dismissed" for finding in findings):
         watch.requests_ts = watch.suspected_ts
         watch.suspected_ts = None
     else:
-        this.wake(watch.suspected_ts + rule.CONFIRM_AFTER_MS)
+        role.wake(watch.suspected_ts + rule.CONFIRM_AFTER_MS)
         return next((finding for finding in findings if finding.standing == "confirmed"), None)
     return None
 
 
-def _findings(this: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> Iterator[_Finding]:
-    waited_ms = this.now - (watch.suspected_ts or this.now)
+def _findings(role: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> Iterator[_Finding]:
+    waited_ms = role.now - (watch.suspected_ts or role.now)
     by_time: rule.Standing = "confirmed" if waited_ms >= rule.CONFIRM_AFTER_MS else "open"
-    later = watch_queries.counts_since_suspicion(this, watch)
-    exposure = _exposure(this)
+    later = watch_queries.counts_since_suspicion(role, watch)
+    exposure = _exposure(role)
     for one in evidence:
-        if reason := _judge_crashes(this, watch, one):
+        if reason := _judge_crashes(role, watch, one):
             yield _Finding(one.service, reason, by_time)
         if reason := rule.judge_errors(one, watch.baseline.just_before.get(one.service, Counts()), exposure):
             standing = rule.review_errors(one.old, later.get(one.service, Counts()), waited_ms, exposure)
             yield _Finding(one.service, reason, standing)
-    if this.state.update is None and (reason := why_unhealthy(this)):
+    if role.state.update is None and (reason := why_unhealthy(role)):
         yield _Finding(None, reason, by_time)
 
 
-def _judge_crashes(this: RoleRound, watch: Watch, evidence: Evidence) -> str | None:
+def _judge_crashes(role: RoleRound, watch: Watch, evidence: Evidence) -> str | None:
     daemon = evidence.service
     baseline = watch.baseline
-    slot = watch_queries.watched_slot(this, watch)
-    if watch.crashes_ts is None or daemon in watch.excused or daemon not in this.state.slots[slot].daemons:
+    slot = watch_queries.watched_slot(role, watch)
+    if watch.crashes_ts is None or daemon in watch.excused or daemon not in role.state.slots[slot].daemons:
         return None
     if daemon in baseline.restarted and daemon not in (baseline.counts or {}):  # how often is unknown
         return None
-    states = [instance["state"] for _, instance in reported_instances(this, daemon, slot)]
+    states = [instance["state"] for _, instance in reported_instances(role, daemon, slot)]
     return rule.judge_crashes(
         evidence,
         old_s=(baseline.until_ts - baseline.since_ts) / 1000,
-        new_s=watch_queries.counted_ms(this, watch.crashes_ts) / 1000,
+        new_s=watch_queries.counted_ms(role, watch.crashes_ts) / 1000,
         instances=len(states),
-        has_given_up=set(states) == {"failed"} and f"{this.name}/{daemon}" not in baseline.down,
+        has_given_up=set(states) == {"failed"} and f"{role.name}/{daemon}" not in baseline.down,
     )
 
 
-def _exposure(this: RoleRound) -> float:
-    update = this.state.update
-    steps = this.role.steps
+def _exposure(role: RoleRound) -> float:
+    update = role.state.update
+    steps = role.declaration.steps
     return 1.0 if update is None or update.step >= len(steps) else (steps[update.step].share or 100) / 100
 
 
-def _fails_elsewhere(this: RoleRound, watch: Watch) -> bool:
+def _fails_elsewhere(role: RoleRound, watch: Watch) -> bool:
     """Return whether a service that the release cannot affect now fails too, as when a shared dependency does."""
     old = watch.baseline.counts or {}
-    new = watch_queries.current_counts(this, watch) or {}
-    others = new.keys() - watch_pauses.affected_daemons(this, watch.changed)
+    new = watch_queries.current_counts(role, watch) or {}
+    others = new.keys() - watch_pauses.affected_daemons(role, watch.changed)
     return any(rule.has_more_errors(old.get(name, Counts()), new[name]) for name in others)
 
 
-def _react(this: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[Evidence]) -> None:
-    is_own = finding.service in (None, *watch_pauses.affected_daemons(this, watch.fallback.changed))
+def _react(role: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[Evidence]) -> None:
+    is_own = finding.service in (None, *watch_pauses.affected_daemons(role, watch.fallback.changed))
     fallback = watch.fallback if is_own or watch.earlier is None else watch.earlier
-    obstacle = _obstacle(this, watch, fallback)
+    obstacle = _obstacle(role, watch, fallback)
     behind = watch.changed_behind.get(finding.service or "", [])
     if behind:
         finding = finding._replace(reason=f"{finding.reason} after a change to {', '.join(behind)}")
     watch.verdict = replace(watch.verdict, service=finding.service, fallback=fallback.version, kept_because=obstacle)
-    conclude(this, watch, "worse" if obstacle else "rolled back", finding.reason, evidence)
-    update = this.state.update
-    slot = watch_queries.watched_slot(this, watch)
-    entries = [this.entry(daemon, slot) for daemon in (*behind, finding.service) if daemon]
+    conclude(role, watch, "worse" if obstacle else "rolled back", finding.reason, evidence)
+    update = role.state.update
+    slot = watch_queries.watched_slot(role, watch)
+    entries = [role.entry(daemon, slot) for daemon in (*behind, finding.service) if daemon]
     if obstacle is None and update is None:
-        rollback.roll_back_to(this, fallback.version, Failure(ts=this.now, reason=finding.reason, entries=entries))
+        rollback.roll_back_to(role, fallback.version, Failure(ts=role.now, reason=finding.reason, entries=entries))
     elif obstacle is None:
-        rollback.revert_update(this, finding.reason, entries)
-    elif update is not None and update.step < len(this.role.steps):  # a bad canary must not spread
-        rollback.pause_update(this, finding.reason)
+        rollback.revert_update(role, finding.reason, entries)
+    elif update is not None and update.step < len(role.declaration.steps):  # a bad canary must not spread
+        rollback.pause_update(role, finding.reason)
 
 
-def _obstacle(this: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
+def _obstacle(role: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
     """Return why the release is not rolled back."""
-    if this.state.update is None and not rollback.can_return_to(this, fallback.version):
+    if role.state.update is None and not rollback.can_return_to(role, fallback.version):
         return f"the nodes no longer keep {fallback.version}"
-    if obstacle := rollback.volume_obstacle(this, fallback.version):
+    if obstacle := rollback.volume_obstacle(role, fallback.version):
         return obstacle
-    return _why_only_reported(this, watch, fallback)
+    return _why_only_reported(role, watch, fallback)
 
 
 def _why_only_reported(role: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
@@ -204,18 +204,18 @@ def _why_only_reported(role: RoleRound, watch: Watch, fallback: Fallback) -> str
     return watch_policy.why_only_reported(role, watch.settings, risk)
 
 
-def _new_restart_loops(this: RoleRound, watch: Watch) -> Iterator[str]:
+def _new_restart_loops(role: RoleRound, watch: Watch) -> Iterator[str]:
     """Yield the changed daemons that have begun to restart in a loop.
 
     Exits with status 0 are no crashes, yet a server that keeps exiting has not passed.
     """
-    slot = watch_queries.watched_slot(this, watch)
-    for daemon in sorted(this.state.slots[slot].daemons.keys() & set(watch.changed) - set(watch.baseline.restarted)):
-        if any(instance.get("crash_loop") for _, instance in reported_instances(this, daemon, slot)):
+    slot = watch_queries.watched_slot(role, watch)
+    for daemon in sorted(role.state.slots[slot].daemons.keys() & set(watch.changed) - set(watch.baseline.restarted)):
+        if any(instance.get("crash_loop") for _, instance in reported_instances(role, daemon, slot)):
             yield daemon
 
 
-def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | None) -> None:
+def _end_if_due(role: RoleRound, watch: Watch, evidence: Sequence[Evidence] | None) -> None:
     until = watch.verdict.until
     if until is None:
         return
@@ -226,13 +226,13 @@ def _end_if_due(this: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
         suspected_at = max(until, watch.suspected_ts or 0)
         overtime_begins_at = min(suspected_at, until + _METRICS_AWAITED_MS)
         until = overtime_begins_at + _OVERTIME_MS
-    this.wake(until)
-    if this.now < until:
+    role.wake(until)
+    if role.now < until:
         return
-    doubt = _find_doubt(this, watch, evidence)
+    doubt = _find_doubt(role, watch, evidence)
     hangs = any(map(rule.has_more_abandoned, evidence or ()))
     watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured, hangs=hangs)
-    conclude(this, watch, "inconclusive" if doubt else "passed", doubt, evidence)
+    conclude(role, watch, "inconclusive" if doubt else "passed", doubt, evidence)
 
 
 def _find_doubt(role: RoleRound, watch: Watch, evidence: Sequence[Evidence] | None) -> str | None:

@@ -17,15 +17,21 @@ _COUNTED_WITHIN_MS: Final = 3_000  # until the last refused request is in the me
 def reachable_roles(this: RoleRound, roles: Iterable[RoleRound]) -> list[RoleRound]:
     """Return the role itself, and those that it may depend on."""
     linked = {this.name, *(partner.name for partner in this.partners)}
-    return [role for role in roles if role.name in linked or set(role.role.networks) & set(this.role.networks)]
+    return [
+        role for role in roles if role.name in linked or set(role.declaration.networks) & set(this.declaration.networks)
+    ]
 
 
 def affected_daemons(this: RoleRound, changed: Sequence[str]) -> list[str]:
-    return [name for name in sorted(this.role.daemons) if set(this.role.with_dependencies([name])) & set(changed)]
+    return [
+        name
+        for name in sorted(this.declaration.daemons)
+        if set(this.declaration.with_dependencies([name])) & set(changed)
+    ]
 
 
 def down_daemons(roles: Iterable[RoleRound]) -> list[str]:
-    return [f"{role.name}/{daemon}" for role in roles for daemon in role.role.daemons if _is_down(role, daemon)]
+    return [f"{role.name}/{daemon}" for role in roles for daemon in role.declaration.daemons if _is_down(role, daemon)]
 
 
 def has_all_reports(this: RoleRound, roles: Sequence[RoleRound]) -> bool:
@@ -49,7 +55,9 @@ def pause_or_resume(this: RoleRound, watch: Watch, roles: Sequence[RoleRound], d
         watch.crashes_ts = this.now + watch.settle_ms - SAMPLE_MS
     down = [daemon for daemon in affected_daemons(this, watch.changed) if _is_down(this, daemon)]
     if has_started:
-        dependents = (name for name in this.role.daemons if set(this.role.with_dependencies([name])[1:]) & set(down))
+        dependents = (
+            name for name in this.declaration.daemons if set(this.declaration.with_dependencies([name])[1:]) & set(down)
+        )
         watch.excused = sorted({*watch.excused, *dependents})
     if cause := next(_downtime_causes(this, watch, down), None):
         watch.requests_ts = None
@@ -61,53 +69,53 @@ def pause_or_resume(this: RoleRound, watch: Watch, roles: Sequence[RoleRound], d
 
 
 def _outside_causes(
-    this: RoleRound, watch: Watch, roles: Sequence[RoleRound], died: Mapping[str, int]
+    role: RoleRound, watch: Watch, roles: Sequence[RoleRound], died: Mapping[str, int]
 ) -> Iterator[str]:
-    for host in _hosts(this, roles):
-        if this.nodes[host].state == "suspect" or died.get(host) == this.now:
+    for host in _hosts(role, roles):
+        if role.nodes[host].state == "suspect" or died.get(host) == role.now:
             yield f"{host} does not respond"
-    if this.state.update is not None and this.incoming_version is None:
+    if role.state.update is not None and role.incoming_version is None:
         yield "it is being restarted"
-    affected = affected_daemons(this, watch.changed)
-    needed = {f"{this.name}/{daemon}" for daemon in this.role.with_dependencies(affected)}
-    ignored = (set(watch.baseline.down) - needed) | {f"{this.name}/{daemon}" for daemon in affected}
-    released = this.state.slots[watched_slot(this, watch)].daemons
-    ignored |= {f"{this.name}/{daemon}" for daemon in this.role.daemons if daemon not in released}
-    yield from (f"{name.removeprefix(f'{this.name}/')} is down" for name in down_daemons(roles) if name not in ignored)
+    affected = affected_daemons(role, watch.changed)
+    needed = {f"{role.name}/{daemon}" for daemon in role.declaration.with_dependencies(affected)}
+    ignored = (set(watch.baseline.down) - needed) | {f"{role.name}/{daemon}" for daemon in affected}
+    released = role.state.slots[watched_slot(role, watch)].daemons
+    ignored |= {f"{role.name}/{daemon}" for daemon in role.declaration.daemons if daemon not in released}
+    yield from (f"{name.removeprefix(f'{role.name}/')} is down" for name in down_daemons(roles) if name not in ignored)
 
 
-def _downtime_causes(this: RoleRound, watch: Watch, down: Iterable[str]) -> Iterator[str]:
+def _downtime_causes(role: RoleRound, watch: Watch, down: Iterable[str]) -> Iterator[str]:
     """Yield the reasons why services are down.
 
     Downtime is no error of the release: it may be a stop-first update, a backup, or an operator's doing.
     """
-    if this.state.maintenance.services:
+    if role.state.maintenance.services:
         yield "maintenance mode is on"
-    if this.state.version not in (watch.verdict.version, watch.verdict.compared_with):
-        yield f"{this.state.version} still serves"  # it looked bad, and the ingress cannot tell whose an error is
-    slot = watched_slot(this, watch)
-    for daemon in filter(this.state.slots[slot].daemons.__contains__, down):
-        is_unused = f"{this.name}/{daemon}" in watch.baseline.down and not this.placed(daemon, slot)
-        is_unhealthy = any(instance["state"] == "unhealthy" for _, instance in reported_instances(this, daemon, slot))
+    if role.state.version not in (watch.verdict.version, watch.verdict.compared_with):
+        yield f"{role.state.version} still serves"  # it looked bad, and the ingress cannot tell whose an error is
+    slot = watched_slot(role, watch)
+    for daemon in filter(role.state.slots[slot].daemons.__contains__, down):
+        is_unused = f"{role.name}/{daemon}" in watch.baseline.down and not role.placed(daemon, slot)
+        is_unhealthy = any(instance["state"] == "unhealthy" for _, instance in reported_instances(role, daemon, slot))
         if not is_unused and not is_unhealthy:
             yield f"{daemon} is down"
 
 
-def _gets_requests(this: RoleRound) -> bool:
-    update = this.state.update
+def _gets_requests(role: RoleRound) -> bool:
+    update = role.state.update
     if update is None or update.switched_ts is not None:
         return True
-    is_ready = any(_is_ready(this, daemon, update.target) for daemon in this.changed_daemons(update.target))
-    return is_ready and this.role.update.strategy != "blue-green"
+    is_ready = any(_is_ready(role, daemon, update.target) for daemon in role.changed_daemons(update.target))
+    return is_ready and role.declaration.update.strategy != "blue-green"
 
 
-def _is_ready(this: RoleRound, daemon: str, slot: str) -> bool:
-    return this.ready(daemon, slot, this.placed(daemon, slot), any_age=True) > 0
+def _is_ready(role: RoleRound, daemon: str, slot: str) -> bool:
+    return role.ready(daemon, slot, role.placed(daemon, slot), any_age=True) > 0
 
 
-def _is_down(this: RoleRound, daemon: str) -> bool:
-    return not any(_is_ready(this, daemon, slot) for slot in this.state.slots)
+def _is_down(role: RoleRound, daemon: str) -> bool:
+    return not any(_is_ready(role, daemon, slot) for slot in role.state.slots)
 
 
-def _hosts(this: RoleRound, roles: Sequence[RoleRound]) -> list[str]:
-    return sorted({host for role in roles for host in role.state.hosts} & this.nodes.keys())
+def _hosts(role: RoleRound, roles: Sequence[RoleRound]) -> list[str]:
+    return sorted({host for other in roles for host in other.state.hosts} & role.nodes.keys())

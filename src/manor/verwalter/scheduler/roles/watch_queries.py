@@ -66,52 +66,52 @@ def watched_slot(this: RoleRound, watch: Watch) -> str:
     return update.target if update is not None and this.incoming_version == watch.verdict.version else this.state.slot
 
 
-def _baseline(this: RoleRound, baseline: Baseline) -> tuple[dict[str, str], dict[str, str]]:
+def _baseline(role: RoleRound, baseline: Baseline) -> tuple[dict[str, str], dict[str, str]]:
     whole = _Period(baseline.since_ts, baseline.until_ts)
     last = _Period(max(whole.since, whole.until - _JUST_BEFORE_MS), whole.until + SAMPLE_MS // 2)
-    return _requests(this, whole) | _crashes(this, whole), _requests(this, last)
+    return _requests(role, whole) | _crashes(role, whole), _requests(role, last)
 
 
-def _current(this: RoleRound, watch: Watch) -> dict[str, str]:
-    requests = {} if watch.requests_ts is None else _requests(this, _open_period(this, watch.requests_ts))
-    crashes = {} if watch.crashes_ts is None else _crashes(this, _open_period(this, watch.crashes_ts))
+def _current(role: RoleRound, watch: Watch) -> dict[str, str]:
+    requests = {} if watch.requests_ts is None else _requests(role, _open_period(role, watch.requests_ts))
+    crashes = {} if watch.crashes_ts is None else _crashes(role, _open_period(role, watch.crashes_ts))
     return requests | crashes
 
 
-def _confirming(this: RoleRound, watch: Watch) -> dict[str, str]:
-    return {} if watch.suspected_ts is None else _requests(this, _open_period(this, watch.suspected_ts))
+def _confirming(role: RoleRound, watch: Watch) -> dict[str, str]:
+    return {} if watch.suspected_ts is None else _requests(role, _open_period(role, watch.suspected_ts))
 
 
-def _open_period(this: RoleRound, since: int) -> _Period:
-    until = since + _STRIDE_MS * (1 + max(0, this.now - since) // _STRIDE_MS)
+def _open_period(role: RoleRound, since: int) -> _Period:
+    until = since + _STRIDE_MS * (1 + max(0, role.now - since) // _STRIDE_MS)
     return _Period(max(since, until - 2 * _STRIDE_MS), until)
 
 
-def _requests(this: RoleRound, period: _Period) -> dict[str, str]:
-    selector = f'{METRIC}{{role="{this.name}",sandbox=""}}'  # a container's own series have a sandbox
-    return {_name(this, "requests", period): f"sum by (daemon, outcome) (increase({selector}{period}))"}
+def _requests(role: RoleRound, period: _Period) -> dict[str, str]:
+    selector = f'{METRIC}{{role="{role.name}",sandbox=""}}'  # a container's own series have a sandbox
+    return {_name(role, "requests", period): f"sum by (daemon, outcome) (increase({selector}{period}))"}
 
 
-def _crashes(this: RoleRound, period: _Period) -> dict[str, str]:
+def _crashes(role: RoleRound, period: _Period) -> dict[str, str]:
     parts = []
     for outcome in ("crashes", "oom_kills"):
-        total = f'sum by (process) (increase(lithos_{outcome}_total{{sandbox="{this.sandbox}"}}{period}))'
+        total = f'sum by (process) (increase(lithos_{outcome}_total{{sandbox="{role.sandbox}"}}{period}))'
         parts.append(f'label_replace({total}, "outcome", "{outcome}", "process", ".*")')
-    return {_name(this, "crashes", period): " or ".join(parts)}
+    return {_name(role, "crashes", period): " or ".join(parts)}
 
 
-def _name(this: RoleRound, kind: str, period: _Period) -> str:
+def _name(role: RoleRound, kind: str, period: _Period) -> str:
     """Return a query's name. It includes the period, so that a new period cannot get the previous one's result."""
-    return f"{OPTIONAL_QUERY}{this.name}.{kind}.{period.since}.{period.until}"
+    return f"{OPTIONAL_QUERY}{role.name}.{kind}.{period.since}.{period.until}"
 
 
-def _read(this: RoleRound, queries: dict[str, str], slot: str | None) -> dict[str, Counts] | None:
+def _read(role: RoleRound, queries: dict[str, str], slot: str | None) -> dict[str, Counts] | None:
     """Return the counts, or None unless all results are complete. With `slot`, only its instances' crashes count."""
-    if any(name not in this.values or name in this.troubles for name in queries):
+    if any(name not in role.values or name in role.troubles for name in queries):
         return None
     totals = defaultdict[str, Counter[str]](Counter)
-    for sample in (sample for name in queries for sample in this.values[name]):
-        if (daemon := _daemon_of(this, sample["labels"], slot)) in this.role.daemons:
+    for sample in (sample for name in queries for sample in role.values[name]):
+        if (daemon := _daemon_of(role, sample["labels"], slot)) in role.declaration.daemons:
             totals[daemon][sample["labels"].get("outcome")] += int(sample["value"] + 0.01)  # `increase` extrapolates
     return {
         daemon: Counts(
@@ -126,8 +126,8 @@ def _read(this: RoleRound, queries: dict[str, str], slot: str | None) -> dict[st
     }
 
 
-def _daemon_of(this: RoleRound, labels: dict[str, Any], slot: str | None) -> str:
+def _daemon_of(role: RoleRound, labels: dict[str, Any], slot: str | None) -> str:
     entry = re.fullmatch(r"(.+)-([ab])(?:-[0-9]+)?", labels.get("process", ""))
     if entry is None:
         return str(labels.get("daemon", ""))
-    return entry[1] if slot is None or entry[2] == this.suffix(entry[1], slot) else ""
+    return entry[1] if slot is None or entry[2] == role.suffix(entry[1], slot) else ""
