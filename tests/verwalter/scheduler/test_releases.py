@@ -521,13 +521,30 @@ def test_a_per_node_daemon_does_not_unpin_the_volume_of_another(play, disks):
     assert disks == {"n1": set(), "n2": {"data"}, "n3": set()}
 
 
-def test_a_move_is_refused_while_a_third_node_has_a_stale_copy(play, disks):
+@pytest.mark.parametrize("cause", ["runs an older manor", "does not report"])
+def test_a_stale_copy_on_a_third_node_prevents_a_move_only_if_an_older_release_may_lead(play, disks, cause):
+    def change(document):
+        node = document["nodes"]["n2" if cause == "runs an older manor" else "n4"] = dict(document["nodes"]["n2"])
+        node["report"] = node["report"] | {"volume_operations": None} if cause == "runs an older manor" else None
+
     settle(play)
+    disks["n3"].add("data")
     response = volume_action(play, "check_volume_move", node="n1")
     assert response["volumes"] == response["message"].split() == ["site/data"]
-    disks["n3"].add("data")
-    assert "n3 has a stale copy" in volume_action(play, "check_volume_move", node="n1")["error"]
+    edit_input(play, change)
+    error = volume_action(play, "check_volume_move", node="n1")["error"]
+    assert error.startswith("n3 has a stale copy") and cause in error
     assert volume_action(play, "check_volume_move", node="n2")["ok"], "repeating a completed move changes nothing"
+
+
+def test_a_move_does_not_end_on_the_stale_copy_of_a_third_node(play, disks):
+    settle(play)
+    disks["n3"].add("data")
+    volume_action(play, "lock_volume")
+    after(play, 0.5)
+    disks["n2"].clear()  # the source is hidden, and the command is killed
+    after(play, 5)
+    assert pin(play)["host"] == "n2" and not database(play)
 
 
 @pytest.mark.parametrize("instances", [1, {"per-node": 1}])

@@ -50,6 +50,7 @@ class Node(msgspec.Struct, frozen=True):
     reported_ts: int = 0  # by the leader's clock
     storage: StorageReport | None = None
     commands: Mapping[str, Any] = {}  # its `CommandContainer`s, by instance name
+    runs_operations: bool = True  # it is not known to be too old for them
 
     @property
     def can_attach(self) -> bool:
@@ -131,6 +132,7 @@ def read_nodes(
             reports_host_writers=report.get("boot_id") != "",
             ingress=report.get("ingress") or {},
             volume_operations=report.get("volume_operations") or {},
+            runs_operations=report.get("volume_operations", {}) is not None,
             reported_ts=report.get("at", 0),
             storage=storage,
             commands=report.get("commands") or {},

@@ -213,18 +213,24 @@ class PinActions:
         return sorted(together)
 
     def _refuse_stale_copy(self, key: str, target: str) -> None:
-        """Refuse a move while a third node has a stale copy.
+        """Refuse a move while a third node has a stale copy, and an older release may become the leader.
 
-        A move hides the source for a moment, and an older leader would follow a copy on a third node.
+        A move hides the source for a moment, and such a leader would follow that copy.
         """
         pin = self.pins.get(key)
         if pin is None or pin.host == target:  # nothing moves
             return
         holders = set(holders_of(key, self.nodes))
-        if pin.host in holders and (stale := min(holders - {pin.host, target}, default=None)):
-            raise VolumeActionRefused(
-                f"{stale} has a stale copy; `manor volumes remove {key} --node {stale}` deletes it"
-            )
+        stale = min(holders - {pin.host, target}, default=None)
+        if pin.host not in holders or stale is None:
+            return
+        for host, node in self.nodes.items():
+            if node.state != "dead" and not (node.reported and node.runs_operations):
+                cause = "runs an older manor" if node.reported else "does not report"
+                raise VolumeActionRefused(
+                    f"{stale} has a stale copy, which is a risk while {host} {cause}; fix that, "
+                    f"or delete the copy with `manor volumes remove {key} --node {stale}`"
+                )
 
     def update_locks(self, wake: Callable[[int], None]) -> None:
         """Expire leases, and mark those whose services had left the previous schedule and have now exited."""
