@@ -56,7 +56,7 @@ def schedule():
 def nodes(*running):
     instances = {name: {"state": "ready", "since": 0, "image": ""} for name in running}
     report = {"id": "a", "hostname": "a", "at": 0, "instances": instances}
-    return msgspec.convert({"a": {"report": report}, "b": {}}, dict[str, NodeInfo])
+    return msgspec.convert({"a": {"report": report}, "b": {"report": report | {"instances": {}}}}, dict[str, NodeInfo])
 
 
 @pytest.fixture

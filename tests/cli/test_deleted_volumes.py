@@ -3,12 +3,14 @@
 from dataclasses import dataclass
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from manor.cli import node_removal
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
+from manor.model.responses import Leader, Status
 from manor.model.views.volumes import Inventory
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.volume_operations import load, restore
@@ -22,8 +24,13 @@ PIN = VolumePin(host="a", ts=1, exists=True)
 def transfer_reading(*pins):
     """Each read of the pins gets the next of these, and then none."""
     reads = iter(pins)
-    transfer = Transfer(None, None, print)
-    transfer.pins = lambda: next(reads, {})
+
+    def get(path, *_):
+        if path == "/v1/status":
+            return Status(leader=Leader(hostname="a"))
+        return {"data": {"state": {"_cluster": {"volumes": msgspec.to_builtins(next(reads, {}))}}}}
+
+    transfer = Transfer(None, SimpleNamespace(get=get), print)
     transfer.on_node = lambda *_: ""
     return transfer
 

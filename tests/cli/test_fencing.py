@@ -8,6 +8,7 @@ import pytest
 
 from manor.cli import backup_restore, node_removal, volumes
 from manor.cli.fencing import confirm_and_fence
+from manor.client import changes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.model.views.volumes import VolumeInfo
@@ -131,6 +132,22 @@ def test_a_live_node_and_a_replicated_volume_are_left_alone(tmp_path, change):
     change(nodes)
     confirm_and_fence(nodes, {KEY: "new", "shop/not-yet": "new"}, is_confirmed=False)
     assert (nodes.fences, nodes.said) == ({}, [])
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_a_node_that_responds_is_probed_once(tmp_path, monkeypatch, is_confirmed):
+    changes.clear()
+    nodes, scripts, run = Nodes(tmp_path), [], Remote.run
+
+    def record(remote, script, *arguments, **options):
+        scripts.append(script)
+        return run(remote, script, *arguments, **options)
+
+    monkeypatch.setattr(Remote, "run", record)
+    confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=is_confirmed)
+    assert (scripts.count("true"), nodes.fences) == (1, FENCED)
+    assert changes.describe()[0] == "the containers of shop/data on old are stopped until it rejoins"
+    assert "shop/data was not replaced" in changes.describe()
 
 
 def test_nothing_stops_without_consent_or_on_a_node_that_returns_during_the_question(tmp_path, answer, monkeypatch):

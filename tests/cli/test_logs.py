@@ -287,10 +287,10 @@ def test_long_line_is_printed_whole(node, run, capsys):
     ],
 )
 def test_follow_joins_the_pieces_of_a_line(nodes, run, capsys, monkeypatch, writes, rows):
-    def follow(agent, sources, printer, reconnect):
+    def follow(connection, sources, printer):
         for name, text in writes:
             nodes[name].write(text, age_s=10)
-            logs._print_available(agent, sources, printer)
+            logs._print_available(connection.agent, sources, printer)
 
     for node in nodes.values():
         node.write("")

@@ -9,7 +9,6 @@ from manor.cli import kill, run, run_containers, scale
 from manor.cli.node_removal import NodeRemoval
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.services import ClusterView
-from manor.provision import joining
 from manor.provision.clusters import Host
 from tests.cli.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input
@@ -169,7 +168,6 @@ def test_stopping_the_job_cancels_the_wait(cluster, monkeypatch):
 
 
 def test_the_removal_of_a_node_waits_only_for_its_own_runs(cluster, monkeypatch, capsys):
-    monkeypatch.setattr(joining, "time", SimpleNamespace(monotonic=time.monotonic, sleep=cluster.sleep))
     answer_to(cluster.play, role="site", action="claim_run", command="migrate", node="n2")
     removal = NodeRemoval(None, LinesDisplay())
     removal._wait_for_runs(cluster, Host(login="n1", name="n1", address="192.0.2.1"))

@@ -9,16 +9,18 @@ import pytest
 from manor.cli.doctor.cluster import check_size
 from manor.cli.node_removal import NodeRemoval
 from manor.cli.volumes import Volumes
+from manor.client import wait
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import Client, Refused
-from manor.model.responses import NodeInfo, NodeMode
+from manor.model.responses import Leader, NodeInfo, NodeMode, Status
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import forget_nodes, view_of
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.submission import Operations
 from manor.volumes.operation import Operation, Step
+from tests.client.clock import VirtualClock
 
 
 def view(pins=None, copies="", **states):
@@ -146,7 +148,7 @@ def remove_during_move(removal, monkeypatch):
     """Remove a node while `shop/data` moves from `a` to `b`. Returns the volume's node at the time of the drain."""
     pins, drained = pinned("a"), []
     move = Operation(reason="a move to b", steps=[Step(volume="shop/data", source="a", target="b")])
-    survivors = SimpleNamespace(any_agent=lambda: SimpleNamespace(get=lambda _: {"leader": "c"}))
+    survivors = SimpleNamespace(any_agent=lambda: SimpleNamespace(get=lambda *_: Status(leader=Leader(hostname="c"))))
 
     def refuse(*_, **__):
         raise ManorError(move.busy_message)
@@ -196,9 +198,10 @@ def test_a_node_that_is_receiving_a_volume_is_not_removed(remove_during_move):
 
 
 def test_a_removed_leader_is_awaited_until_another_leads(removal, monkeypatch):
-    leaders = [{"hostname": "a"}, None, {"hostname": "b"}]
+    monkeypatch.setattr(wait, "clock", VirtualClock())
+    leaders = [Leader(hostname="a"), None, Leader(hostname="b")]
     members = {"a": {"former_ids": []}}
-    agent = SimpleNamespace(get=lambda path: {"leader": leaders.pop(0)} if path == "/v1/status" else members)
+    agent = SimpleNamespace(get=lambda path, *_: Status(leader=leaders.pop(0)) if path == "/v1/status" else members)
     monkeypatch.setattr("manor.cli.node_removal.node_action", lambda *_, **__: members.clear())
     assert removal._leave_while_running(agent, "a")
     assert not leaders
@@ -208,7 +211,9 @@ def test_a_removed_leader_is_awaited_until_another_leads(removal, monkeypatch):
 def test_a_node_that_has_yet_to_report_is_not_taken_for_an_old_one(fields, is_available):
     reports = [None, {"id": "a", "hostname": "a", "at": 0, **fields}]
 
-    def get(_path, kind=object):
+    def get(path, kind=object):
+        if path != "/v1/nodes":
+            return Status(leader=Leader(hostname="a")) if path == "/v1/status" else {"data": {}}
         return msgspec.convert({"a": {"state": "alive", "report": reports.pop(0)}, "b": {"state": "dead"}}, kind)
 
     assert Operations(SimpleNamespace(get=get), None, print).are_available() == is_available
@@ -223,27 +228,41 @@ def test_the_last_node_needs_no_schedule_to_be_removed(removal, monkeypatch):
         raise Refused("no schedule yet", 404, {})
 
     monkeypatch.setattr("manor.cli.node_removal.read_view", lambda _: view({}, a="alive"))
-    monkeypatch.setattr("manor.cli.node_removal.DRAINED_WITHIN_S", 0)
     monkeypatch.setattr(Cluster, "agent", lambda *_: SimpleNamespace(get=get))
     removal._check_last_node(Host(login="a", name="a", address="192.0.2.1"))
     assert requested == ["/v1/schedule"]
 
 
-@pytest.mark.parametrize(("holder", "target", "is_refused"), [("b", "a", True), ("a", "b", True), ("a", "a", False)])
-def test_a_volume_does_not_leave_or_reach_a_node_that_never_reports(monkeypatch, holder, target, is_refused):
-    monkeypatch.setattr("manor.volume_operations.submission._QUIET_S", 0)
-    monkeypatch.setattr("manor.volume_operations.submission._REPORTED_WITHIN_S", 2)
+def operations_beside_a_silent_node(monkeypatch, holder, silent, lines):
+    """Node `b` is silent."""
+    monkeypatch.setattr(wait, "clock", VirtualClock())
     report = {"id": "a", "hostname": "a", "at": 0, "volume_operations": {}}
     responses = {
-        "/v1/nodes": {"a": {"state": "alive", "report": report}, "b": {"state": "unmanaged"}},
-        "/v1/schedule": {"data": {"state": {"_cluster": {"volumes": {"shop/data": {"host": holder, "ts": 0}}}}}},
+        "/v1/status": {"leader": {"hostname": "a"}},
+        "/v1/nodes": {"a": {"state": "alive", "report": report}, "b": silent},
+        "/v1/schedule": {"data": {"state": {"_cluster": {"volumes": pinned(holder)}}}},
     }
+    agent = SimpleNamespace(get=lambda path, kind=object: msgspec.convert(responses[path], kind))
+    return Operations(agent, None, lines.append)
+
+
+LAST_REPORT = {"id": "b", "hostname": "b", "at": 0, "volume_operations": {}}
+
+
+@pytest.mark.parametrize("silent", [{"state": "unmanaged"}, {"state": "unmanaged", "report": LAST_REPORT}, {}])
+@pytest.mark.parametrize(("holder", "target", "backups"), [("b", "a", []), ("a", "b", []), ("a", "a", ["b"])])
+def test_a_volume_does_not_leave_or_reach_a_node_that_never_reports(monkeypatch, silent, holder, target, backups):
     lines = []
-    operations = Operations(SimpleNamespace(get=responses.get), None, lines.append)
-    steps = [Step(volume="shop/data", target=target)]
-    if is_refused:
-        with pytest.raises(ManorError, match="verwalter on b does not report, so no volume was changed"):
-            operations.are_available(steps)
-    else:
-        assert not operations.are_available(steps)
-    assert lines == ["waiting for verwalter on b to report"]
+    operations = operations_beside_a_silent_node(monkeypatch, holder, silent, lines)
+    with pytest.raises(ManorError, match="verwalter on b does not report, so no volume was changed"):
+        operations.require_participants([Step(volume="shop/data", target=target)], backups)
+    assert lines == ["waiting for verwalter to report on b"]
+
+
+@pytest.mark.parametrize(
+    ("version", "is_available"), [(None, True), (LAST_REPORT | {"volume_operations": None}, False)]
+)
+def test_another_node_counts_as_old_only_by_its_report(monkeypatch, version, is_available):
+    operations = operations_beside_a_silent_node(monkeypatch, "a", {"state": "unmanaged", "report": version}, [])
+    assert operations.are_available([Step(volume="shop/data", target="a")]) == is_available
+    assert wait.now() == 0

@@ -7,11 +7,12 @@ import msgspec
 import pytest
 
 from manor.cli import node_drain, node_reboot
+from manor.client import changes, wait
 from manor.config.errors import ManorError
 from manor.deployment.drain import describe_residents
 from manor.kernel import pending_reboot
+from manor.model.responses import Leader, Status
 from manor.model.views.listings import describe_nodes
-from manor.provision import joining
 from manor.provision.clusters import Host
 from manor.provision.remote import RemoteFailed
 from manor.volumes.replication import PoolHealth
@@ -22,8 +23,8 @@ WEB = {"web": {"instances": 2}}
 DB = {"db": {"volumes": ["data"], "placement": {"require": ["host=n3"]}}}
 
 
-class World:
-    """The saved cluster, its agents and the display."""
+class World(wait.Clock):
+    """The saved cluster, its agents, the display and the clock."""
 
     def __init__(self, daemons, count):
         release = {"daemons": {name: {"image": "shop.1"} for name in daemons}, "role": {"daemons": daemons}}
@@ -31,7 +32,7 @@ class World:
         self.play = simulate("schema: 1\nroles: {}", msgspec.yaml.encode(cluster).decode())
         settle(self.play)
         self.file = SimpleNamespace(hosts=[Host(login=name, name=name, address="") for name in self.play.machines])
-        self.agent = self.any_agent = self.another_agent = lambda *_: self
+        self.agent = self.any_agent = lambda *_: self
         self.lines = []
         self.say = self.lines.append
         self.interrupted = {}  # node -> what ran there when it was rebooted
@@ -50,12 +51,12 @@ class World:
                 machine.off_since = None
         self.play.round()
 
-    def monotonic(self):
+    def now(self):
         return self.play.now / 1000
 
     def get(self, path, shape=None):
         if path == "/v1/status":
-            return SimpleNamespace(leader=SimpleNamespace(hostname="n1")) if shape else {"leader": "n1"}
+            return Status(leader=Leader(hostname="n1"))
         if path == "/v1/schedule":
             return {"schedule": self.play.schedule}
         nodes = describe_nodes(self.play._input()["nodes"], self.play.schedule)
@@ -96,8 +97,8 @@ class World:
 def cluster(monkeypatch):
     def make(daemons, count=3):
         world = World(daemons, count)
-        for module in (node_reboot, node_drain, joining):
-            monkeypatch.setattr(module, "time", world)
+        changes.clear()
+        monkeypatch.setattr(wait, "clock", world)
         monkeypatch.setattr(node_reboot, "stores_copy", lambda remote: False)
         monkeypatch.setattr(node_reboot, "prove_nodes", world.prove)
         return world
@@ -138,8 +139,11 @@ def test_small_clusters(cluster, count, notice):
 def test_the_first_failure_ends_it_and_the_database_runs_without_an_operator(cluster, fault, cause):
     world = cluster(WEB | DB | {"agent": {"instances": {"per-node": 1}}})
     setattr(world, fault, "n3")
-    with pytest.raises(ManorError, match=f"{cause}\nnot rebooted: n1"):
+    with pytest.raises(ManorError, match=cause):
         world.reboot()
+    told = changes.describe()
+    assert {"n2 is rebooted, tested and active", "n1 was not rebooted"} < set(told)
+    assert "n3 takes no instances until you run `manor node activate n3`" in told
     assert list(world.interrupted) == ["n2", "n3"]
     assert world.modes() == {"n1": "active", "n2": "active", "n3": "drain"}
     world.never_returns = None

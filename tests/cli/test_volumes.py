@@ -19,6 +19,7 @@ from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
+from manor.model.responses import Leader, Status
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Host
 from manor.volume_operations import legacy, move
@@ -79,6 +80,8 @@ class Nodes(Transfer):
         return answer_to(self.play, **action)
 
     def get(self, path, into=dict):
+        if path == "/v1/status":
+            return Status(leader=Leader(hostname="n1"))
         if path == "/v1/nodes?brief=1":  # none is known to be too old to spool an archive
             return {}
         if path == "/v1/nodes":  # too old for operations

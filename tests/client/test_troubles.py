@@ -12,7 +12,8 @@ import pytest
 
 from manor import cli
 from manor.cli.runner import INTERRUPTED
-from tests.client.troubled_cluster import QUERIED, WORKER, TroubledCluster
+from tests.client.troubled_cluster import LEADER, QUERIED, WORKER, TroubledCluster
+from tests.client.troubled_nodes import VOLUME, add_ingress, add_room, add_volume, serves_on
 
 SAYS_WITHIN_S = 10
 
@@ -26,6 +27,7 @@ class Row:
     prepare: Callable[[TroubledCluster], object] = lambda _: None
     needs_worker: bool = True  # it cannot succeed while verwalter is stopped on the services' node
     needs_root: bool = False
+    says_waiting: str = "waiting"
 
 
 def runs(**states):
@@ -43,6 +45,18 @@ def has_run(cluster):
     return cluster.started == [[] if "warning: queue is not ready" in cluster.output else ["ready"]]
 
 
+def is_drained(cluster):
+    return serves_on(cluster, "app") == [(LEADER, "ready")] and cluster.states("app") == ["ready"]
+
+
+def is_moved(cluster):
+    return cluster.disks == {LEADER} and serves_on(cluster, "db") == [(LEADER, "ready")]
+
+
+def shows_maintenance(cluster):
+    return cluster.in_maintenance[LEADER] == cluster.in_maintenance[WORKER] == ["shop/app"]
+
+
 def stop_soon(cluster):
     """Someone else stops the service."""
     cluster.at(cluster.time + 20, lambda: cluster.play.act(role="shop", action="scale", daemon="app", count=0))
@@ -58,14 +72,27 @@ ROWS = {
     "remove": Row("shop", runs(app=[], queue=[]), "shop is removed from the schedule"),
     "wait": Row("app", runs(app=[]), prepare=stop_soon),
     "run": Row("shop/task", has_run, "shop/queue is set", after="stop queue", needs_worker=False, needs_root=True),
+    "node drain": Row(WORKER, is_drained, f"{WORKER} takes no instances", prepare=add_room),
+    "volumes move": Row(
+        f"{VOLUME} {LEADER}",
+        is_moved,
+        f"{VOLUME}: the nodes go on with a move",
+        prepare=add_volume,
+        says_waiting=f"copying the data ({LEADER}, {WORKER})",
+        needs_root=True,
+    ),
+    "maintenance": Row("on app", shows_maintenance, "shop: maintenance is set to on", prepare=add_ingress),
 }
 
 # Any other command needs a row. A name covers its subcommands.
 WITHOUT_A_ROW = {
     "need no cluster": "init, up, config, package, demo, completion",
-    "do not wait for the cluster": "releases, ps, logs, exec, top, cp, tunnel, pages, status, doctor, login, encrypt",
-    "need programs on the nodes, and are tested with real ones": "setup, storage, backup, volumes, token, key, sandbox,"
-    " push, alerts, certificate, maintenance, node",
+    "do not wait for the cluster": "releases, ps, logs, exec, top, cp, tunnel, pages, status, doctor, login, encrypt,"
+    " node list, node activate",
+    "need programs on the nodes, and are tested with real ones": "setup, storage, backup, token, key, sandbox,"
+    " push, alerts, node reboot, node start-services, node remove, node forget, volumes save, volumes promote,"
+    " volumes remove",
+    "share the waits of `volumes move` or of `maintenance`": "volumes load, volumes wait, volumes cancel, certificate",
     "have tests of their own": "deploy, rollback",
 }
 
@@ -124,6 +151,7 @@ REFUSALS = ("no leader", "a viewer's token", "no root")
 def cluster(tmp_path, monkeypatch, capsys):
     """The project is deployed, and its next image is built."""
     cluster = TroubledCluster(tmp_path, monkeypatch, capsys)
+    cluster.monkeypatch = monkeypatch
     cluster.started = []  # for each container of `manor run`: the states of its dependency
     monkeypatch.setattr("manor.cli.run._run_container", lambda *_: cluster.started.append(cluster.states("queue")) or 0)
     cluster.build()
@@ -149,7 +177,7 @@ def test_a_command_in_trouble(cluster, command, trouble_name):
     assert status != 0 if trouble.status(row) is FAILS else status == trouble.status(row), output
     early = "\n".join(line for at, line in cluster.lines if at <= SAYS_WITHIN_S)
     if cluster.took_s > SAYS_WITHIN_S:
-        assert "waiting" in early, f"it is silent: {cluster.lines}"
+        assert "waiting" in early or row.says_waiting in early, f"it is silent: {cluster.lines}"
     if trouble.names_worker and (status != 0 or cluster.took_s > 60):
         assert WORKER in early, f"it does not name the node: {cluster.lines}"
     if status == 0:

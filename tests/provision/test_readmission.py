@@ -5,10 +5,12 @@ from unittest.mock import Mock
 
 import msgspec
 
+from manor.client import wait
 from manor.model.responses import NodeInfo
-from manor.provision import joining, readmission
+from manor.provision import readmission
 from manor.provision.clusters import Host
 from manor.verwalter.scheduler.input import nodes_document
+from tests.client.clock import VirtualClock
 
 
 def nodes_of_the_leader(dead):
@@ -31,7 +33,7 @@ def test_setup_waits_until_it_can_retire_the_former_id(monkeypatch):
     status = SimpleNamespace(id="new", hostname="b", leader=SimpleNamespace(id="a"))
     agent = SimpleNamespace(get=lambda path, _: status if path == "/v1/status" else next(views))
     monkeypatch.setattr(readmission, "act", act := Mock(return_value={"ok": True}))
-    monkeypatch.setattr(joining, "POLL_S", 0)
+    monkeypatch.setattr(wait, "clock", VirtualClock())
     cluster, host = SimpleNamespace(agent=lambda _: agent), Host(login="b", name="b", address="192.0.2.2")
     assert readmission.readmit(cluster, [host], Mock(), expects_leader=True)
     act.assert_called_once_with(agent, role="_cluster", action="admit_node", node="b")

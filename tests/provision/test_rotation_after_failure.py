@@ -4,8 +4,10 @@ import contextlib
 
 from msgspec.structs import replace
 
-from manor.provision import administration, survey
+from manor.client import wait
+from manor.provision import administration
 from manor.provision.clusters import Cluster
+from tests.client.clock import VirtualClock
 from tests.provision.simulated_nodes import Computer, Machines
 
 
@@ -31,7 +33,7 @@ def test_the_rotation_waits_until_the_failure_is_detected(monkeypatch, tmp_path)
     old_keys, warnings = machines.states["a"].cluster_keys, []
     machines.down, machines.stale_reads = {"c"}, 3
     monkeypatch.setattr(administration, "SshNodes", lambda _: machines)
-    monkeypatch.setattr(survey, "POLL_S", 0)
+    monkeypatch.setattr(wait, "clock", VirtualClock())
     administration.rotate(Cluster("default", tmp_path / "unsaved", computer.file), print, warnings.append)
     assert set(machines.states["a"].cluster_keys).isdisjoint(old_keys)
     assert warnings == ["c: no route to host; c fetches the change from the other nodes when it is back"]

@@ -18,11 +18,11 @@ pytestmark = pytest.mark.system
 class ReportingNodes(Nodes):
     """n1 has the volume, and is older than the others."""
 
-    def get(self, path, _type=None):
+    def get(self, path, into=object):
         if path == "/v1/whoami":
             return SimpleNamespace(name="me", role="admin", acts_on=[])
         if path == "/v1/nodes":
-            return {host: {"report": self.report(host)} for host in self.play.machines}
+            return msgspec.convert({host: {"report": self.report(host)} for host in self.play.machines}, into)
         return super().get(path)
 
     def report(self, host):

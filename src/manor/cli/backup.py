@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import sys
-import time
-from collections.abc import Mapping
-from typing import Final
+from functools import partial
 
 from manor.backup.history import UnclearChoice
 from manor.backup.model import excluded_volumes
@@ -14,11 +13,14 @@ from manor.cli.backup_enable import disable, enable, enable_arguments
 from manor.cli.backup_list import backed_up_name, list_backups, remove_backups, selected_name
 from manor.cli.backup_restore import parse_time, restore
 from manor.cli.runner import FAILED, Command, Context, Parser
-from manor.config.errors import ManorError
-from manor.volume_operations.access import POLL_S, VolumeAccess
+from manor.client import changes
+from manor.client.conditions.volumes import (
+    BACKUP_LISTED_WITHIN_S,
+    backups_listed,
+)
+from manor.config.errors import ManorError, NotFound
+from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes, is_selected
-
-_LISTED_WITHIN_S: Final = 10.0
 
 
 def _nodes(context: Context) -> BackupNodes:
@@ -30,11 +32,13 @@ def _now(context: Context) -> int:
     name = selected_name(context, nodes.transfer.pins())
     keys = [key for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name) and not pin.awaits_dump]
     if not keys:
-        raise ManorError("there is no such volume to back up; deploy its project first, or see `manor volumes`")
+        raise NotFound("there is no such volume to back up; deploy its project first, or see `manor volumes`")
     local = context.project.local_services() if name is None else None
     if local is not None and 0 < sum(is_selected(key, local[0]) for key in keys) < len(keys):
         context.warn(f"this backs up all projects; `manor backup now {local[0]}` backs up only this one")
     taken = {}
+    for key in keys:
+        changes.pending(key, f"{key} was not backed up; it is safe to repeat the command")
     for key in keys:
         try:
             snapshot = nodes.back_up(key)
@@ -43,20 +47,12 @@ def _now(context: Context) -> int:
             status = FAILED
         else:
             print(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})" if snapshot else f"{key}: excluded")
+            changes.forget(key)  # that line says it
             if snapshot is not None:
                 taken[key] = snapshot.time
-    _wait_until_listed(nodes, taken)
+    listed = partial(backups_listed, taken)  # by `manor volumes`
+    nodes.transfer.connection.wait(listed, within_s=math.inf, quiet_s=BACKUP_LISTED_WITHIN_S, needs_leader=False)
     return status
-
-
-def _wait_until_listed(nodes: BackupNodes, taken: Mapping[str, int]) -> None:
-    """Let `manor volumes` show the backups of these times. An older node never reports them."""
-    deadline = time.monotonic() + _LISTED_WITHIN_S
-    while time.monotonic() < deadline:
-        listed = {key: pin.off_site.ts for key, pin in nodes.transfer.pins().items() if pin.off_site is not None}
-        if all(listed.get(key, 0) >= at for key, at in taken.items()):
-            return
-        time.sleep(POLL_S)
 
 
 def _list(context: Context) -> None:
@@ -72,7 +68,7 @@ def _drill(context: Context) -> int:
     name = selected_name(context, nodes.transfer.pins())
     pins = {key: pin for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name)}
     if not pins:
-        raise ManorError("there is no such volume; see `manor volumes`")
+        raise NotFound("there is no such volume; see `manor volumes`")
     excluded = excluded_volumes(nodes.transfer.schedule())
     for key, pin in pins.items():
         if key in excluded:
@@ -164,7 +160,7 @@ main = Command(
             "restore a project or a volume; with -p, into that project",
             _restore,
             _restore_arguments,
-            interrupted="a restore that has begun goes on; see `manor volumes wait` and `manor volumes cancel`",
+            interrupted="this command has changed no volume",
         ),
         Command("remove", "delete backups, such as those of a deleted volume", _remove, _remove_arguments),
     ],

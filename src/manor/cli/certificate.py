@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
 from manor.client.tables import span_ms
 from manor.config.errors import ManorError
 from manor.deployment.ingress_changes import wait_for_certificates
@@ -55,8 +57,10 @@ def _request(context: Context) -> list[CertificateInfo]:
     if options.action == "add":
         body = {"secret_pem": "\n".join(_read(Path(name)) for name in options.arguments)}
     agent = context.agent
+    recording = contextlib.nullcontext() if method == "GET" else changes.attempt("certificate", "the change is stored")
     try:
-        certificates: list[CertificateInfo] = agent.send(method, path, body, list[CertificateInfo])
+        with recording:
+            certificates: list[CertificateInfo] = agent.send(method, path, body, list[CertificateInfo])
     except Refused as error:
         if error.status == 404:
             require_feature(agent, Feature.CERTIFICATES, "for certificates")

@@ -17,7 +17,7 @@ from manor.cli.containers import (
     script_command,
 )
 from manor.cli.runner import Command, Context, Parser
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, NotFound
 from manor.deployment.services import schedule_of
 from manor.model.schedule import count_of, entries, found_at
 from manor.shell import shell_script
@@ -70,7 +70,7 @@ def choose_instances(
                 if index in (None, number):
                     placed.setdefault(node, []).append(f"{sandbox}/{name}.{number}")
     if not placed:
-        raise ManorError(f"`{role}/{daemon}` has no instance{'' if index is None else f' {index}'}; see `manor status`")
+        raise NotFound(f"`{role}/{daemon}` has no instance{'' if index is None else f' {index}'}; see `manor status`")
     endpoints = schedule.get("instances", {}).get(role, {}).get(daemon, ())
     ready = {endpoint.get("node") for endpoint in endpoints if endpoint.get("ready")}
     chosen = min((node for node in placed if node in nodes), key=lambda node: node not in ready, default=None)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import shutil
 import sys
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
 from manor.client.tables import plain
 from manor.config.errors import visible
+from manor.model.names import name_nodes
 
 GAP: Final = "  "
 INDENT: Final = "    "
@@ -49,3 +50,9 @@ def _wrap(text: str, width: int) -> list[str]:
         break_long_words=False,
         break_on_hyphens=False,
     )
+
+
+def warn_of_unknown(what: str, silent_nodes: Collection[str], warn: Callable[[str], None]) -> None:
+    """Say that a listing is incomplete, because of nodes that do not report."""
+    if silent_nodes:
+        warn(f"{name_nodes(silent_nodes, 'does', 'do')} not report, so {what} there are unknown; see `manor status`")

@@ -11,7 +11,7 @@ import re
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from typing import Final
@@ -22,7 +22,7 @@ import msgspec
 from manor.cli.local import add_local_option, local_run, local_services, print_output
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser, discard_closed_stdout
-from manor.cli.tunnel import responds
+from manor.client.connection import Connection
 from manor.compose.local.background import BackgroundRun
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
@@ -31,6 +31,7 @@ from manor.deployment.services import schedule_of
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.output_page import CONTEXT_MAX, LINES_MAX, LineFilter, OutputLine, OutputPage, OutputQuery, printable
+from manor.model.responses import Status
 from manor.model.schedule import entries
 
 POLL_INTERVAL_S: Final = 0.5
@@ -46,10 +47,9 @@ def _run(context: Context) -> None:
     options = context.options
     sources = _sources(context)
     try:
-        cluster = context.cluster
+        agent = context.agent
         preload_msgspec_types()
         with contextlib.closing(_Printer(options)) as printer:
-            agent = cluster.any_agent()
             known = sorted(agent.get("/v1/nodes"))
             chosen = [name for name in known if options.node in (None, name)]
             nodes = [_NodeLog(name, role, query, access=options.access) for role, query in sources for name in chosen]
@@ -62,7 +62,7 @@ def _run(context: Context) -> None:
             for role, query in sources:
                 _report_omissions([node for node in nodes if node.source == (role, query)], query)
             if options.follow:
-                _follow(agent, nodes, printer, cluster.another_agent)
+                _follow(context.connection, nodes, printer)
     except BrokenPipeError:
         discard_closed_stdout()
 
@@ -257,13 +257,14 @@ class _NodeLog:
         return lines[omitted:]
 
 
-def _follow(agent: Client, nodes: Sequence[_NodeLog], printer: _Printer, reconnect: Callable[[], Client]) -> None:
-    """Print new lines until interrupted. `reconnect` returns a client for another node when the current one is gone."""
+def _follow(connection: Connection, nodes: Sequence[_NodeLog], printer: _Printer) -> None:
+    """Print new lines until interrupted, or until no node responds."""
     while True:
-        if any(isinstance(node.error, NoConnection) for node in nodes) and not responds(agent):
-            agent = reconnect()
+        is_incomplete = any(node.error is not None and not node.is_unknown for node in nodes)
+        if is_incomplete and connection.get("/v1/status", Status).leader is None:
+            connection.leave()  # only this node may be cut off
         time.sleep(POLL_INTERVAL_S)
-        _print_available(agent, nodes, printer)
+        _print_available(connection.agent, nodes, printer)
 
 
 # --- printing ---------------------------------------------------------------------------------------------------------
@@ -381,7 +382,8 @@ def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
     if query.last and not was_asked_for and truncated:
         _warn(f"showing only the last {query.last} lines of {', '.join(truncated)}; `--tail all` shows all")
     instances = sorted({name for node in nodes for name in node.instances})
-    if instances and not any(map(query.selects, instances)):
+    is_complete = all(node.error is None or node.is_unknown for node in nodes)
+    if is_complete and instances and not any(map(query.selects, instances)):
         _warn(f"`{query.process}` has no logs; these have: {', '.join(instances)}")
 
 

@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
 from manor.config.errors import ManorError
 from manor.deployment.ingress_changes import wait_for_maintenance
 from manor.deployment.node_features import require_feature
-from manor.deployment.services import ClusterView, long_running
+from manor.deployment.services import long_running
 from manor.deployment.updates import send_action
 from manor.features import Feature
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
@@ -41,12 +42,14 @@ def _run(context: Context) -> None:
     project, names = context.project.services(options.names)
     file = options.page or (DEFAULT_PAGE if DEFAULT_PAGE.is_file() else None)
     page = _read_page(file) if is_on and file else None
-    long_running(ClusterView.fetch(context.agent), project, names)
+    long_running(context.connection.view(needs_leader=True), project, names)
     if is_on:
         require_feature(context.agent, Feature.MAINTENANCE, "for this")
-    send_action(context.agent, project, action="maintenance", on=is_on, daemons=names, page=page)
+    services = ", ".join(names) or "all services"
+    with changes.attempt(project, f"{project}: maintenance is set to {options.mode} for {services}"):
+        send_action(context.agent, project, action="maintenance", on=is_on, daemons=names, page=page)
     wait_for_maintenance(context.agent, project, names, is_on=is_on)
-    print(f"{project}: maintenance is {options.mode} for {', '.join(names) or 'all services'}")
+    print(f"{project}: maintenance is {options.mode} for {services}")
 
 
 main = Command(
@@ -55,4 +58,5 @@ main = Command(
     _run,
     _arguments,
     project=True,
+    interrupted="nothing was changed",
 )

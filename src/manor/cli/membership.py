@@ -9,7 +9,6 @@ from manor.provision.clusters import Cluster
 from manor.provision.forgetting import FORGOTTEN_WITHIN_S as FORGOTTEN_WITHIN_S
 from manor.provision.joining import JOINED_WITHIN_S as JOINED_WITHIN_S
 from manor.provision.joining import LEADER_WITHIN_S as LEADER_WITHIN_S
-from manor.provision.joining import POLL_S as POLL_S
 from manor.provision.joining import T as T
 from manor.provision.joining import has_leader as has_leader
 from manor.provision.joining import in_parallel as in_parallel

@@ -81,7 +81,7 @@ def _node_name(context: Context, name: str) -> str:
 def _drain(context: Context) -> None:
     agent = context.agent
     name = _node_name(context, context.options.node)
-    for service in host_writers(ClusterView.fetch(agent), name):
+    for service in host_writers(context.connection.view(needs_leader=True), name):
         print(f"warning: {service} moves, but what it has written to host paths stays on {name}")
     node_action(agent, "drain_node", name)
     if not context.options.no_wait:
@@ -188,7 +188,7 @@ main = Command(
     "List the cluster's nodes, or manage one.",
     _list,
     json=_JSON_HELP,
-    interrupted="it is safe to repeat the command",
+    interrupted="no node was changed",
     subcommands=[
         Command("list", "list the nodes with their state and volumes", _list, json=_JSON_HELP, aliases=["ls"]),
         Command("drain", "move its instances to other nodes", _drain, _drain_arguments),

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Final
 
+from manor.client.conditions.nodes import DRAINED_WITHIN_S as DRAINED_WITHIN_S
+from manor.client.conditions.nodes import drains_within_s
+from manor.client.conditions.reports import require_reports
 from manor.client.conditions.services import SETTLED_STATES
+from manor.client.connection import Connection
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Outcome, Say, Waiting, to_stderr
 from manor.deployment.drain import Resident, residents
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
@@ -15,30 +21,22 @@ from manor.model.schedule import found_at
 from manor.model.views.storage import describe_storage
 from manor.model.views.volumes import users_of
 from manor.provision.errors import SetupFailed
-from manor.provision.joining import wait_for
 from manor.volumes.pin import read_pins
 
-DRAINED_WITHIN_S: Final = 600.0
 _OBSTACLE_LASTS_S: Final = 15.0  # before it counts, because the move of another service may end it
 _STORED_WITHIN_S: Final = 10.0
 
 
-def wait_for_view(agent: Client, within_s: float, awaited: Callable[[ClusterView], str | None]) -> ClusterView:
-    """Return the cluster once `awaited` names nothing. Raises SetupFailed with what it named last."""
-    view = ClusterView({}, {})
-    last: str | None = "a response of the cluster"
+def wait_for_view(
+    agent: Client, within_s: float, awaited: Callable[[ClusterView], str | None], say: Say = to_stderr
+) -> ClusterView:
+    """Return the cluster once `awaited` names nothing. The agent may be down meanwhile. Raises ManorError."""
 
-    def is_done() -> bool:
-        nonlocal view, last
-        view = ClusterView.fetch(agent)
-        last = awaited(view)
-        return last is None
+    def check(snapshot: Snapshot) -> Outcome[ClusterView]:
+        missing = awaited(snapshot.view)
+        return Done(snapshot.view) if missing is None else Waiting(missing)
 
-    try:
-        wait_for(within_s, "gave up", is_done)
-    except SetupFailed as error:
-        raise SetupFailed(f"waited for {last}, and {error}") from None
-    return view
+    return Connection(agent, say).wait(check, within_s=within_s, unknown_within_s=within_s, error=SetupFailed)
 
 
 def awaited_mode(view: ClusterView, node: str, mode: str) -> str | None:
@@ -50,31 +48,48 @@ def awaited_mode(view: ClusterView, node: str, mode: str) -> str | None:
     return None if scheduled == mode and node in view.nodes else f"the mode of {node} to be `{mode}`"
 
 
-def wait_for_moves(agent: Client, node: str, within_s: float = DRAINED_WITHIN_S) -> list[Resident]:
-    """Wait until all that can leave a draining node has stopped there. Return the rest."""
-    blocked_since: dict[str, float] = {}
+def wait_for_moves(agent: Client, node: str, within_s: float | None = None, say: Say = to_stderr) -> list[Resident]:
+    """Wait until all that can leave a draining node has stopped there. Return the rest.
 
-    def awaited(view: ClusterView) -> str | None:
-        nonlocal blocked_since
+    Without `within_s`, it waits as long as the services may take to start and stop.
+    """
+    condition = Evacuated(node, within_s)
+    return Connection(agent, say).wait(condition, within_s=within_s or DRAINED_WITHIN_S, error=SetupFailed)
+
+
+@dataclass
+class Evacuated:
+    """The condition of `wait_for_moves`."""
+
+    node: str
+    within_s: float | None = None
+    _blocked_since: dict[str, float] = field(default_factory=dict, init=False)
+
+    def __call__(self, snapshot: Snapshot) -> Outcome[list[Resident]]:
+        view = snapshot.view
+        node = self.node
         if mode := awaited_mode(view, node, "drain"):
-            return mode
-        if view.nodes[node].state != "dead" and view.nodes[node].report is None:
-            return f"a report from {node}"
-        now = time.monotonic()
+            return Waiting(mode)
+        snapshot.require_leader()
+        require_reports(view, [node], "it may keep its instances")
         staying = list(residents(view, node))
         if view.nodes[node].mode.drained:  # global services go last
             leaving = [resident.name for resident in staying]
         else:
-            blocked_since = {
-                resident.name: blocked_since.get(resident.name, now) for resident in staying if resident.obstacle
-            }
-            blocked = {name for name, since in blocked_since.items() if now - since >= _OBSTACLE_LASTS_S}
+            blocked = self._blocked(staying, snapshot.now)
             leaving = [resident.name for resident in staying if resident.tie is None and resident.name not in blocked]
-        if not leaving and (replicated := _awaited_volume(view, node)):
-            return replicated
-        return f"{', '.join(leaving)} to leave {node} (see `manor status`)" if leaving else None
+        missing = (
+            f"{', '.join(leaving)} to leave {node} (see `manor status`)" if leaving else _awaited_volume(view, node)
+        )
+        if missing is None:
+            return Done(staying)
+        return Waiting(missing, within_s=self.within_s or drains_within_s(view.projects.values()))
 
-    return list(residents(wait_for_view(agent, within_s, awaited), node))
+    def _blocked(self, staying: list[Resident], now: float) -> set[str]:
+        """Return the services whose obstacle has lasted."""
+        names = [resident.name for resident in staying if resident.obstacle]
+        self._blocked_since = {name: self._blocked_since.get(name, now) for name in names}
+        return {name for name, since in self._blocked_since.items() if now - since >= _OBSTACLE_LASTS_S}
 
 
 def _awaited_volume(view: ClusterView, node: str) -> str | None:

@@ -6,7 +6,6 @@ A node that fails is left drained, and no other is touched. Services with a volu
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,6 +15,8 @@ from typing import Final
 from manor.cli.confirmation import confirm
 from manor.cli.node_drain import awaited_mode, rebalancing_notice, wait_for_moves, wait_for_view
 from manor.cli.node_removal import node_action
+from manor.client import changes
+from manor.client.wait import Done, Failed, Outcome, Say, Waiting, poll
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment import reboot_plan
@@ -26,7 +27,7 @@ from manor.model.responses import Status
 from manor.model.views.storage import describe_storage
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
-from manor.provision.joining import POLL_S, wait_for
+from manor.provision.joining import wait_until
 from manor.provision.proof import prove_nodes
 from manor.provision.remote import THIS_MACHINE, RemoteFailed
 from manor.provision.storage_nodes import observe_pool, stores_copy
@@ -50,14 +51,13 @@ class RollingReboot:
 
     def run(self, chosen: Sequence[Host]) -> None:
         hosts = self._plan(chosen)
-        for index, host in enumerate(hosts):
-            try:
-                self._cycle(host)
-            except ManorError as error:
-                rest = " ".join(other.name for other in hosts[index + 1 :])
-                raise SetupFailed(f"{error}\nnot rebooted: {rest}" if rest else str(error)) from error
-        if notice := rebalancing_notice(self.cluster.another_agent(), hosts[-1].name):
-            self.display.say(notice)
+        for host in hosts:
+            changes.pending(_reboot_of(host), f"{host.name} was not rebooted")
+        for host in hosts:
+            self._cycle(host)
+        with contextlib.suppress(ManorError):  # all are rebooted in any case
+            if notice := rebalancing_notice(self.cluster.any_agent(), hosts[-1].name):
+                self.display.say(notice)
 
     def _plan(self, chosen: Sequence[Host]) -> list[Host]:
         """Refuse what cannot work, say what will pause, and return the hosts in order."""
@@ -109,7 +109,10 @@ class RollingReboot:
             raise SetupFailed(f"replicated volumes need {name} now: {risk}; see `manor storage status`")
 
     def _awaited_copy(self, view: ClusterView, node: str) -> str | None:
-        pool = self._pool_of(view, node)
+        try:
+            pool = self._pool_of(view, node)
+        except RemoteFailed as error:
+            return f"the state of Ceph ({error})"
         return None if pool is None or pool.is_clean else "Ceph to bring its copy up to date"
 
     def _cycle(self, host: Host) -> None:
@@ -126,28 +129,25 @@ class RollingReboot:
             boot_id = self._reboot(host, before)
             self.display.node(host.login, "rejoining")
             remote = self.cluster.remote(host)
-            wait_for(
-                self.within_s, f"{name}: manor has not started", lambda: remote.run(shell_script("daemons_run")) == ""
-            )
-            agent = self.cluster.agent(host)
-            wait_for(self.within_s, f"{name}: it has no leader", lambda: agent.get("/v1/status")["leader"] is not None)
-            wait_for_view(agent, self.within_s, partial(reboot_plan.awaited_return, node=name, boot_id=boot_id))
+            started = Waiting(f"manor to start on {name}")
+            wait_until(lambda: remote.run(shell_script("daemons_run")) == "", started, self.within_s, self._row(host))
+            self._wait(agent, host, partial(reboot_plan.awaited_return, node=name, boot_id=boot_id))
             if not is_alone:
                 node_action(agent, "drain_node", name)
             prove_nodes(self.cluster, [host], self.display)
             self._wait(agent, host, partial(reboot_plan.awaited_ingress, node=name, before=before))
         except (ManorError, KeyboardInterrupt):
-            if not is_alone:
-                self.display.say(f"{name} takes no instances until you run `manor node activate {name}`")
             if in_maintenance:  # otherwise it is drained already, and there may be no leader to wait for
                 self.display.node(host.login, "waiting for the leader to end its maintenance mode")
                 with contextlib.suppress(ManorError):
                     node_action(self.cluster.any_agent(), "drain_node", name)
             raise
         node_action(agent, "active_node", name)
-        wait_for_view(agent, self.within_s, partial(awaited_mode, node=name, mode="active"))
+        self._wait(agent, host, partial(awaited_mode, node=name, mode="active"))
         self._wait(agent, host, partial(reboot_plan.awaited_services, before=before))
         self._wait(agent, host, partial(self._awaited_copy, node=name))
+        changes.forget(name)
+        changes.made(_reboot_of(host), f"{name} is rebooted, tested and active")
         self.display.node(host.login, "rebooted, tested and active")
 
     def _empty(self, agent: Client, host: Host, mode: str) -> bool:
@@ -156,7 +156,7 @@ class RollingReboot:
         self.display.node(host.login, "draining")
         node_action(agent, "drain_node", name)
         try:
-            wait_for_moves(agent, name, self.within_s)
+            wait_for_moves(agent, name, self.within_s, self._row(host))
             staying = list(residents(self._wait(agent, host, partial(self._awaited_work, node=name)), name))
             if unannounced := [
                 resident for resident in staying if resident.pauses and resident.name not in self._announced
@@ -168,8 +168,8 @@ class RollingReboot:
             in_maintenance = not all(resident.pauses for resident in staying)
             if in_maintenance:
                 node_action(agent, "maintenance_node", name)
-                wait_for_view(agent, self.within_s, partial(awaited_mode, node=name, mode="maintenance"))
-            view = wait_for_view(agent, self.within_s, reboot_plan.awaited_routes)
+                self._wait(agent, host, partial(awaited_mode, node=name, mode="maintenance"))
+            view = self._wait(agent, host, reboot_plan.awaited_routes)
             reboot_plan.require_rebootable(view, name)
             self._require_other_copies(view, name)
         except (ManorError, KeyboardInterrupt):
@@ -185,25 +185,30 @@ class RollingReboot:
         remote = self.cluster.remote(host)
         witness = self._witness(host, view)
         refusal = ""
+        changes.made(_reboot_of(host), f"{host.name} was told to reboot, and has not come back")
         with contextlib.suppress(RemoteFailed):  # the shutdown may end the connection first
             refusal = remote.run(shell_script("reboot"), timeout_s=self.within_s).strip()
-        deadline = time.monotonic() + (_ANSWER_WITHIN_S if refusal else self.within_s)
-        while True:
+
+        def is_back(waited_s: float) -> Outcome[str]:
+            nonlocal refusal, witness
             try:
                 new_id = self._boot_id(host)
                 if new_id != old_id:
-                    return new_id
-                problem = f"it has not shut down: {refusal.splitlines()[-1]}" if refusal else "it has not shut down"
+                    return Done(new_id)
+                waiting = Waiting(f"{host.name} to shut down", progress="up")
             except RemoteFailed as error:
-                problem = f"it is not back after {self.within_s:.0f} s: {error}"
-                if refusal:  # systemctl lost its connection to systemd
-                    refusal = ""
-                    deadline = time.monotonic() + self.within_s
+                refusal = ""  # systemctl lost its connection to systemd
+                waiting = Waiting(f"{host.name} to come back", remedy=str(error), progress="down")
             if witness is not None and _end_maintenance(witness, host.name):
                 witness = None
-            if time.monotonic() > deadline:
-                raise SetupFailed(f"{host.name}: {problem}")
-            time.sleep(POLL_S)
+            if refusal and waited_s > _ANSWER_WITHIN_S:
+                changes.pending(_reboot_of(host), f"{host.name} was not rebooted")
+                return Failed(f"{host.name}: it has not shut down: {refusal.splitlines()[-1]}")
+            return waiting
+
+        boot_id = poll(is_back, within_s=self.within_s, say=self._row(host), error=SetupFailed)
+        changes.made(_reboot_of(host), f"{host.name} is rebooted, but not all its checks have passed")
+        return boot_id
 
     def _witness(self, host: Host, view: ClusterView) -> Client | None:
         """Return a client for another node, or None unless the cluster keeps a leader without `host`."""
@@ -218,17 +223,14 @@ class RollingReboot:
         return None if self.force else reboot_plan.awaited_work(view, node)
 
     def _wait(self, agent: Client, host: Host, awaited: Callable[[ClusterView], str | None]) -> ClusterView:
-        """Wait as `wait_for_view` does, and show what is awaited."""
-        shown = set()
+        return wait_for_view(agent, self.within_s, awaited, self._row(host))
 
-        def show(view: ClusterView) -> str | None:
-            text = awaited(view)
-            if text is not None and text not in shown:
-                shown.add(text)
-                self.display.node(host.login, f"waiting for {text}")
-            return text
+    def _row(self, host: Host) -> Say:
+        return partial(self.display.node, host.login)
 
-        return wait_for_view(agent, self.within_s, show)
+
+def _reboot_of(host: Host) -> str:
+    return f"reboot of {host.name}"
 
 
 def _end_maintenance(agent: Client, name: str) -> bool:

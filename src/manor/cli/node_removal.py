@@ -7,10 +7,11 @@ repeated.
 from __future__ import annotations
 
 import contextlib
+import math
 import sys
-import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import groupby
 from typing import Final
 
@@ -19,7 +20,11 @@ import msgspec
 from manor.cli.confirmation import confirm
 from manor.cli.node_drain import DRAINED_WITHIN_S as DRAINED_WITHIN_S
 from manor.cli.node_drain import wait_for_moves
-from manor.client.connection import act
+from manor.client import changes
+from manor.client.conditions.nodes import node_drained, node_left
+from manor.client.connection import Connection, act
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Outcome, Waiting, announce_if_slow, poll
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment import services
@@ -30,7 +35,7 @@ from manor.provision.clusters import Cluster, Host, RemoteFailed
 from manor.provision.errors import SetupFailed
 from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.forgetting import FORGOTTEN_WITHIN_S, forget_in_gossip, forget_nodes, read_view
-from manor.provision.joining import FAILURE_DETECTED_WITHIN_S, POLL_S, wait_for
+from manor.provision.joining import FAILURE_DETECTED_WITHIN_S
 from manor.provision.members import record_removal
 from manor.provision.removal_plan import ClusterView, Risk
 from manor.provision.storage_nodes import stores_copy
@@ -43,6 +48,12 @@ from manor.volume_operations.verify import verify_operation
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
 WIPE: Final = shell_script("wipe")
 WIPE_BACKUPS: Final = "rm -rf /var/lib/verwalter/backups"
+_EFFECTS: Final = {
+    "active_node": "{node} is active",
+    "drain_node": "{node} takes no instances until you run `manor node activate {node}`",
+    "maintenance_node": "{node} is in maintenance until you run `manor node activate {node}`",
+    "remove_node": "{node} has left the cluster",
+}
 
 
 def find_host(cluster: Cluster, name: str) -> Host | None:
@@ -60,17 +71,16 @@ def require_host(cluster: Cluster, login: str) -> Host:
 
 
 def node_action(agent: Client, action: str, node: str, **fields: object) -> str:
-    response = act(agent, role="_cluster", action=action, node=node, **fields)
-    if not response.get("ok"):
-        raise SetupFailed(response.get("error") or "the cluster's scheduler does not manage nodes")
+    """Send an action on a node to the scheduler, record its effect, and return the scheduler's message."""
+    with changes.attempt(node, _EFFECTS.get(action, "{node} was changed").format(node=node)):
+        response = act(agent, role="_cluster", action=action, node=node, **fields)
+        if not response.get("ok"):
+            raise SetupFailed(response.get("error") or "the cluster's scheduler does not manage nodes")
     return str(response["message"])
 
 
 def wait_until_drained(agent: Client, node: str) -> None:
-    def is_drained() -> bool:
-        return bool(agent.get("/v1/nodes?brief=1").get(node, {}).get("mode", {}).get("drained"))
-
-    wait_for(DRAINED_WITHIN_S, f"{node}: not drained (`manor status` shows what cannot move)", is_drained)
+    Connection(agent).wait(partial(node_drained, node), within_s=DRAINED_WITHIN_S, error=SetupFailed)
 
 
 @dataclass(frozen=True)
@@ -83,12 +93,14 @@ class NodeRemoval:
     abandon_volumes: bool = False  # leave them, and the backups, on the machine
 
     def remove(self, host: Host) -> None:
+        changes.pending(_membership(host.name), f"{host.name} was not removed")
         is_reachable = self._is_reachable(host)
         survivors = self._without([host.name])
         if survivors.file.hosts:
             self._leave_cluster(host, survivors, is_reachable=is_reachable)
         elif is_reachable:
             self._check_last_node(host)
+        _note_departure(host.name)
         if is_reachable:
             self.display.node(host.login, "stopping its daemons")
             keeps_backups = self.abandon_volumes or not survivors.file.hosts
@@ -110,8 +122,12 @@ class NodeRemoval:
                 raise SetupFailed(f"unknown node `{name}`; known are {', '.join(view.nodes)}")
         members = [name for name in names if name in view.nodes]
         if members:
+            for name in members:
+                changes.pending(_membership(name), f"{name} was not forgotten")
             self._confirm(view.risks_of_forgetting(members))
             self._fence(agent, view, members)
+            for name in members:
+                _note_departure(name)
             forget_nodes(survivors, agent, members, recover=not view.has_majority)
         for name in names:
             self._drop_member(name, survivors, leaving=names)
@@ -139,7 +155,7 @@ class NodeRemoval:
         view.require_majority_without([name])
         access = VolumeAccess(self.cluster, agent, self.display.say)
         if name in view.running and view.has_majority:
-            wait_for(FORGOTTEN_WITHIN_S, "no leader", lambda: agent.get("/v1/status")["leader"] is not None)
+            Connection(agent).wait(lambda _: Done(None), within_s=0, unknown_within_s=FORGOTTEN_WITHIN_S)  # a leader
             for operation in access.operations.finish_moves_from(name):
                 verify_operation(access, operation)
             view = read_view(agent)
@@ -158,6 +174,7 @@ class NodeRemoval:
                 return
         elif name not in view.running:
             self._confirm(view.risks_of_forgetting([name]))
+        _note_departure(name)
         if is_reachable:
             self.cluster.remote(host).run(STOP)
         forget_nodes(survivors, agent, [name], recover=True)
@@ -206,37 +223,24 @@ class NodeRemoval:
 
     def _wait_for_runs(self, agent: Client, host: Host) -> None:
         """Wait until the node's jobs and one-off containers have ended. They would outlive its daemons, unseen."""
-        announced: set[str] = set()
-
-        def is_idle() -> bool:
-            runs = runs_on(services.ClusterView.fetch(agent), host.name)
-            for run in sorted(set(runs) - announced):
-                project, _, name = run.partition("/")
-                self.display.node(host.login, f"waiting for {run}; `manor stop {name} -p {project}` ends it")
-                announced.add(run)
-            return not runs
-
-        if is_idle():  # raises at once if there is no schedule, which `wait_for` would retry
-            return
-        wait_for(DRAINED_WITHIN_S, f"{host.name} is not removed: it still runs a job or one-off container", is_idle)
+        connection = Connection(agent, partial(self.display.node, host.login))
+        connection.wait(partial(_runs_ended, host.name), within_s=DRAINED_WITHIN_S, quiet_s=0, error=SetupFailed)
 
     def _leave_while_running(self, agent: Client, name: str) -> bool:
         """Leave the quorum with the node's own vote, which two nodes need. False if the leader is too old for that."""
         if "former_ids" not in agent.get("/v1/nodes?brief=1").get(name, {}):
             return False
-
-        def attempt() -> bool:
-            leader = agent.get("/v1/status")["leader"]
-            if leader is None or leader["hostname"] == name:
-                return False
-            return name not in agent.get("/v1/nodes?brief=1")
-
         with contextlib.suppress(ClientError):  # an older leader that has removed itself refuses the repetition
             node_action(agent, "remove_node", name, abandon_volumes=self.abandon_volumes)
-        wait_for(FORGOTTEN_WITHIN_S, f"{name}: still a member", attempt)
+        _note_departure(name)
+        within_s = FORGOTTEN_WITHIN_S
+        Connection(agent).wait(
+            partial(node_left, name), within_s=within_s, unknown_within_s=within_s, error=SetupFailed
+        )
         return True
 
     def _check_last_node(self, host: Host) -> None:
+        has_runs = False
         with contextlib.suppress(ClientError):  # its volumes and backups stay on its disk in any case
             view = read_view(self.cluster.agent(host))
             if len(view.running) > 1:
@@ -248,6 +252,8 @@ class NodeRemoval:
                     f"{host.name} is the last node and has volume {', '.join(volumes)}; add another node first, "
                     f"or leave the data on its disk with `manor node remove {host.name} --abandon-volumes`"
                 )
+            has_runs = bool(runs_on(services.ClusterView.fetch(self.cluster.agent(host)), host.name))
+        if has_runs:
             self._wait_for_runs(self.cluster.agent(host), host)
 
     def _confirm(self, risks: Sequence[Risk]) -> None:
@@ -260,7 +266,8 @@ class NodeRemoval:
 
     def _is_reachable(self, host: Host) -> bool:
         try:
-            self.cluster.remote(host).run("true", timeout_s=10)
+            with announce_if_slow(Waiting("SSH", [host.name])):
+                self.cluster.remote(host).run("true", timeout_s=10)
         except RemoteFailed:
             return False
         return True
@@ -278,12 +285,35 @@ class NodeRemoval:
             wireguard.leave_mesh(self.cluster, host, self.display)
 
 
+def _membership(node: str) -> str:
+    return f"membership of {node}"
+
+
+def _note_departure(node: str) -> None:
+    changes.forget(node)  # its mode no longer matters
+    changes.made(_membership(node), f"{node} may have left the cluster; repeat the command to complete that")
+
+
+def _runs_ended(node: str, snapshot: Snapshot) -> Outcome[None]:
+    runs = runs_on(snapshot.view, node)
+    if not runs:
+        return Done(None)
+    project, _, name = runs[0].partition("/")
+    what = f"{runs[0]} (`manor stop {name} -p {project}` ends it)"
+    return Waiting(what, remedy=f"{node} is not removed while it runs a job or one-off container")
+
+
 def _view_after_failure(agent: Client, names: Collection[str]) -> ClusterView:
-    """Return the cluster, once it has had the time to notice that these nodes are down."""
-    deadline = time.monotonic() + FAILURE_DETECTED_WITHIN_S
-    while (view := read_view(agent)).running.intersection(names) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    return view
+    """Return the cluster, once it has had the time to notice that these nodes are down. It may have no leader."""
+
+    def check(waited_s: float) -> Outcome[ClusterView]:
+        view = read_view(agent)
+        running = sorted(view.running.intersection(names))
+        if running and waited_s < FAILURE_DETECTED_WITHIN_S:
+            return Waiting(f"the cluster to find out whether {', '.join(running)} is down")
+        return Done(view)
+
+    return poll(check, within_s=math.inf)
 
 
 def _choose_target(access: VolumeAccess, keys: Sequence[str], candidates: Sequence[str]) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from manor.cli.confirmation import confirm
+from manor.client import changes
+from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError, visible
 from manor.features import Feature
 from manor.lithos.commands.boot_override import Overridden, has_started
@@ -24,7 +26,11 @@ def start_services(remote: Remote, node: str, *, confirmed: bool) -> None:
             "If a volume is in use on another node by now, what is written to it here will be lost."
         )
         confirm(effect, refusal=None)
-    instances = _OVERRIDE(remote, None).instances
+    with (
+        changes.attempt(node, f"{node} no longer waits for a schedule"),
+        announce_if_slow(Waiting("services to start", [node])),
+    ):
+        instances = _OVERRIDE(remote, None).instances
     if not instances:
         print(f"nothing on {node} waits for a schedule")
     failures = []

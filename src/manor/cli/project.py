@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from manor.cli.clusters import DEFAULT, THIS_MACHINE, Cluster, kept
 from manor.config.dialect import VERWALTER
-from manor.config.errors import ConfigError, ManorError
+from manor.config.errors import ConfigError, ManorError, NotFound
 from manor.config.loader import load
 from manor.deployment.manifest import FILE as FILE
 from manor.deployment.manifest import ProjectRole as ProjectRole
@@ -251,8 +251,10 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if len(matches) != 1:
             names = ", ".join(map("/".join, matches or known)) or "none"
             if len(roles) == 1:
-                raise ManorError(f"no instance of `{roles[0]}/{service}` runs; these services run: {names}")
-            raise ManorError(f"{'ambiguous' if matches else 'unknown'} service `{text}`; scheduled services: {names}")
+                raise NotFound(f"no instance of `{roles[0]}/{service}` runs; these services run: {names}")
+            if matches:
+                raise ManorError(f"ambiguous service `{text}`; scheduled services: {names}")
+            raise NotFound(f"unknown service `{text}`; scheduled services: {names}")
         return matches[0]
 
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 import time
 from typing import Final, get_args
 
+from manor.cli.listing import warn_of_unknown
 from manor.cli.local import add_local_option, local_run, local_services, print_services
 from manor.cli.runner import Command, Context, Parser
+from manor.client.conditions.reports import silent_nodes
 from manor.client.tables import ago, span_ms
 from manor.deployment.services import ClusterView, ServiceStatus, pick_services
 from manor.http.client import ClientError
 from manor.model.cron import next_due
+from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, JobInfo, Kind, Problems
 from manor.model.views.runs import RunInfo
 from manor.model.views.services import ServiceState
@@ -44,6 +47,7 @@ def _run(context: Context) -> None:
         return
     projects = [context.project.name] if options.names else context.project.roles
     view = ClusterView.fetch(context.agent)
+    warn_of_unknown("the containers", silent_nodes(view), context.warn)
     if len(projects) != 1:
         projects = [name for name in view.projects if not projects or name in projects]
     services = [service for name in projects for service in pick_services(_services(view, name), options.names, name)]
@@ -129,6 +133,8 @@ def _cells(service: ServiceStatus) -> tuple[str, ...]:
     if service.state == "job":
         return "job", "-", "-", "-", "-", _describe_job(service)
     notes = [service.error] if service.error else []
+    if silent := {instance.node for instance in service.instances if instance.state == "unknown"}:
+        notes.append(f"{name_nodes(silent, 'does', 'do')} not report")
     if service.maintenance:
         notes.append("in maintenance")
     if service.manual_count is not None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
 from manor.client import changes
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, NotFound
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
     from manor.cli.clusters import Cluster
@@ -128,7 +128,7 @@ class Command:
         changes.clear()
         try:
             with contextlib.ExitStack() as cleanup:
-                status: int = chosen.run(Context(chosen_parser, options, cleanup)) or 0
+                status: int = _run(chosen.run, Context(chosen_parser, options, cleanup))
             sys.stdout.flush()
         except ManorError as error:
             _report_failure(parser, str(error))
@@ -179,6 +179,19 @@ class Command:
             add("--cluster", metavar="NAME", default=unset, help=text)
         if self.project or (parent is not None and parent.project):
             _add_project_options(parser, "" if parent is None else "later_")
+
+
+def _run(command: Callable[[Context], int | None], context: Context) -> int:
+    """Return a command's exit status. A node without a leader cannot know that something does not exist."""
+    try:
+        return command(context) or 0
+    except NotFound as error:
+        from manor.model.responses import Status
+
+        if "agent" in vars(context) and context.agent.get("/v1/status", Status).leader is None:
+            text = "the cluster has no leader, so it is unknown whether that exists; see `manor status`"
+            raise ManorError(text) from error
+        raise
 
 
 def _report_failure(parser: Parser, error: str) -> None:

@@ -5,11 +5,16 @@ from __future__ import annotations
 import argparse
 import os
 import re
+from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 import msgspec
 
 from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.config.units import parse_size
 from manor.container.plan import CAPABILITIES
@@ -25,7 +30,6 @@ from manor.lithos.process_config import is_plain_name
 from manor.model.allowances import Allowances
 from manor.model.allowed_domains import ALLOW_DOMAIN, is_exact_domain, read_allowed_domains
 from manor.model.responses import NodeInfo
-from manor.provision.joining import wait_for
 from manor.provision.members import refresh_members
 from manor.provision.revocation import Revocation
 from manor.provision.sandboxes import allow, revoke
@@ -150,7 +154,7 @@ def _allow(context: Context) -> None:
     _require_readers(context, needed)
     if options.domain:
         require_feature(context.agent, Feature.ALLOWED_DOMAINS, "for --domain")
-        for domain, project in _fetch_domains(context).items():
+        for domain, project in _current_domains(context).items():
             if domain in options.domain and project != options.name:
                 remedy = f"first run `manor sandbox revoke {project} --domain {domain}`"
                 raise ManorError(f"{domain} is allowed for {project}; {remedy}")
@@ -158,7 +162,8 @@ def _allow(context: Context) -> None:
         refresh_members(context.cluster)
         allow(context.cluster, options.name, needed, print)
     for domain in options.domain:
-        send_action(context.agent, CLUSTER, action=ALLOW_DOMAIN, domain=domain, project=options.name)
+        with changes.attempt(domain, f"{domain} is allowed"):
+            send_action(context.agent, CLUSTER, action=ALLOW_DOMAIN, domain=domain, project=options.name)
         print(f"{options.name} may serve {domain} below another project's wildcard")
 
 
@@ -167,7 +172,8 @@ def _revoke(context: Context) -> None:
     revoked = Revocation(named=_named_grants(options), memory=options.memory, pids=options.pids, all_extras=options.all)
     if revoked == Revocation() and not options.domain:
         context.usage_error("name what to revoke, for example `--port 25` or `--all`")
-    allowed = _domains_of(context, options.name) if options.domain or options.all else []
+    if options.domain or options.all:
+        changes.pending("domains", "no domain was revoked")
     if revoked != Revocation():
         refresh_members(context.cluster)
         sandboxes = revoke(context.cluster, options.name, revoked, print)
@@ -176,30 +182,45 @@ def _revoke(context: Context) -> None:
                 wait_for_refusals(context.agent, options.name, sandboxes)
             except ClientError as error:  # revoking must work without verwalter
                 context.warn(f"cannot tell whether the ports are closed: {error}")
+    if options.domain or options.all:
+        _revoke_domains(context)
+
+
+def _revoke_domains(context: Context) -> None:
+    options = context.options
+    allowed = _domains_of(_current_domains(context), options.name)
+    changes.forget("domains")
     for domain in allowed if options.all else options.domain:
         if domain in allowed:
-            send_action(context.agent, CLUSTER, action=ALLOW_DOMAIN, domain=domain, project=None)
-            _wait_for_revoked_domain(context, domain)
+            with changes.attempt(domain, f"{domain} is revoked"):
+                send_action(context.agent, CLUSTER, action=ALLOW_DOMAIN, domain=domain, project=None)
+            context.connection.wait(partial(_domain_revoked, domain), within_s=CONFIRMED_WITHIN_S)
+            wait_for_withdrawal(context.agent, context.warn)
         print(f"{options.name} may not serve {domain} below another project's wildcard")
 
 
-def _wait_for_revoked_domain(context: Context, domain: str) -> None:
-    wait_for(CONFIRMED_WITHIN_S, f"{domain} is still allowed", lambda: domain not in _fetch_domains(context))
-    wait_for_withdrawal(context.agent, context.warn)
+def _domain_revoked(domain: str, snapshot: Snapshot) -> Outcome[None]:
+    return Waiting(f"a schedule without {domain}") if domain in read_allowed_domains(snapshot.schedule) else Done(None)
 
 
-def _fetch_domains(context: Context) -> dict[str, str]:
-    """Return the project of each allowed domain."""
+def _current_domains(context: Context) -> dict[str, str]:
+    """Return the project of each allowed domain, from a node that has a leader."""
+    return context.connection.wait(lambda snapshot: Done(read_allowed_domains(snapshot.schedule)), within_s=0)
+
+
+def _known_domains(context: Context) -> dict[str, str]:
+    """Return the project of each allowed domain, as the node last heard. A listing must work without a leader."""
     try:
         return read_allowed_domains(schedule_of(context.agent.get("/v1/schedule")))
     except Refused as error:
-        if error.status != 404:  # a new cluster has no schedule yet
+        if error.status != 404:
             raise
+        context.warn("the allowed domains are unknown, because the node has no schedule yet")
         return {}
 
 
-def _domains_of(context: Context, project: str) -> list[str]:
-    return sorted(domain for domain, owner in _fetch_domains(context).items() if owner == project)
+def _domains_of(domains: Mapping[str, str], project: str) -> list[str]:
+    return sorted(domain for domain, owner in domains.items() if owner == project)
 
 
 def _list(context: Context) -> None:
@@ -214,7 +235,7 @@ def _list(context: Context) -> None:
         else:
             rows.append((name, _as_flags(allowed.beyond(default)), _as_flags(default.beyond(allowed))))
     document: dict[str, object] = {"default": None if config is None else default, "projects": projects}
-    domains = _fetch_domains(context)
+    domains = _known_domains(context)
     if domains:
         document["domains"] = domains
         rows += [(project, f"--domain {domain}", "-") for domain, project in sorted(domains.items())]
@@ -231,7 +252,7 @@ def _show(context: Context) -> None:
         raise ManorError(f"the node cannot describe this sandbox; see `manor status`, or add one with `{ENABLE}`")
     rows = [(flag.removeprefix("--"), value or "yes") for flag, value in allowed.options()]
     document = msgspec.to_builtins(allowed)
-    domains = _domains_of(context, context.options.name)
+    domains = _domains_of(_known_domains(context), context.options.name)
     if domains:
         document["domains"] = domains
         rows += [("domain", domain) for domain in domains]
@@ -241,6 +262,7 @@ def _show(context: Context) -> None:
 main = Command(
     "sandbox",
     "Show what a project may use on the nodes, allow it more, or take that back.",
+    interrupted="nothing was changed",
     subcommands=[
         Command("list", "list the default sandbox, and how each project's own differs", _list, json="print JSON"),
         Command("show", "list what a project's sandbox allows", _show, _project_argument, json="print JSON"),

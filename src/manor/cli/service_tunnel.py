@@ -17,7 +17,6 @@ from manor.cli.exec import choose_instances
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.services import schedule_of
-from manor.http.client import NoConnection
 from manor.provision.clusters import Host
 from manor.provision.remote import RemoteFailed, RootRefused
 from manor.shell import shell_script
@@ -73,11 +72,7 @@ class _Target:
 
     def _choose(self) -> tuple[Host, list[str]]:
         """Return a node, and the script's arguments there."""
-        try:
-            envelope = self._agent.get("/v1/schedule")
-        except NoConnection:
-            self._agent = self._context.cluster.any_agent()
-            envelope = self._agent.get("/v1/schedule")
+        envelope = self._agent.get("/v1/schedule")
         options = self._context.options
         nodes = [name for name in self._hosts if options.node in (None, name)]
         node, instances = choose_instances(schedule_of(envelope), self.project, self.service, nodes, options.index)

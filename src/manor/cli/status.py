@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import json
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -17,8 +19,9 @@ from manor.cli.runner import Command, Context, Parser
 from manor.client.health_snapshot import fetch_usage
 from manor.client.problems import fetch_problems, format_remedy
 from manor.client.tables import plain
+from manor.client.wait import announce_if_slow, retry
 from manor.config.errors import visible
-from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.http.client import Client, ClientError, Refused
 from manor.model.health import usage
 from manor.model.health.problems import find_problems
 from manor.model.health.snapshot import Snapshot
@@ -34,27 +37,32 @@ def _arguments(parser: Parser) -> None:
 
 
 def _run(context: Context) -> int:
-    options = context.options
-    try:
-        cluster, agent = context.cluster, context.agent
-        while True:
-            try:
-                overview = fetch_overview(cluster, agent, brief=not options.json)
-            except NoConnection:
-                if not options.watch:
-                    raise
-                agent = cluster.another_agent()
-                continue
-            if options.json:
-                print(json.dumps(overview), flush=True)
-            else:
-                text = "\n".join(map(visible, describe(overview, options.cluster)))  # messages may quote a program
-                print(f"\x1b[H\x1b[J{text}" if options.watch and sys.stdout.isatty() else text, flush=True)
-            if not options.watch:
-                return 1 if overview["problems"] else 0
-            time.sleep(REFRESH_S)
-    except KeyboardInterrupt:
+    if context.options.watch:
+        with contextlib.suppress(KeyboardInterrupt):
+            _watch(context)
         return 0
+    with announce_if_slow(say=context.warn):
+        overview = fetch_overview(context.cluster, context.agent, brief=not context.options.json)
+    _print(overview, context.options)
+    return 1 if overview["problems"] else 0
+
+
+def _watch(context: Context) -> None:
+    fetch = partial(fetch_overview, context.cluster, context.agent, brief=not context.options.json)
+    while True:
+        overview = retry(fetch, context.warn)
+        _print(overview, context.options)
+        if overview["leader"] is None:
+            context.connection.leave()  # only this node may be cut off
+        time.sleep(REFRESH_S)
+
+
+def _print(overview: Mapping[str, Any], options: argparse.Namespace) -> None:
+    if options.json:
+        print(json.dumps(overview), flush=True)
+    else:
+        text = "\n".join(map(visible, describe(overview, options.cluster)))  # messages may quote a program
+        print(f"\x1b[H\x1b[J{text}" if options.watch and sys.stdout.isatty() else text, flush=True)
 
 
 def fetch_overview(cluster: Cluster, agent: Client, *, brief: bool = False) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import msgspec
@@ -11,6 +12,9 @@ from manor.cli import storage_enable
 from manor.cli.confirmation import confirm
 from manor.cli.listing import print_rows
 from manor.cli.runner import FAILED, Command, Context, Parser
+from manor.client import changes
+from manor.client.conditions.nodes import reports_arrived
+from manor.client.connection import Connection
 from manor.client.tables import print_json
 from manor.config.errors import ManorError
 from manor.deployment.replicated_volumes import fetch_storage, wait_for_attachment_error, wait_until_unlisted
@@ -29,6 +33,7 @@ def _fetch(context: Context) -> StorageOverview:
     """Return the state of replicated storage. Raises ManorError without a leader: the schedule may lack a volume."""
     if context.agent.get("/v1/status", Status).leader is None:
         raise ManorError("the cluster has no leader, so the state of its storage is unknown; see `manor status`")
+    Connection(context.agent).wait(reports_arrived, within_s=math.inf)
     return fetch_storage(context.agent)
 
 
@@ -101,6 +106,7 @@ def _remove(context: Context) -> None:
         enabled = [name for name, node in without_obsolete(nodes.inspect()).items() if node.config is not None]
         require_unused()
         nodes.call(min(enabled or nodes.remotes), Request(operation="remove-image", image=image))
+    changes.made(image, f"{image} is deleted")
     wait_until_unlisted(context.agent, lambda name: name == image)
     print(f"{image} is deleted")
 
@@ -125,7 +131,8 @@ def _abandon(context: Context) -> None:
         effect = f"{volume.node} cannot attach {key}: {volume.error}\nThis will give up the writes since its backup."
         confirm(effect, refusal=f"this gives up the data of {key}; confirm it with --yes", to_type=key)
         _require_damage(context.agent, key)  # another node may be trying by now
-    VolumeAccess(context.cluster, context.agent, context.warn).act("abandon_replicated_volume", key)
+    with changes.attempt(key, f"the replicated data of {key} is given up"):
+        VolumeAccess(context.cluster, context.agent, context.warn).act("abandon_replicated_volume", key)
     print(f"{key} counts as lost; restore it with `manor backup restore {key} --lost`")
     print(f"what is left of it stays in the pool until you run `manor storage remove {volume.image}`")
 
@@ -167,6 +174,7 @@ def _disable(context: Context) -> None:
             confirm(f"This will {effect}.", refusal=refusal, to_type="disable" if doomed else None)
         access = VolumeAccess(context.cluster, context.agent, context.warn)
         _volumes_to_abandon(context)  # a deployment may have come in between
+        changes.made("storage", "replicated storage is partly disabled; repeat the command to complete that")
         nodes.stop_agents(is_ceph_lost=bool(abandoned))
         for key in abandoned:
             access.act("abandon_replicated_volume", key)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -15,12 +16,16 @@ from manor.ceph.health import usable_bytes
 from manor.ceph.protocol import NodeFacts, Request
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Context, Parser
+from manor.client.conditions.storage import (
+    storage_reported,
+)
+from manor.client.connection import Connection
 from manor.compose.parser.short_syntax import parse_bytes
 from manor.config.errors import ManorError
 from manor.delivery.progress import end_rows
 from manor.deployment.replicated_volumes import fetch_storage
 from manor.provision import storage_plan
-from manor.provision.joining import in_parallel, wait_for
+from manor.provision.joining import in_parallel
 from manor.provision.storage_nodes import StorageNodes, open_storage_nodes
 from manor.provision.storage_plan import DISK_MIN, StoragePlan, Wishes
 from manor.volumes.replication import format_capacity
@@ -236,17 +241,10 @@ def _check_external_pool(context: Context, nodes: StorageNodes, node: str) -> No
 
 def _report(context: Context, nodes: StorageNodes) -> None:
     """Wait until all nodes report their storage, which the next deployment reads, and print the result."""
-    capacity = 0
-
-    def is_reported() -> bool:
-        nonlocal capacity
-        storage = fetch_storage(context.agent)
-        if storage.pool is None or storage.pool.down or storage.unreachable.keys() & nodes.remotes.keys():
-            return False
-        capacity = storage.pool.capacity
-        return True
-
-    wait_for(_REPORTED_WITHIN_S, "not all nodes report their storage (see `manor storage status`)", is_reported)
+    is_reported = partial(storage_reported, nodes.remotes)
+    capacity = Connection(context.agent).wait(
+        is_reported, within_s=_REPORTED_WITHIN_S, unknown_within_s=_REPORTED_WITHIN_S
+    )
     for node in nodes.remotes:
         context.display.node(node, "ready")
     end_rows(context.display)

@@ -89,6 +89,7 @@ def _revoke(context: Context) -> None:
 main = Command(
     "token",
     "Create, list and revoke API tokens on all nodes. Needs root on the nodes.",
+    interrupted="no token was changed",
     subcommands=[
         Command("create", "create a token and print it, once", _create, _create_arguments, json="print it as JSON"),
         Command("list", "list the tokens", _list, json="print JSON instead of a table", aliases=["ls"]),

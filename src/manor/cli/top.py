@@ -5,7 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from manor.cli.containers import run_on_nodes
+from manor.cli.listing import warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
+from manor.client.conditions.reports import silent_nodes
 from manor.deployment.services import ClusterView, pick_services
 from manor.lithos.commands.process_list import ContainerProcess
 from manor.lithos.commands.ps import size
@@ -24,6 +26,7 @@ def _arguments(parser: Parser) -> None:
 def _run(context: Context) -> None:
     project, names = context.project.services(context.options.names)
     view = ClusterView.fetch(context.agent)
+    warn_of_unknown("the processes", silent_nodes(view), context.warn)
     by_node: dict[str, list[str]] = {}
     service_of: dict[str, str] = {}
     for service in pick_services(view.services(project), names, project):

@@ -13,18 +13,26 @@ import msgspec
 
 from manor.cli.confirmation import confirm
 from manor.cli.fencing import confirm_and_fence
-from manor.cli.listing import print_rows
+from manor.cli.listing import print_rows, warn_of_unknown
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
 from manor.client.tables import ago
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, NotFound
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.views.migrations import migration_warnings
 from manor.model.views.volumes import Inventory
 from manor.model.views.volumes import VolumeInfo as VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.load import LoadRequest, prepare_load, run_load
-from manor.volume_operations.lookup import fetch_inventory, find_volume, last_operations, live_node, measure_volumes
+from manor.volume_operations.lookup import (
+    fetch_inventory,
+    find_volume,
+    last_operations,
+    live_node,
+    measure_volumes,
+    require_report,
+)
 from manor.volume_operations.move import MoveRequest, move_volume
 from manor.volume_operations.remove import (
     RemoveRequest,
@@ -61,6 +69,7 @@ class Volumes:
             print(json.dumps(msgspec.to_builtins(volumes)))
         else:
             print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(volume) for volume in volumes])
+        warn_of_unknown("the copies", self._inventory.unreported, self._access.say)
         for operation in last_operations(self._access).values():
             is_selected = any(project in (None, key.partition("/")[0]) for key in operation.volumes)
             if is_selected and not has_succeeded(operation):
@@ -71,7 +80,7 @@ class Volumes:
         for id, operation in last_operations(self._access).items():
             if key in operation.volumes:
                 return id, operation
-        raise ManorError(f"{key} has had no move, restore or load in the last day")
+        raise NotFound(f"{key} has had no move, restore or load in the last day")
 
     def wait(self, options: argparse.Namespace) -> None:
         id, _ = self._operation_of(options.name)
@@ -142,6 +151,7 @@ class Volumes:
     def promote(self, options: argparse.Namespace) -> None:
         volume = find_volume(self._inventory, options.name)
         if options.node not in volume.copies:
+            require_report(self._inventory, options.node)
             raise ManorError(f"{options.node} has no stale copy of {volume.name}")
         if volume.replicated:
             load = f"manor volumes load {volume.name} {options.node}:{default_local_path(volume.name)}"
@@ -153,7 +163,8 @@ class Volumes:
             print(f"warning: {warning}", file=sys.stderr)
         refusal = "nothing was changed; accept this with --yes"
         confirm_and_fence(self._access, {volume.name: options.node}, is_confirmed=options.yes, refusal=refusal)
-        print(self._access.act("promote_volume", volume.name, node=options.node))
+        with changes.attempt(volume.name, f"the copy of {volume.name} on {options.node} is the live one"):
+            print(self._access.act("promote_volume", volume.name, node=options.node))
         verify_volume(self._access, volume.name)
 
     def remove(self, options: argparse.Namespace) -> None:
@@ -239,7 +250,7 @@ main = Command(
     _list,
     project=True,
     json="print the list as JSON",
-    interrupted="a move or load that has begun goes on; see `manor volumes wait` and `manor volumes cancel`",
+    interrupted="this command has changed no volume",
     subcommands=[
         Command(
             "save",

@@ -20,6 +20,7 @@ from urllib.parse import quote, urlsplit
 
 from msgspec.structs import replace
 
+from manor.config.errors import ManorError
 from manor.delivery import rsync
 from manor.delivery.attributes import runs_without_attributes
 from manor.delivery.batches import Range, count_bytes
@@ -156,6 +157,12 @@ class _Push:
             for host, one in reports.items()
             if one.get("default_sandbox") or sandbox in (one.get("sandboxes") or {})
         ]
+        unknown = [host for host, report in reports.items() if not report]
+        if silent := [host for host in unknown if host in self.options.nodes or not (having or self.options.nodes)]:
+            raise ManorError(
+                f"there is no report from {', '.join(silent)}, so it is unknown whether the sandbox `{sandbox}` exists "
+                "there; see `manor status`"
+            )
         for host in self.options.nodes:
             if host not in having:
                 raise BadUsage(

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from manor.client.conditions.reports import unreported_nodes
 from manor.client.conditions.services import REPORTED_WITHIN_S
 from manor.client.snapshot import ClusterView
-from manor.client.wait import now
+from manor.client.wait import Waiting, now
 from manor.delivery.progress import Display
 from manor.deployment.change import apply_changes, rollback_of
 from manor.deployment.deprecated_assembly import FORMAT_KEY, built_daemons
@@ -32,7 +32,12 @@ from manor.lithos.formats.container import DataVolume
 from manor.model.release import ReleaseSpec
 from manor.model.versions import Version
 from manor.provision.clusters import Cluster
+from manor.provision.joining import wait_until
 from manor.volumes.mounts import name_volumes
+
+
+def wait_for(within_s: float, what: str, condition: Callable[[], bool]) -> None:
+    wait_until(condition, Waiting("a condition", remedy=what, is_shown=True), within_s)
 
 
 def wait_until_ready(agent: Client, users: Sequence[str], say: Callable[[str], None] = lambda _: None) -> None:

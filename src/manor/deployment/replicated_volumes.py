@@ -2,30 +2,32 @@
 
 from __future__ import annotations
 
-import time
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, Final
+from functools import partial
+from typing import Any, TypeVar
 
+from manor.client.conditions.storage import (
+    VolumesArrived,
+    attachment_failed,
+    images_unlisted,
+    storage_of,
+)
 from manor.client.connection import Connection
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Outcome
 from manor.config.errors import ManorError
-from manor.delivery.retry import retrying
 from manor.deployment.node_features import nodes_without
 from manor.deployment.release import DeployFailed
-from manor.deployment.services import ClusterView, schedule_of
+from manor.deployment.services import ClusterView
 from manor.features import Feature
-from manor.http.client import Client, Refused
-from manor.model.responses import NodeInfo
+from manor.http.client import Client
 from manor.model.rules.releases import declared_role
-from manor.model.views.listings import ScheduleData
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
 from manor.volumes.pin import read_pins
 from manor.volumes.replication import SIZE_DEFAULT, describe_earlier_image, format_capacity, volume_of
 
-_NODES: Final = "/v1/nodes?brief=1"
-_POLL_S: Final = 0.5
-_REPORTED_WITHIN_S: Final = 60.0
-_ERROR_LASTS_S: Final = 30.0
-_TAKEOVER_WITHIN_S: Final = 360.0  # the previous node may take that long to stop the services
+T = TypeVar("T")
 
 
 def check_replication(reads: Connection, role: str, declaration: Mapping[str, Any], at: Callable[[str], str]) -> None:
@@ -39,9 +41,7 @@ def check_replication(reads: Connection, role: str, declaration: Mapping[str, An
     if outdated := nodes_without(reads, Feature.STORAGE):
         problem = f"manor on {', '.join(outdated[:5])} is too old for `replicated`"
         raise DeployFailed(f"{at(min(declared))}: {problem}; run `manor setup`")
-    nodes = reads.get(_NODES, dict[str, NodeInfo])
-    schedule = _fetch_schedule(reads)
-    storage = describe_storage(schedule, nodes)
+    storage, schedule = _observe(reads, lambda snapshot: (storage_of(snapshot), snapshot.schedule))
     pool = storage.pool
     rbd_images = {volume.name: volume.image for volume in storage.volumes}
     needed = 0
@@ -69,22 +69,12 @@ def check_replication(reads: Connection, role: str, declaration: Mapping[str, An
 
 
 def fetch_storage(agent: Client) -> StorageOverview:
-    return describe_storage(_fetch_schedule(agent), retrying(lambda: agent.get(_NODES, dict[str, NodeInfo])))
+    return _observe(Connection(agent), storage_of)
 
 
-def _fetch_schedule(agent: Client | Connection) -> ScheduleData:
-    """Return the schedule, waiting for one if necessary.
-
-    A node has none for a moment after its setup, and during an election.
-    """
-    deadline = time.monotonic() + _REPORTED_WITHIN_S
-    while True:
-        try:
-            return schedule_of(retrying(lambda: agent.get("/v1/schedule")))
-        except Refused as error:
-            if error.status != 404 or time.monotonic() > deadline:
-                raise
-        time.sleep(_POLL_S)
+def _observe(connection: Connection, read: Callable[[Snapshot], T]) -> T:
+    """Read a snapshot, once the node has a schedule. It has none for a moment after its setup."""
+    return connection.wait(lambda snapshot: Done(read(snapshot)), within_s=0, needs_leader=False)
 
 
 def require_attached(agent: Client, key: str, node: str) -> None:
@@ -100,42 +90,25 @@ def require_attached(agent: Client, key: str, node: str) -> None:
 
 def wait_until_unlisted(agent: Client, is_deleted: Callable[[str], bool]) -> None:
     """Wait until the nodes no longer report the deleted RBD images, because the next deployment reads those reports."""
-    deadline = time.monotonic() + _REPORTED_WITHIN_S
-    while time.monotonic() < deadline:
-        pool = fetch_storage(agent).pool
-        if pool is None or not any(map(is_deleted, pool.images)):
-            return
-        time.sleep(_POLL_S)
+    Connection(agent).wait(partial(images_unlisted, is_deleted), within_s=math.inf, needs_leader=False)
 
 
 def wait_for_volumes(
     agent: Client, keys: Collection[str], say: Callable[[str], None], *, target: str | None = None
 ) -> list[ReplicatedVolume]:
-    """Wait until the replicated volumes in `keys` are as declared, or else attached on `target`. Raises ManorError.
-
-    A copy takes as long as it takes, so only a lasting error ends the wait.
-    """
+    """Wait until the replicated volumes in `keys` are as declared, or else attached on `target`. Raises ManorError."""
+    have_arrived = VolumesArrived(keys, target)
     announced = set[str]()
-    failing_s = 0.0
-    while True:
-        polled_at = time.monotonic()
-        volumes = [volume for volume in fetch_storage(agent).volumes if volume.name in keys]
-        waiting = [volume for volume in volumes if not _has_arrived(volume, target)]
-        if not waiting:
-            return volumes
-        texts = [f"{volume.name} is {volume.pending} on {volume.node}" for volume in waiting if volume.pending]
-        texts += [f"{volume.name} waits for {volume.waits_for}" for volume in waiting if volume.waits_for]
+
+    def check(snapshot: Snapshot) -> Outcome[list[ReplicatedVolume]]:
+        texts = have_arrived.describe_activities(snapshot)
+        snapshot.require_leader()
         for text in [text for text in texts if text not in announced]:
             announced.add(text)
             say(text)
-        failing = next((volume for volume in waiting if volume.error or not volume.pending), None)
-        time.sleep(_POLL_S)
-        if failing is None:
-            continue
-        failing_s += time.monotonic() - polled_at  # each node that gets a try starts without an error
-        if failing_s > (_TAKEOVER_WITHIN_S if failing.node == target else _ERROR_LASTS_S):
-            cause = failing.error or f"{target} could not attach it; see `manor storage status`"
-            raise ManorError(f"{failing.name} is still {failing.pending or 'in use'} on {failing.node}: {cause}")
+        return have_arrived(snapshot)
+
+    return Connection(agent, say).wait(check, within_s=math.inf)
 
 
 def describe_replication(view: ClusterView, keys: Collection[str], volumes: list[ReplicatedVolume]) -> Iterator[str]:
@@ -149,26 +122,6 @@ def describe_replication(view: ClusterView, keys: Collection[str], volumes: list
             yield f"{volume_of(image)} no longer uses its old image; `manor storage remove {image}` deletes that"
 
 
-def _has_arrived(volume: ReplicatedVolume, target: str | None) -> bool:
-    return not volume.pending if target is None else volume.is_attached and volume.node == target
-
-
 def wait_for_attachment_error(agent: Client, key: str) -> ReplicatedVolume:
     """Return a volume that its node fails to attach, although Ceph works. Raises ManorError in any other case."""
-    deadline = time.monotonic() + _REPORTED_WITHIN_S
-    while True:
-        storage = fetch_storage(agent)
-        volume = next((volume for volume in storage.volumes if volume.name == key and volume.image), None)
-        if volume is None:
-            known = ", ".join(volume.name for volume in storage.volumes if volume.image) or "none"
-            raise ManorError(f"`{key}` is not a replicated volume; those are: {known}")
-        pin = read_pins(_fetch_schedule(agent)).get(key)
-        if volume.is_attached or (pin is not None and not pin.is_movable):  # the latter is being converted
-            raise ManorError(f"{key} is intact on {volume.node}, so nothing was changed")
-        if storage.pool is None or storage.pool.error:
-            raise ManorError("Ceph is unavailable, so nothing was changed; see `manor storage status`")
-        if volume.error and volume.node not in (*storage.unreachable, *storage.pool.down):
-            return volume
-        if time.monotonic() > deadline:
-            raise ManorError(f"{key} is still {volume.pending} on {volume.node}; see `manor storage status`")
-        time.sleep(_POLL_S)  # each node that gets a try starts without an error
+    return Connection(agent).wait(partial(attachment_failed, key), within_s=math.inf)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import time
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
+from manor.client import changes, wait
+from manor.client.wait import Done, Failed, Outcome, Waiting, poll
 from manor.config.errors import ManorError
 from manor.http.client import ClientError, NotAuthorised
 from manor.provision import credentials, local_copy
@@ -98,7 +100,17 @@ def _change(cluster: Cluster, change: Callable[[Record], Record], warn: Say) -> 
     """Change the cluster's record, and return the nodes that run without the change."""
     nodes = SshNodes(cluster)
     survey = survey_cluster(nodes, cluster.file)
-    missed = publish(nodes, survey, change(credentials.require_current_release(survey)))
+    record = credentials.require_current_release(survey)
+    try:
+        changed = change(record)
+    except SetupFailed:
+        for name, reason in survey.unreachable.items():
+            warn(f"{reason}; any token that only {name} has is unknown")
+        raise
+    changes.made("tokens", "the tokens may be changed on some nodes; see `manor token list`")
+    missed = publish(nodes, survey, changed)
+    reached = sorted(survey.configured.keys() - missed.keys())
+    changes.made("tokens", f"the tokens are changed on {', '.join(reached) or 'no node'}")
     _warn_about(survey, missed, warn)
     _save(cluster, survey)
     running = survey.seen_running
@@ -124,12 +136,17 @@ def _warn_about(survey: Survey, missed: Mapping[str, str], warn: Say) -> None:
 
 def _wait_for_token(cluster: Cluster, host: Host) -> None:
     """Wait until verwalter, which reloads in the background, accepts the new token."""
-    for pause_s in RELOAD_PAUSES_S:
+    pauses_s = list(RELOAD_PAUSES_S)
+
+    def is_accepted(_waited_s: float) -> Outcome[None]:
         try:
             cluster.agent(host).get("/v1/status")
-        except ClientError as error:
-            if isinstance(error, NotAuthorised):
-                time.sleep(pause_s)
-                continue
-        return
-    raise SetupFailed(f"{host.login}: verwalter does not accept the new token; see `journalctl -u verwalter` there")
+        except NotAuthorised:
+            if len(pauses_s) > 1:
+                return Waiting("verwalter to accept the new token", [host.login])
+            return Failed(f"{host.login}: verwalter does not accept the new token; see `journalctl -u verwalter` there")
+        except ClientError:
+            pass  # it reads the token when it starts
+        return Done(None)
+
+    poll(is_accepted, within_s=math.inf, error=SetupFailed, pause=lambda _: wait.clock.sleep(pauses_s.pop(0)))

@@ -8,12 +8,13 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.client.wait import Waiting
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.model.responses import NodeInfo, Status
 from manor.provision.clusters import CANTAL_PORT, Cluster
 from manor.provision.errors import SetupFailed
-from manor.provision.joining import wait_for
+from manor.provision.joining import wait_until
 from manor.provision.removal_plan import ClusterView
 from manor.volumes.pin import read_pins
 
@@ -49,7 +50,8 @@ def forget_nodes(survivors: Cluster, agent: Client, names: Collection[str], *, r
             agent.send_action({"role": "_cluster", "action": "forget_node", "node": name})
         return not members and status.schedule_id is not None
 
-    wait_for(FORGOTTEN_WITHIN_S, f"{', '.join(names)}: still a member", attempt)
+    awaited = Waiting(f"a leader that has forgotten {', '.join(names)}", remedy="see `manor status`")
+    wait_until(attempt, awaited, FORGOTTEN_WITHIN_S)
 
 
 def _give_up(survivors: Cluster, names: Collection[str]) -> None:
@@ -78,4 +80,4 @@ def forget_in_gossip(survivors: Cluster, name: str) -> None:
                 cantal.send("DELETE", f"/v1/peers/{peer['id']}")  # refused until its failure is detected
             return True
 
-        wait_for(GOSSIP_WITHIN_S, f"{name}: still in gossip", attempt)
+        wait_until(attempt, Waiting(f"the other nodes to notice that {name} is gone"), GOSSIP_WITHIN_S)

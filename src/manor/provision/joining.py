@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from manor.client.wait import Done, Outcome, Say, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.http.client import ClientError
@@ -19,7 +20,6 @@ T = TypeVar("T")
 JOINED_WITHIN_S: Final = 180.0
 LEADER_WITHIN_S: Final = 180.0
 FAILURE_DETECTED_WITHIN_S: Final = 20.0
-POLL_S: Final = 0.5
 
 
 def in_parallel(work: Callable[[Any], T], items: Iterable[Any]) -> list[T]:
@@ -41,11 +41,8 @@ def wait_until_joined(cluster: Cluster, hosts: Sequence[Host], display: Display,
         display.node(host.login, "joining")
     in_parallel(partial(_wait_joined, cluster, everybody), hosts)
     if leader:
-        wait_for(
-            LEADER_WITHIN_S,
-            f"{hosts[0].login}: the nodes see each other, but {hosts[0].address}:{VERWALTER_PORT} has no leader",
-            lambda: _leader(cluster, hosts[0]),
-        )
+        awaited = Waiting("a leader", [hosts[0].login], remedy=f"the nodes see each other; check port {VERWALTER_PORT}")
+        wait_until(lambda: _leader(cluster, hosts[0]), awaited, LEADER_WITHIN_S)
 
 
 def has_leader(cluster: Cluster) -> bool:
@@ -56,43 +53,45 @@ def has_leader(cluster: Cluster) -> bool:
 
 
 def _wait_joined(cluster: Cluster, everybody: set[str], host: Host) -> None:
-    missing = set[str]()
-
-    def sees_everybody() -> bool:
-        missing.clear()
+    def sees_everybody() -> Outcome[None]:
         peers = cluster.agent(host, CANTAL_PORT).get("/v1/peers")["peers"]
         available = [peer for peer in peers if peer["available"]]
-        missing.update(everybody - {host.name} - {peer["hostname"] for peer in available})
+        missing = everybody - {host.name} - {peer["hostname"] for peer in available}
         for peer in available:
             if peer["hostname"] not in everybody:  # an older release announces a changed host name
                 addresses = {address.rpartition(":")[0].strip("[]") for address in peer["addresses"]}
-                missing.difference_update(other.name for other in cluster.file.hosts if other.address in addresses)
-        return not missing
-
-    try:
-        wait_for(JOINED_WITHIN_S, f"{host.login}: cantal does not respond", sees_everybody)
-    except SetupFailed:
+                missing -= {other.name for other in cluster.file.hosts if other.address in addresses}
         if not missing:
-            raise
+            return Done(None)
         silent = [f"{other.name} at {other.address}" for other in cluster.file.hosts if other.name in missing]
-        raise SetupFailed(
-            f"{host.login}: {host.address} gets no response from {', '.join(silent[:5])} on port {CANTAL_PORT}; "
+        remedy = (
+            f"{host.address} gets no response from {', '.join(silent[:5])} on port {CANTAL_PORT}; "
             "see `journalctl -u cantal` there, or run `manor setup` again, which tries their addresses"
-        ) from None
+        )
+        return Waiting(f"{host.login} to see the other nodes", remedy=remedy)
+
+    wait_on_node(sees_everybody, Waiting("cantal", [host.login]), JOINED_WITHIN_S)
 
 
 def _leader(cluster: Cluster, host: Host) -> bool:
     return cluster.agent(host).get("/v1/status")["leader"] is not None
 
 
-def wait_for(within_s: float, what: str, condition: Callable[[], bool]) -> None:
-    deadline, last = time.monotonic() + within_s, ""
-    while True:
+def wait_on_node(check: Callable[[], Outcome[T]], awaited: Waiting, within_s: float, say: Say = to_stderr) -> T:
+    """Repeat a check of a node that may be starting. Raises SetupFailed.
+
+    While its requests or SSH calls fail, it waits for `awaited`.
+    """
+
+    def attempt(_waited_s: float) -> Outcome[T]:
         try:
-            if condition():
-                return
+            return check()
         except (ClientError, RemoteFailed) as error:
-            last = f"; {error}"
-        if time.monotonic() > deadline:
-            raise SetupFailed(f"{what} after {within_s:.0f} s{last}")
-        time.sleep(POLL_S)
+            return replace(awaited, remedy="; ".join(filter(None, [str(error), awaited.remedy])))
+
+    return poll(attempt, within_s=within_s, say=say, error=SetupFailed)
+
+
+def wait_until(is_done: Callable[[], bool], awaited: Waiting, within_s: float, say: Say = to_stderr) -> None:
+    """Wait as `wait_on_node` does, for one thing."""
+    wait_on_node(lambda: Done(None) if is_done() else awaited, awaited, within_s, say)

@@ -6,10 +6,10 @@ lock and describe -> plan -> start a container on each -> probe each other -> ha
 from __future__ import annotations
 
 import contextlib
+import math
 import shlex
 import subprocess
 import tempfile
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from manor.client.wait import Done, Waiting, poll
 from manor.config.errors import visible
 from manor.config.program_errors import last_errors
 from manor.delivery.progress import Display
@@ -192,15 +193,15 @@ class _Group:
         return views
 
     def _wait_for_agreement(self) -> tuple[dict[str, View], list[str]]:
-        views = self._describe()
-        deadline = time.monotonic() + AGREED_WITHIN_S + 3 * _patience_s(views)
-        while True:
+        def check(waited_s: float) -> Done[tuple[dict[str, View], list[str]]] | Waiting:
+            views = self._describe()
             able = {name: view for name, view in views.items() if view.no_network is None and self._addresses[name]}
             together = agreeing_nodes(able, self._addresses)
-            if len(able) in (1, len(together)) or time.monotonic() > deadline:
-                return views, together
-            time.sleep(POLL_S)
-            views = self._describe()
+            if len(able) in (1, len(together)) or waited_s > AGREED_WITHIN_S + 3 * _patience_s(views):
+                return Done((views, together))
+            return Waiting("the current service map", able.keys() - set(together))
+
+        return poll(check, within_s=math.inf, every_s=POLL_S)
 
     def _plan(self, name: str, views: Mapping[str, View], together: Sequence[str]) -> Start:
         if reason := views[name].no_network:

@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from manor.client.connection import act
+from manor.client.wait import Waiting
 from manor.delivery.progress import Display
 from manor.http.client import Client
 from manor.model.responses import NodeInfo, Status
 from manor.provision.clusters import Cluster, Host
-from manor.provision.joining import has_leader, in_parallel, wait_for
+from manor.provision.joining import has_leader, in_parallel, wait_until
 
 ADMITTED_WITHIN_S: Final = 180.0
 
@@ -50,5 +51,5 @@ def _admit(agent: Client, host: Host, display: Display) -> bool:
             return True
         return False
 
-    wait_for(ADMITTED_WITHIN_S, f"{host.login}: not admitted to the cluster", attempt)
+    wait_until(attempt, Waiting(f"the leader to admit {host.login}", remedy="see `manor status`"), ADMITTED_WITHIN_S)
     return was_missing

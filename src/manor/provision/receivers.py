@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
@@ -10,12 +9,13 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from manor.client.wait import Waiting
 from manor.config.errors import ManorError
 from manor.http.client import Client, Refused
 from manor.ports import CANTAL_PORT
 from manor.provision.clusters import Cluster
 from manor.provision.credentials import require_current_release
-from manor.provision.joining import in_parallel
+from manor.provision.joining import in_parallel, wait_until
 from manor.provision.record import AlertReceiver, Record, with_receiver, without_receiver
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import publish, survey_cluster
@@ -23,7 +23,6 @@ from manor.provision.survey import publish, survey_cluster
 RECEIVERS_MAX: Final = 20
 RELOADED_WITHIN_S: Final = 60.0
 SENT_WITHIN_S: Final = 70.0  # longer than an agent waits for a receiver
-POLL_S: Final = 0.2
 
 
 class ReceiverInfo(msgspec.Struct, frozen=True):
@@ -97,8 +96,6 @@ class ClusterReceivers:
         for name, reason in publish(self._nodes, self._survey, record).items():
             self._warn(f"{reason}; {name} fetches the change from the other nodes when it is back")
             self.agents.pop(name, None)
-        deadline = time.monotonic() + RELOADED_WITHIN_S
-
         wanted = record.live_receivers.get(id)
 
         def is_applied(name: str) -> bool:
@@ -108,9 +105,7 @@ class ClusterReceivers:
             return listed.deployments or not wanted.deployments
 
         def wait_for_reload(name: str) -> None:
-            while not is_applied(name):
-                if time.monotonic() > deadline:
-                    raise ManorError(f"cantal on {name} has not applied the change; see `journalctl -u cantal` there")
-                time.sleep(POLL_S)
+            awaited = Waiting("cantal to apply the change", [name], remedy="see `journalctl -u cantal` there")
+            wait_until(lambda: is_applied(name), awaited, RELOADED_WITHIN_S)
 
         in_parallel(wait_for_reload, list(self.agents))

@@ -120,8 +120,14 @@ def connection_errors(remotes: Sequence[Remote]) -> list[str | None]:
     """Connect like `connect_all`, and return each machine's error or None."""
     from concurrent.futures import ThreadPoolExecutor
 
+    from manor.client.wait import Waiting, announce_if_slow
+
+    def connect(remote: Remote) -> str | None:
+        with announce_if_slow(Waiting("SSH", [remote.login])):
+            return remote.connect(prompt=False)
+
     with ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
-        errors = list(pool.map(lambda remote: remote.connect(prompt=False), remotes))
+        errors = list(pool.map(connect, remotes))
     for index, error in enumerate(errors):
         # ssh has one exit status for every failure. A prompt cannot help with this one.
         if error is not None and not error.startswith(f"{remotes[index].login}: ssh: connect to host "):

@@ -7,13 +7,14 @@ privileged LXC container or a recent ZFS works.
 from __future__ import annotations
 
 import enum
+import math
 import re
-import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
 
+from manor.client.wait import Done, Outcome, Waiting, poll
 from manor.container.requirements import KERNEL_LEAST
 from manor.delivery.progress import Display
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
@@ -94,12 +95,16 @@ _MODULES: Final = {
 
 def find_unmet(remote: Remote, display: Display) -> tuple[Unmet, ...]:
     """Wait for cloud-init and apt, then return what the machine lacks. Nothing keeps a node from being upgraded."""
-    deadline = time.monotonic() + _BUSY_WITHIN_S
-    machine = _probe(remote)
-    while (machine.awaits_cloud_init or machine.apt_user) and time.monotonic() < deadline:
-        display.node(remote.login, f"waiting for {'cloud-init' if machine.awaits_cloud_init else machine.apt_user}")
-        time.sleep(_POLL_S)
+
+    def is_idle(waited_s: float) -> Outcome[_Machine]:
         machine = _probe(remote)
+        busy = "cloud-init" if machine.awaits_cloud_init else machine.apt_user
+        if not busy or waited_s >= _BUSY_WITHIN_S:
+            return Done(machine)
+        display.node(remote.login, f"waiting for {busy}")
+        return Waiting(busy, [remote.login], is_shown=True)
+
+    machine = poll(is_idle, within_s=math.inf, every_s=_POLL_S)
     checks = (_check_packages, _check_kernel, _check_namespaces, _check_storage, _check_server)
     return tuple(
         Unmet(Need.OPTIONAL if machine.is_node else unmet.need, f"{remote.login}: {unmet.text}")

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from manor.client.changes import made
 from manor.lithos.process_config import SandboxConfig
 from manor.lithos.validation.capabilities import explain_no_effect
 from manor.model.allowances import Allowances, format_memory, format_ports
@@ -85,11 +86,14 @@ def _editable_file(cluster: Cluster, role: str) -> str:
 
 def _write(cluster: Cluster, login: str, role: str, text: str | None) -> None:
     """Write a role's sandbox file on a node, or remove it if `text` is None."""
+    subject = f"sandbox on {login}"
+    made(subject, f"the sandbox of {role} on {login} may be changed; it is safe to repeat the command")
     if text is None:
         cluster.remote(login).run(shell_script("sandbox_remove"), role)
     else:
         content = text.encode()
         cluster.remote(login).run(shell_script("sandbox_write"), role, str(len(content)), data=content)
+    made(subject, f"the sandbox of {role} on {login} is changed")
 
 
 def _useless_grants(sandbox: SandboxConfig, needed: Allowances) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -11,13 +11,14 @@ from msgspec.structs import replace
 
 from manor.ceph.config import CONFIG_FILE, DATA_DIRECTORY, MONITOR_PORT, OSD_PORTS, StorageConfig
 from manor.ceph.protocol import NodeFacts, Operation, Request, Response
+from manor.client.wait import Waiting
 from manor.delivery.progress import Display
 from manor.features import Feature
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster
 from manor.provision.credentials import require_current_release
 from manor.provision.errors import SetupFailed
-from manor.provision.joining import in_parallel, wait_for
+from manor.provision.joining import in_parallel, wait_until
 from manor.provision.packages import install_ceph
 from manor.provision.remote import Remote, RemoteFailed
 from manor.provision.ssh_nodes import SshNodes
@@ -123,26 +124,26 @@ class StorageNodes:
         self.on_each(config.servers, "start-monitor", "starting Ceph's monitor")
         self._wait_for_quorum(config, first)
         self.on_each(config.servers, "start-osd", "starting Ceph's storage daemon")
-        self._wait("the pool was not created", lambda: bool(self.call(first, Request(operation="create-pool"))))
+        self._wait("Ceph's pool", [first], lambda: bool(self.call(first, Request(operation="create-pool"))))
         self._wait_until_clean(first)
         if not built:
             self.call(first, Request(operation="check-fence"))
         servers = {name: replace(server, is_built=True) for name, server in config.servers.items()}
         return replace(config, servers=servers, serial=config.serial + 1)
 
-    def _wait(self, failure: str, condition: Callable[[], bool]) -> None:
-        try:
-            wait_for(_STARTS_WITHIN_S, failure, condition)
-        except SetupFailed as error:
-            raise SetupFailed(
-                f"{error}; allow TCP ports {_PORTS} between the nodes, see `journalctl -u 'manor-ceph-*'` on them, "
-                "and repeat the command"
-            ) from None
+    def _wait(self, what: str, nodes: Collection[str], is_done: Callable[[], bool]) -> None:
+        remedy = (
+            f"allow TCP ports {_PORTS} between the nodes, see `journalctl -u 'manor-ceph-*'` on them, "
+            "and repeat the command"
+        )
+        wait_until(is_done, Waiting(what, nodes, remedy=remedy), _STARTS_WITHIN_S)
 
     def _wait_for_quorum(self, config: StorageConfig, node: str) -> None:
         wanted = {server.monitor_name(name) for name, server in config.servers.items()}
         request = Request(operation="quorum")
-        self._wait("Ceph's monitors have no full quorum", lambda: set(self.call(node, request).quorum) == wanted)
+        self._wait(
+            "a full quorum of Ceph's monitors", config.servers, lambda: set(self.call(node, request).quorum) == wanted
+        )
         if (skew_s := self.call(node, request).clock_skew_s) > _CLOCK_SKEW_MAX_S:
             raise SetupFailed(
                 f"the storage nodes' clocks differ by {skew_s:.1f} s; run `timedatectl set-ntp true` on them, "
@@ -160,11 +161,11 @@ class StorageNodes:
             return True
 
         def is_clean() -> bool:
-            self._wait("Ceph does not run", all_run)
+            self._wait("Ceph to run", [node], all_run)
             return health.is_clean
 
         self.display.node(node, "waiting until Ceph has three complete copies")
-        wait_for(_REPAIRED_WITHIN_S, "a copy is still incomplete", is_clean)
+        wait_until(is_clean, Waiting("three complete copies", is_shown=True), _REPAIRED_WITHIN_S)
 
     def start(self, config: StorageConfig) -> None:
         self.configure(config, self.remotes)

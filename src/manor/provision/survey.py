@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import time
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from manor.client.wait import Done, Outcome, Waiting, poll
 from manor.provision.adoption import adopt, is_same_cluster
 from manor.provision.clones import clone_problems
 from manor.provision.clusters import ClusterFile, Host
 from manor.provision.errors import SetupFailed, TwoClusters, refuse_if
-from manor.provision.joining import FAILURE_DETECTED_WITHIN_S, POLL_S
+from manor.provision.joining import FAILURE_DETECTED_WITHIN_S
 from manor.provision.node_state import CLUSTER_KEY, NodeState
 from manor.provision.record import Record, without_member
 
@@ -114,12 +115,15 @@ def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) 
 
 def survey_after_failures(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) -> Survey:
     """Read the cluster, once its members have had the time to notice which of the unreachable ones are down."""
-    deadline = time.monotonic() + FAILURE_DETECTED_WITHIN_S
-    while True:
+
+    def check(waited_s: float) -> Outcome[Survey]:
         survey = survey_cluster(nodes, saved, named)
-        if survey.seen_running.isdisjoint(survey.unreachable) or time.monotonic() > deadline:
-            return survey
-        time.sleep(4 * POLL_S)
+        doubtful = sorted(survey.seen_running.intersection(survey.unreachable))
+        if doubtful and waited_s <= FAILURE_DETECTED_WITHIN_S:
+            return Waiting(f"the cluster to find out whether {', '.join(doubtful)} is down")
+        return Done(survey)
+
+    return poll(check, within_s=math.inf, every_s=2.0)
 
 
 def _one_cluster(

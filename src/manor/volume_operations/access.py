@@ -6,15 +6,18 @@ import contextlib
 import secrets
 import shlex
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import IO, Any, Final
 
-from manor.client.connection import act
+from manor.client.conditions.volumes import (
+    services_stopped,
+    volume_pinned,
+)
+from manor.client.connection import Connection, act
+from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
-from manor.delivery.retry import retrying
 from manor.deployment.replicated_volumes import require_attached
 from manor.features import Feature
 from manor.http.client import Client
@@ -37,7 +40,7 @@ _VOLUME: Final[Call[VolumeRequest, str]] = Call(
 )
 RENEW_EVERY_S: Final = 20.0
 STOP_WITHIN_S: Final = 300.0
-POLL_S: Final = 0.2
+_EVERY_S: Final = 0.2  # the services are down meanwhile
 
 
 @dataclass
@@ -54,8 +57,13 @@ class VolumeAccess:
     def operations(self) -> Operations:
         return Operations(self.agent, self.remote, self.say)
 
+    @property
+    def connection(self) -> Connection:
+        """A new connection each time, because no decision on data may rest on a reused response."""
+        return Connection(self.agent, self.say)
+
     def schedule(self) -> Any:
-        self._last_schedule = retrying(lambda: self.agent.get("/v1/schedule"))["data"]
+        self._last_schedule = self.connection.get("/v1/schedule")["data"]
         return self._last_schedule
 
     def pins(self) -> dict[str, VolumePin]:
@@ -108,9 +116,10 @@ class VolumeAccess:
         stdout: IO[bytes] | None = None,
     ) -> str:
         watch = self.watch(key, node)
-        if stdin is None and stdout is None and watch is None:
-            return _VOLUME(self.remote(node), VolumeRequest(operation=operation, volume=key, transfer=self.id))
-        return run_on(node, self.command(node, operation, key), stdin=stdin, stdout=stdout, watch=watch)
+        with announce_if_slow(Waiting(f"volume {key}", [node]), self.say):
+            if stdin is None and stdout is None and watch is None:
+                return _VOLUME(self.remote(node), VolumeRequest(operation=operation, volume=key, transfer=self.id))
+            return run_on(node, self.command(node, operation, key), stdin=stdin, stdout=stdout, watch=watch)
 
     def watch(self, key: str, node: str) -> Watch | None:
         """Return what ends a command that is silent because its node has lost the volume."""
@@ -159,22 +168,9 @@ class VolumeAccess:
             done.set()
 
     def _wait_stopped(self, keys: Sequence[str]) -> None:
-        deadline = time.monotonic() + STOP_WITHIN_S
-        while not {
-            key for key, pin in self.pins().items() if pin.lock and pin.lock.id == self.id and pin.lock.stopped
-        } >= set(keys):
-            if time.monotonic() > deadline:
-                raise ManorError(
-                    f"they did not stop within {STOP_WITHIN_S:.0f} s; is a job running, or the node in maintenance?"
-                )
-            time.sleep(POLL_S)
+        self.connection.wait(partial(services_stopped, keys, self.id), within_s=STOP_WITHIN_S, every_s=_EVERY_S)
 
     def pin_shipped(self, key: str, node: str) -> VolumePin:
         """Give a node to a volume with shipped files that nothing has written to yet, and return its pin."""
         self.on_node(node, "keep-shipped", key)
-        deadline = time.monotonic() + STOP_WITHIN_S
-        while (pin := self.pins().get(key)) is None:
-            if time.monotonic() > deadline:
-                raise ManorError(f"{node} has not reported {key}; see `manor status`")
-            time.sleep(POLL_S)
-        return pin
+        return self.connection.wait(partial(volume_pinned, key, node), within_s=STOP_WITHIN_S, every_s=_EVERY_S)

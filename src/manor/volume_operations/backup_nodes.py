@@ -15,6 +15,7 @@ from manor.backup.history import short_id as short_id
 from manor.backup.model import STORED, BackupFailed, Snapshot
 from manor.backup.protocol import Request, Response
 from manor.backup.restore_plan import is_selected as is_selected
+from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature
 from manor.model.responses import NodeInfo
@@ -39,12 +40,16 @@ _LATER_OPERATIONS: Final = {
     "check-upload": Feature.CONTENT_CHECKS,
     "check-used": Feature.CONTENT_CHECKS,
 }
+_SLOW_OPERATIONS: Final = {"back-up": "the backup", "drill": "the drill", "stage": "the restore"}
 
 
 def call(remote: Remote, request: Request) -> Response:
     """Send a request to a node, and return its response. Raises BackupFailed, RemoteFailed."""
     send = dataclasses.replace(_BACKUP, needs=_LATER_OPERATIONS.get(request.operation, _BACKUP.needs))
-    response = send(remote, request)
+    task = _SLOW_OPERATIONS.get(request.operation)
+    awaited = f"{task} of {request.volume}" if task else "the backups"
+    with announce_if_slow(Waiting(awaited, [remote.login])):
+        response = send(remote, request)
     if response.failure is not None:
         raise BackupFailed(response.failure.cause, f"{remote.login}: {response.failure.text}")
     return response
@@ -77,7 +82,12 @@ class BackupNodes:
                 self.transfer.say(f"warning: the backups on {node} are left out: {error}")
                 return []
 
-        found = (snapshot for node in sorted(self.inventory().live_nodes) for snapshot in list_on(node))
+        inventory = self.inventory()
+        volumes = [volume for key, volume in inventory.volumes.items() if is_selected(key, name)]
+        holders = {host for volume in volumes for backup in volume.backups for host in backup.hosts}
+        for node in sorted(holders - inventory.live_nodes):
+            self.transfer.say(f"warning: the backups on {node} are left out: it is dead")
+        found = (snapshot for node in sorted(inventory.live_nodes) for snapshot in list_on(node))
         return [snapshot for snapshot in found if is_selected(snapshot.volume, name)]
 
     def list_all(self, name: str | None, *, stored_only: bool = False, on_all_nodes: bool = False) -> Response:

@@ -6,6 +6,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from manor.client import changes
+from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature
 from manor.model.views.volumes import Inventory
@@ -47,11 +49,21 @@ def plan_fences(inventory: Inventory, targets: Mapping[str, str]) -> dict[str, d
     return fences
 
 
-def try_fence(access: VolumeAccess, node: str, generations: dict[str, int]) -> Unfenced | None:
-    """Fence volumes on one node as `fence_node` does, and tell the user the result."""
-    access.say(f"{node}: stopping the containers of {', '.join(generations)}")
-    unfenced = fence_node(access, node, FenceRequest(generations=generations))
+def try_fence(
+    access: VolumeAccess, node: str, generations: dict[str, int], *, has_responded: bool = False
+) -> Unfenced | None:
+    """Fence volumes on one node, and tell the user the result.
+
+    Return None once the node has confirmed the stop, or else why it has not. `has_responded`: to `probe_node`.
+    """
+    volumes = ", ".join(generations)
+    access.say(f"{node}: stopping the containers of {volumes}")
+    unfenced = None if has_responded else probe_node(access, node)
     if unfenced is None:
+        changes.made(f"fence on {node}", f"the containers of {volumes} on {node} may be stopped")
+        unfenced = fence_node(access, node, FenceRequest(generations=generations))
+    if unfenced is None:
+        changes.made(f"fence on {node}", f"the containers of {volumes} on {node} are stopped until it rejoins")
         access.say(f"{node}: they are stopped, and start again only if it rejoins the cluster and still has the volume")
     else:
         access.say(unfenced.warning(generations))
@@ -59,9 +71,6 @@ def try_fence(access: VolumeAccess, node: str, generations: dict[str, int]) -> U
 
 
 def fence_node(access: VolumeAccess, node: str, request: FenceRequest) -> Unfenced | None:
-    """Return None once the node has confirmed the stop, or else why it has not."""
-    if (unreachable := probe_node(access, node)) is not None:
-        return unreachable
     try:
         _FENCE(access.remote(node), request)
     except RemoteFailed as error:
@@ -72,7 +81,8 @@ def fence_node(access: VolumeAccess, node: str, request: FenceRequest) -> Unfenc
 def probe_node(access: VolumeAccess, node: str) -> Unfenced | None:
     """Return None if a node responds over SSH, or else why it does not."""
     try:
-        access.remote(node).run("true", timeout_s=_REACHED_WITHIN_S)
+        with announce_if_slow(Waiting("SSH", [node]), access.say):
+            access.remote(node).run("true", timeout_s=_REACHED_WITHIN_S)
     except RootRefused:  # which is a response
         return None
     except RemoteFailed as error:

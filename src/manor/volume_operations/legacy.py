@@ -20,6 +20,7 @@ from manor.backup.restore_plan import (
     RestorePlan,
     RestoreStep,
 )
+from manor.client import changes
 from manor.config.errors import ManorError
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
@@ -39,10 +40,12 @@ def move(access: VolumeAccess, sources: Mapping[str, str], target: str) -> None:
             copy(access, key, source, target, final=True, in_place=in_place[key])
     # After an error from here on the lock must expire by itself: by then the nodes have reported who has the data.
     for key, source in sources.items():
+        changes.made(key, f"{key} may be on {source} or on {target}; repeat the command to complete its move")
         access.on_node(source, "retire", key)
         access.act("renew_volume_lock", key)
         access.on_node(target, "activate", key)
         access.act("unlock_volume", key, node=target)
+        changes.made(key, f"{key} is on {target}")
     for key, source in sources.items():
         access.on_node(source, "discard-retired", key)
 
@@ -81,6 +84,7 @@ def restore(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> list[
     for step in plan.steps:
         if step.volume in deferred:
             access.act("pin_volume_for_dump", step.volume, node=step.node)
+            changes.made(step.volume, f"{step.volume} is restored as a dump on {step.node}")
         elif step.volume not in facts.pins:
             access.act("pin_volume", step.volume, node=step.node)
     hosts = {step.volume: step.node for step in plan.steps if step.volume not in deferred}
@@ -114,10 +118,14 @@ def swap_in(
     with access.stopped(list(hosts), reason, may_unlock=lambda: is_atomic or not has_begun):
         if not is_atomic:
             hidden |= _hide_all(access, hosts)
+            for key in hosts:
+                changes.made(key, f"the old content of {key} is hidden; repeat the command with --lost")
         has_begun = True
         try:
             for key, host in hosts.items():
+                changes.made(key, f"the content of {key} on {host} may be replaced; see `manor volumes`")
                 _swap(access, key, host, is_hidden=key in hidden)
+                changes.made(key, f"the content of {key} on {host} is replaced")
                 del waiting[key]
                 on_swapped(key)
         except ManorError as error:

@@ -42,6 +42,7 @@ def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
     node = request.node or live_node(inventory, volume)
     if node != volume.node:
         _check_other_node(access, volume, node)
+    access.operations.require_participants([Step(volume=volume.name, target=node)])  # before a node is fenced
     _check_live_source(access, volume, live_volume_at(request.source, inventory))
     stage(access, volume.name, node, request.source, is_replicated=volume.replicated)
     doubt = check_upload(access, volume.name, node)

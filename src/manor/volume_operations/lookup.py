@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, NotFound
+from manor.model.names import name_nodes
 from manor.model.responses import NodeInfo
 from manor.model.views.volumes import Inventory, VolumeInfo, take_inventory
 from manor.volume_operations.access import VolumeAccess
@@ -24,9 +25,19 @@ def find_volume(inventory: Inventory, name: str) -> VolumeInfo:
     found = [volume for key, volume in inventory.volumes.items() if name in (key, key.partition("/")[2])]
     if len(found) != 1:
         known = ", ".join(sorted([*inventory.volumes, *inventory.unwritten])) or "none"
-        remedy = "" if found else "; a new volume exists only after `manor deploy`"
-        raise ManorError(f"{'ambiguous' if found else 'unknown'} volume `{name}`; there are: {known}{remedy}")
+        if found:
+            raise ManorError(f"ambiguous volume `{name}`; there are: {known}")
+        remedy = "a new volume exists only after `manor deploy`"
+        if inventory.unreported:
+            remedy = f"{name_nodes(inventory.unreported, 'does', 'do')} not report, and may have others"
+        raise NotFound(f"unknown volume `{name}`; there are: {known}; {remedy}")
     return found[0]
+
+
+def require_report(inventory: Inventory, node: str) -> None:
+    """Raise ManorError unless it is known which copies a node has."""
+    if node in inventory.unreported:
+        raise ManorError(f"{node} does not report, so its copies are unknown; see `manor status`")
 
 
 def live_node(inventory: Inventory, volume: VolumeInfo) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from manor.client import changes
 from manor.config.errors import ManorError
 from manor.deployment.replicated_volumes import wait_for_volumes
 from manor.deployment.verifier import verify_services
@@ -58,9 +59,13 @@ def move_data(access: VolumeAccess, request: MoveRequest) -> list[str]:
         return sorted({request.volume, *resumed.volumes})
     plan = _plan(access, request)
     for step in plan.copies:
+        changes.pending(step.volume, f"{step.volume} was not moved")
         access.say(f"{step.volume} moves from {step.source} to {step.target}")
     _run(access, plan)
-    return sorted({request.volume, *plan.replicated, *(step.volume for step in plan.copies)})
+    moved = sorted({request.volume, *plan.replicated, *(step.volume for step in plan.copies)})
+    for key in moved:
+        changes.made(key, f"{key} is on {request.target}")
+    return moved
 
 
 def _plan(access: VolumeAccess, request: MoveRequest) -> MovePlan:
@@ -113,7 +118,8 @@ def _run(access: VolumeAccess, plan: MovePlan) -> None:
     if plan.copies:
         _copy(access, plan)  # the scheduler lets the replicated ones follow
     elif plan.replicated:
-        access.act("move_replicated_volume", plan.request.volume, node=target)
+        with changes.attempt(plan.request.volume, f"{', '.join(plan.replicated)}: the move to {target} goes on"):
+            access.act("move_replicated_volume", plan.request.volume, node=target)
     if plan.replicated:
         wait_for_volumes(access.agent, plan.replicated, access.say, target=target)
 

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-import time
+import math
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 from urllib.parse import urlencode
 
 import msgspec
 
+from manor.client import changes
+from manor.client.conditions.volumes import (
+    copies_unlisted,
+)
+from manor.client.connection import Connection
+from manor.client.wait import Done, Failed, Outcome, Waiting, poll
 from manor.config.errors import ManorError
-from manor.delivery.retry import retrying
 from manor.deployment.node_features import require_feature
 from manor.deployment.replicated_volumes import fetch_storage, wait_until_unlisted
 from manor.features import Feature, has_feature
@@ -20,8 +26,8 @@ from manor.http.client import NotAuthorised, Refused
 from manor.model.responses import Caller, NodeInfo
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.trust.tokens import CLUSTER, Identity
-from manor.volume_operations.access import POLL_S, VolumeAccess
-from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node, require_report
 from manor.volume_operations.node_streams import run_on
 from manor.volumes.replication import volume_of
 
@@ -29,7 +35,6 @@ RIGHT: Final = "a token with `--delete-volumes`"
 DELETED_WITHIN_S: Final = 140.0  # longer than a node waits for a forwarded request
 RETRY_FOR_S: Final = 60.0  # the node may not have the schedule without the volume yet
 RETRY_EVERY_S: Final = 1.0
-UNLISTED_WITHIN_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +74,8 @@ class RemovalPlan:
 def plan_removal(inventory: Inventory, request: RemoveRequest) -> RemovalPlan:
     """Find the copies to delete. Raises ManorError."""
     volume = find_volume(inventory, request.name)
-    if request.node not in (None, *_holders(volume)):
+    if request.node is not None and request.node not in _holders(volume):
+        require_report(inventory, request.node)
         raise ManorError(f"{request.node} does not have {volume.name}")
     if volume.replicated and request.node not in (None, *volume.copies):
         raise ManorError(f"{volume.name} is replicated, and {request.node} has no stale copy of it")
@@ -105,22 +111,27 @@ def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str],
     require_unused(access, current)
     removal = check_removal(access, plan)
     if plan.forgets_pin:
-        access.act("forget_volume", key)
+        with changes.attempt(key, f"the cluster has forgotten {key}; repeat the command to delete what is left of it"):
+            access.act("forget_volume", key)
     for host in plan.hosts:
         if host in plan.live_hosts:
+            changes.made(f"{key} on {host}", f"the copy of {key} on {host} may be partly deleted")
             removal.delete(host)
+            changes.made(f"{key} on {host}", f"the copy of {key} on {host} is deleted")
             report(f"{plan.subject if plan.volume.replicated else key} is deleted on {host}")
         else:
             report(f"{host} is dead and keeps its copy")
     if not plan.is_stale:
         _delete_earlier_content(access, removal, plan)
-    _wait_for_reports(access, plan)
+    changes.forget(key)
+    unlisted = partial(copies_unlisted, key, plan.live_hosts, plan.is_stale)
+    access.connection.wait(unlisted, within_s=math.inf, every_s=0.2, needs_leader=False)
 
 
 def _delete_earlier_content(access: VolumeAccess, removal: VolumeRemoval, plan: RemovalPlan) -> None:
     """Delete what was set aside on any node, because that stays behind when a volume moves. Warn of what is left."""
     sandbox, _, name = plan.volume.name.partition("/")
-    nodes = msgspec.convert(retrying(lambda: access.agent.get("/v1/nodes")), dict[str, NodeInfo])
+    nodes = msgspec.convert(access.connection.get("/v1/nodes"), dict[str, NodeInfo])
     hosts = [host for host in nodes if plan.node in (None, host)]
 
     def delete_on(host: str) -> str | None:
@@ -143,15 +154,6 @@ def _delete_earlier_content(access: VolumeAccess, removal: VolumeRemoval, plan: 
                 access.say(f"warning: {host} keeps any earlier content in {sandbox}/.replaced/{name}.*: {obstacle}")
 
 
-def _wait_for_reports(access: VolumeAccess, plan: RemovalPlan) -> None:
-    deadline = time.monotonic() + UNLISTED_WITHIN_S
-    while time.monotonic() < deadline:
-        volume = fetch_inventory(access).volumes.get(plan.volume.name)
-        if volume is None or set(plan.live_hosts).isdisjoint(volume.copies if plan.is_stale else _holders(volume)):
-            return
-        time.sleep(POLL_S)
-
-
 def _holders(volume: VolumeInfo) -> list[str]:
     return list(dict.fromkeys(filter(None, [*volume.copies, volume.node])))
 
@@ -164,7 +166,7 @@ class VolumeRemoval:
 
         With `stays_pinned`, or while Ceph is down, only the copy on a disk is deleted, which always needs root.
         """
-        caller = retrying(lambda: transfer.agent.get("/v1/whoami", Caller))
+        caller = Connection(transfer.agent).get("/v1/whoami", Caller)
         self._transfer = transfer
         self._key = key
         self._token = Identity(caller.name or "", caller.role or "viewer", tuple(caller.acts_on))
@@ -227,15 +229,16 @@ class VolumeRemoval:
 
     def _request(self, host: str, **query: str) -> None:
         agent = replace(self._transfer.agent, answer_within_s=DELETED_WITHIN_S)
-        deadline = time.monotonic() + RETRY_FOR_S
-        while True:
+
+        def attempt(waited_s: float) -> Outcome[None]:
             try:
                 agent.send("POST", f"/v1/delete_volume?{urlencode({'node': host, **query})}", {"volume": self._key})
             except Refused as error:
                 if error.status in (404, 405):
                     require_feature(agent, Feature.DELETE_VOLUME, "to delete volumes for a token")
-                if error.status not in (409, 503) or time.monotonic() > deadline:
-                    raise ManorError(f"{host}: {error.document.get('error') or error}") from error
-                time.sleep(RETRY_EVERY_S)
-            else:
-                return
+                if error.status not in (409, 503) or waited_s > RETRY_FOR_S:
+                    return Failed(f"{host}: {error.document.get('error') or error}")
+                return Waiting(f"the deletion of {self._key}", [host])
+            return Done(None)
+
+        poll(attempt, within_s=math.inf, every_s=RETRY_EVERY_S)

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.backup.config import NOT_ENABLED
-from manor.backup.model import excluded_volumes
+from manor.backup.model import STORED, excluded_volumes
 from manor.backup.restore_plan import (
     ClusterFacts,
     NoBackup,
@@ -69,6 +69,10 @@ class Restore:
             raise NoBackup(f"{error}; {remedy}") from None
         nodes.transfer.operations.require_idle(step.volume for step in plan.steps)
         _check_nodes(nodes, plan, facts)
+        snapshots = [step.snapshot for step in plan.steps if step.snapshot is not None]
+        backup_nodes = [snapshot.node for snapshot in snapshots if snapshot.method == STORED]
+        steps = [_operation_step(step, facts) for step in plan.steps]
+        nodes.transfer.operations.require_participants(steps, backup_nodes)  # before a node is fenced
         plan.warnings += migration_warnings(nodes.transfer.schedule(), restored_releases(plan, facts))
         spaces = {
             step.volume: nodes.measure(step.snapshot, step.volume, step.node) for step in plan.steps if step.snapshot

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Final
 
+from manor.client.wait import retry
 from manor.config.errors import ManorError
-from manor.delivery.retry import retrying
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
 from manor.model.views.volumes import Inventory, VolumeInfo
@@ -112,7 +112,7 @@ def write_archive(access: VolumeAccess, key: str, node: str, output: IO[bytes]) 
 
 
 def _can_spool(access: VolumeAccess, key: str, node: str) -> bool:
-    if node in retrying(lambda: nodes_without(access.agent, Feature.SPOOL)):
+    if node in retry(lambda: nodes_without(access.agent, Feature.SPOOL)):
         return False
     return access.on_node(node, "can-spool", key) == "yes"
 

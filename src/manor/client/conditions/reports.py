@@ -19,6 +19,10 @@ def is_silent(node: NodeInfo) -> bool:
     return node.state != "alive" or node.report is None
 
 
+def silent_nodes(view: ClusterView) -> list[str]:
+    return [host for host, node in view.nodes.items() if is_silent(node)]
+
+
 def project_nodes(view: ClusterView, project: str) -> dict[str, NodeInfo]:
     """Return the nodes that have ever run the project; with a custom scheduler, all."""
     state = role_state(view.schedule, project)

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from manor.config.errors import ManorError
+from manor.config.errors import NotFound
 from manor.model.ingress.routes import scheduled_routes
 from manor.model.responses import InstanceInfo, JobInfo, NodeInfo, RoleInfo
 from manor.model.role_state import Override, RoleState
@@ -23,7 +23,7 @@ ServiceState = Literal[
 ]
 
 
-class NotDeployed(ManorError):
+class NotDeployed(NotFound):
     """The cluster does not run the project or service."""
 
 

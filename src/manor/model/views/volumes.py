@@ -41,6 +41,7 @@ class Inventory:
     volumes: dict[str, VolumeInfo]
     live_nodes: set[str]
     unwritten: dict[str, set[str]] = field(default_factory=dict)  # shipped directories -> the nodes of their services
+    unreported: set[str] = field(default_factory=set)  # nodes whose copies are unknown
 
 
 def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inventory:
@@ -50,6 +51,7 @@ def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inv
     inventory = Inventory(
         volumes={key: _describe(key, pin, nodes.get(pin.host)) for key, pin in pins.items()},
         live_nodes={host for host, node in nodes.items() if node.state != "dead"},
+        unreported={host for host, node in nodes.items() if node.report is None},
     )
     for host, node in nodes.items():
         for sandbox, facts in node.report.sandboxes.items() if node.report is not None else ():

@@ -1,0 +1,111 @@
+"""Conditions on volumes, and on the moves, restores and loads that the nodes carry out."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from manor.client.conditions.nodes import due_to_report
+from manor.client.conditions.reports import is_silent, require_reports
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Failed, Outcome, Waiting
+from manor.model.responses import NodeInfo
+from manor.model.views.volumes import take_inventory
+from manor.volumes.operation import Operation, Phase, Step, read_operations
+from manor.volumes.pin import VolumePin, read_pins
+
+_REPORTED_WITHIN_S: Final = 60.0
+_VISIBLE_WITHIN_S: Final = 60.0
+UNLISTED_WITHIN_S: Final = 30.0
+BACKUP_LISTED_WITHIN_S: Final = 10.0
+_ACTIVITIES: Final[dict[int, str]] = {
+    Phase.PREPARING: "copying the data",
+    Phase.STOPPING: "stopping the services",
+    Phase.SEALING: "completing the copy",
+    Phase.COMMITTING: "waiting for a majority of the nodes",
+    Phase.ABORTING: "giving up",
+    Phase.SWAPPING: "swapping the volumes",
+    Phase.CLEANING: "starting the services",
+}
+
+
+def describe_phase(operation: Operation) -> str:
+    return _ACTIVITIES.get(operation.phase, "working")
+
+
+def participants_report(
+    steps: Collection[Step], backup_nodes: Collection[str], snapshot: Snapshot
+) -> Outcome[dict[str, NodeInfo]]:
+    """Wait for the nodes that have or get a volume of these steps, or its backup. Return all nodes.
+
+    Any other node is awaited only while it is alive, and so about to report to a new leader.
+    """
+    nodes = snapshot.nodes
+    if any(map(is_silent, nodes.values())):
+        snapshot.require_leader()
+        pins = read_pins(snapshot.schedule)
+        holders = {pins[step.volume].host for step in steps if step.volume in pins}
+        participants = {*holders, *(step.target for step in steps), *backup_nodes}
+        require_reports(snapshot.view, participants, "no volume was changed")
+    if (due := due_to_report(nodes)) and snapshot.waited_s < _REPORTED_WITHIN_S:
+        return Waiting("verwalter to report", due)
+    return Done(nodes)
+
+
+@dataclass
+class OperationEnded:
+    """Waits as long as the leader lists an operation. The caller shows its phases."""
+
+    id: str
+    _seen_at_s: float = field(default=0.0, init=False)
+
+    def __call__(self, snapshot: Snapshot) -> Outcome[Operation]:
+        operation = read_operations(snapshot.schedule).get(self.id)
+        if operation is None and snapshot.waited_s - self._seen_at_s >= _VISIBLE_WITHIN_S:
+            return Failed("the leader no longer knows the operation; see `manor volumes`, and repeat the command")
+        if operation is None:
+            return Waiting("the leader to list the operation")
+        self._seen_at_s = snapshot.waited_s
+        if operation.has_ended:
+            return Done(operation)
+        return Waiting(f"{', '.join(operation.volumes)}: {describe_phase(operation)}", operation.nodes, is_shown=True)
+
+
+def services_stopped(keys: Collection[str], lock_id: str, snapshot: Snapshot) -> Outcome[None]:
+    """Wait until each volume has this lock, and the leader has seen its services exit."""
+    pins = read_pins(snapshot.schedule)
+    stopped = {key for key, pin in pins.items() if pin.lock and pin.lock.id == lock_id and pin.lock.stopped}
+    in_use = [key for key in keys if key not in stopped]
+    if not in_use:
+        return Done(None)
+    nodes = [pins[key].host for key in in_use if key in pins]
+    remedy = "is a job running, or the node in maintenance?"
+    return Waiting(f"the services of {', '.join(in_use)} to stop", nodes, remedy=remedy)
+
+
+def volume_pinned(key: str, node: str, snapshot: Snapshot) -> Outcome[VolumePin]:
+    pin = read_pins(snapshot.schedule).get(key)
+    return Waiting(f"a report of {key}", [node], remedy="see `manor status`") if pin is None else Done(pin)
+
+
+def copies_unlisted(key: str, hosts: Collection[str], only_stale: bool, snapshot: Snapshot) -> Outcome[None]:
+    """Give the nodes that have deleted their copy the time to report that."""
+    volume = take_inventory(snapshot.schedule, snapshot.nodes).volumes.get(key)
+    if volume is None:
+        return Done(None)
+    holders = volume.copies if only_stale else [*volume.copies, volume.node]
+    behind = [host for host in hosts if host in holders]
+    if behind and snapshot.waited_s < UNLISTED_WITHIN_S:
+        return Waiting(f"a report without {key}", behind)
+    return Done(None)
+
+
+def backups_listed(taken: Mapping[str, int], snapshot: Snapshot) -> Outcome[None]:
+    """Give the nodes the time to report the backups of these times, by volume. An older node never does."""
+    pins = read_pins(snapshot.schedule)
+    listed = {key: pin.off_site.ts for key, pin in pins.items() if pin.off_site is not None}
+    behind = [key for key, at in taken.items() if listed.get(key, 0) < at]
+    if behind and snapshot.waited_s < BACKUP_LISTED_WITHIN_S:
+        return Waiting("a report of the backups", [pins[key].host for key in behind if key in pins])
+    return Done(None)
