@@ -52,7 +52,7 @@ class Setup(_Fixed, frozen=True, kw_only=True):
     memory: int | None = None
     volumes: list[str] = []
     exposed_ports: list[str] = []
-    shipped_volumes: list[str] = []  # see `shipped_volumes.py`
+    shipped_volumes: list[str] = []  # see `rules/shipped_volumes.py`
 
 
 class Slot(_Fixed, frozen=True, kw_only=True):
@@ -143,7 +143,7 @@ class Baseline(_State, kw_only=True):
 
 
 class Watch(_State, kw_only=True):
-    """The comparison of a release with an earlier one; see `watch.py`."""
+    """The comparison of a release with an earlier one; see the scheduler's `watch.py`."""
 
     verdict: Verdict
     settings: UpdateWatch = UpdateWatch()
@@ -221,7 +221,7 @@ class Cron(_Fixed, frozen=True, kw_only=True):
 
 
 class Receipt(_Fixed, frozen=True, kw_only=True):
-    """An action that was applied. See `receipts.py`."""
+    """An action that was applied. See the scheduler's `receipts.py`."""
 
     request: str  # a digest of the action
     message: str  # of the response; for a run, its id
@@ -299,7 +299,7 @@ class Move(_Fixed, frozen=True, kw_only=True):
 
 
 class Rebalancing(_State, kw_only=True):
-    """The stored state of rebalancing. See `rebalancing.py`."""
+    """The stored state of rebalancing. See the scheduler's `rebalancing.py`."""
 
     not_before_ts: int
     not_before: dict[str, int] = {}  # host name -> when it may get an instance, if that is later

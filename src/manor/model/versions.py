@@ -93,7 +93,7 @@ class UpdateWatch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 class Version(msgspec.Struct, frozen=True, kw_only=True):
     daemons: dict[str, Process] = {}
     commands: dict[str, Process] = {}
-    role: Any = None  # the role's declaration, unparsed; see `roles/releases.py`
+    role: Any = None  # the role's declaration, unparsed; see `rules/releases.py`
     project: Any = None  # unparsed; see `delivery/project_section.py`
     update_watch: UpdateWatch | None = None  # None: the defaults for a Compose project, and otherwise no watch
     container_format: int = 1  # of its container configs

@@ -1,6 +1,6 @@
 """Read from a schedule which release a volume's data belongs to, and which migrations other data may lack. Pure.
 
-`scheduler/roles/migrations.py` keeps these facts.
+`verwalter/scheduler/roles/migrations.py` keeps these facts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One round of a watch: gather the evidence, apply the rule of `verdict.py`, and roll back or report.
+"""One round of a watch: gather the evidence, apply the rule of `model/verdict.py`, and roll back or report.
 
 A finding is first a suspicion. By the time that it is confirmed, a burst of errors is over, and a dead node is known.
 """
