@@ -11,7 +11,7 @@ from manor.model.views.volumes import take_inventory
 from manor.volume_operations.lookup import find_volume
 from manor.volume_operations.remove import RemoveRequest, plan_removal
 from tests.client.test_troubles import cluster
-from tests.client.troubled_cluster import WORKER
+from tests.client.troubled_cluster import LEADER, QUERIED, WORKER
 
 __all__ = ["cluster"]  # a fixture
 
@@ -41,6 +41,13 @@ def test_a_listing_names_the_node_that_does_not_report(cluster, words):
     cluster.advance(120)
     assert cluster.manor(words) == 0
     assert f"{WORKER} does not report, so the" in cluster.output
+
+
+def test_a_filter_does_not_hide_a_service_whose_state_is_unknown(cluster):
+    cluster.cut_off(QUERIED)
+    cluster.powered_off.update([LEADER, WORKER])
+    assert cluster.manor("ps -q --status failing") == 0
+    assert "--status may also apply to app, queue, whose state is unknown" in cluster.output
 
 
 def test_a_domain_is_not_called_revoked_by_a_node_without_a_leader(cluster):

@@ -115,6 +115,17 @@ def kill_without_verwalter(operator):
     operator.manor("start", "db")
 
 
+def move_beside_a_stopped_verwalter(operator):
+    """node1 has no part in the move, so it does not count as too old for it."""
+    operator.cluster.run("node1", "systemctl", "stop", "verwalter")
+    operator.wait_for_nodes(node1="unmanaged", node2="alive", node3="alive")
+    assert "node1 does not report" in operator.manor("ps").stderr
+    for target in ("node2", "node3"):
+        assert "the nodes carry this out" in operator.manor("volumes", "move", "shop/data", target).stderr
+    operator.cluster.run("node1", "systemctl", "start", "verwalter")
+    operator.wait_for_nodes(node1="alive", node2="alive", node3="alive")
+
+
 def inspect(operator):
     (report,) = operator.follow("Checking machines")
     nodes = ("node1", "node2", "node3")
@@ -304,6 +315,7 @@ def abandon_and_promote(operator):
 STEPS = (
     boot_without_a_leader,
     kill_without_verwalter,
+    move_beside_a_stopped_verwalter,
     inspect,
     restart_daemons,
     reboot,

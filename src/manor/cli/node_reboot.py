@@ -22,7 +22,7 @@ from manor.delivery.progress import Display
 from manor.deployment import reboot_plan
 from manor.deployment.drain import describe_residents, residents
 from manor.deployment.services import ClusterView
-from manor.http.client import Client
+from manor.http.client import Client, ClientError
 from manor.model.responses import Status
 from manor.model.views.storage import describe_storage
 from manor.provision.clusters import Cluster, Host
@@ -54,7 +54,10 @@ class RollingReboot:
         for host in hosts:
             changes.pending(_reboot_of(host), f"{host.name} was not rebooted")
         for host in hosts:
-            self._cycle(host)
+            try:
+                self._cycle(host)
+            except ClientError as error:
+                raise SetupFailed(f"{host.name}: {error}") from error
         with contextlib.suppress(ManorError):  # all are rebooted in any case
             if notice := rebalancing_notice(self.cluster.any_agent(), hosts[-1].name):
                 self.display.say(notice)

@@ -54,12 +54,15 @@ def _run(context: Context) -> None:
     _add_failing_requests(context, services)
     shows_runs = not states or "running" in states
     runs = [(service, run) for service in services for run in service.runs or () if shows_runs]
+    unknown = [service for service in services if service.state == "unknown" and states and "unknown" not in states]
     services = [service for service in services if not states or service.state in states]
 
     def label(service: ServiceStatus, run: RunInfo | None = None) -> str:
         name = service.service if run is None else run.name
         return name if projects == context.project.roles[:1] else f"{service.project}/{name}"
 
+    if unknown:
+        context.warn(f"--status may also apply to {', '.join(map(label, unknown))}, whose state is unknown")
     for name in filter(view.is_setup_only, projects):
         context.warn(f"{name} has only what `manor run` needed; `manor deploy` starts the rest")
 
