@@ -15,7 +15,7 @@ if sys.platform == "win32":
     sys.exit("manor does not run on Windows itself; run `wsl --install`, and install manor in WSL")
 
 import posix
-from _frozen_importlib_external import PathFinder, SourceFileLoader
+from _frozen_importlib_external import PathFinder, SourceFileLoader, spec_from_file_location
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,7 +31,8 @@ class _Loader(SourceFileLoader):
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         def resolve(name: str) -> object:
-            if name.startswith("_") or _has_submodule(spec, name):
+            # `from package import module` first looks for an attribute, which must not load the alias table.
+            if name.startswith("_") or _source_of(name, spec.submodule_search_locations):
                 raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
             from manor._deprecation import resolve_name
 
@@ -42,9 +43,12 @@ class _Loader(SourceFileLoader):
         return module
 
 
-def _has_submodule(package: ModuleSpec, name: str) -> bool:
-    """`from package import module` first looks for an attribute of that name, which must not load the alias table."""
-    return any(posix.access(f"{path}/{name}.py", posix.F_OK) for path in package.submodule_search_locations or ())
+def _source_of(name: str, package_path: Sequence[str] | None) -> str | None:
+    """Return the file of a package's module, if it has one of that name."""
+    if not package_path or not name.islower():  # the file system may ignore case
+        return None
+    source = f"{package_path[0]}/{name}.py"
+    return source if posix.access(source, posix.F_OK) else None
 
 
 class _Finder:
@@ -54,6 +58,8 @@ class _Finder:
     def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if not name.startswith("manor."):
             return None
+        if source := _source_of(name.rpartition(".")[2], path):  # with fewer system calls than Python needs
+            return spec_from_file_location(name, source, loader=_Loader(name, source))
         spec = PathFinder.find_spec(name, path, target)
         if spec is None or spec.origin is None:  # no origin: a directory in which only __pycache__ is left
             from manor._deprecation import find_moved_module

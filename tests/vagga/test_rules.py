@@ -12,7 +12,8 @@ import pytest
 from manor.vagga.errors import PreparationError, SetupError
 from manor.vagga.id_ranges import parse_ranges
 from manor.vagga.image_store.build_state import BuildState
-from manor.vagga.image_store.layers import Layer, flatten, merge, normalize_layer, read_entries
+from manor.vagga.image_store.file_index import read_entries
+from manor.vagga.image_store.layers import Layer, flatten, merge, normalize_layer
 from manor.vagga.run.arguments import variables
 from manor.vagga.run.environ_file import parse_environ_file
 from manor.vagga.run.supervise import ExitPolicy

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from manor.backup.protocol import Request
 from manor.config.errors import ManorError
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import role_part
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.pin import excluded_volumes
@@ -36,6 +36,6 @@ def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
 def _volumes(transfer: VolumeAccess, roles: Iterable[str]) -> dict[str, str]:
     """Return the roles' existing volumes, each with its node."""
     schedule = transfer.schedule()
-    sandboxes = {found_at(schedule, "roles", role, "sandbox") for role in roles}
+    sandboxes = {role_part(schedule, role).sandbox for role in roles}
     pins = sorted(transfer.pins().items())
     return {key: pin.host for key, pin in pins if pin.exists and key.partition("/")[0] in sandboxes}

@@ -19,7 +19,8 @@ from manor.cli.containers import (
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError, NotFound
 from manor.deployment.services import schedule_of
-from manor.model.schedule import count_of, entries, found_at
+from manor.model.schedule import count_of, entries
+from manor.model.schedule_parts import sandbox_of
 from manor.shell import shell_script
 
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
@@ -62,7 +63,7 @@ def choose_instances(
     schedule: Mapping[str, Any], role: str, daemon: str, nodes: Collection[str], index: int | None
 ) -> tuple[str, list[str]]:
     """Pick one of `nodes`, preferably with a ready instance. Returns it and the service's instance names there."""
-    sandbox = found_at(schedule, "roles", role, "sandbox") or role
+    sandbox = sandbox_of(schedule, role)
     placed: dict[str, list[str]] = {}
     for own_role, node, name, entry in entries(schedule):
         if (own_role, entry.get("daemon") or name) == (role, daemon):

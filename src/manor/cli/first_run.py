@@ -15,7 +15,7 @@ from manor.deployment.options import DeployOptions
 from manor.deployment.release import BuiltRelease
 from manor.deployment.services import ClusterView, manual_counts
 from manor.deployment.setup_release import restrict_release, started_services, wait_for_jobs
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import role_parts
 
 
 class _DeployedMeanwhile(Exception):
@@ -30,8 +30,8 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
     specs = local.spec.services
     if service not in specs:
         raise ManorError(f"`{local.name}` has no service `{service}`; it has {', '.join(specs) or 'none'}")
-    role = found_at(view.schedule, "roles", local.name)
-    if role is not None and found_at(role, "declared_by") != "release":
+    role = role_parts(view.schedule).get(local.name)
+    if role is not None and role.declared_by != "release":
         raise ManorError(f"roles.yaml declares `{local.name}`, so it can only start as a whole; run `manor deploy`")
     profiles = {*context.project.profiles, *specs[service].profiles}
     profiles.update(filter(None, map(str.strip, local.variables.get("COMPOSE_PROFILES", "").split(","))))

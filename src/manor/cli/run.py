@@ -30,6 +30,7 @@ from manor.deployment.services import ClusterView
 from manor.deployment.setup_release import wait_for_pins
 from manor.model.role_state import Setup
 from manor.model.schedule import found_at
+from manor.model.schedule_parts import role_parts, sandbox_of
 from manor.model.views.runs import run_name
 from manor.shell import shell_script
 
@@ -178,7 +179,7 @@ def _names_a_role(context: Context, view: ClusterView) -> bool:
     """Return whether this is the form `ROLE COMMAND`. A service of the selected project wins over another role."""
     name = context.options.service
     words = context.options.words
-    if not words or name not in (view.schedule.get("roles") or {}) or context.project.chosen_name not in (None, name):
+    if not words or name not in role_parts(view.schedule) or context.project.chosen_name not in (None, name):
         return False
     project, services = context.project.local_services() or (None, [])
     if name in services and project == name and (name not in view.projects or view.is_setup_only(name)):
@@ -201,7 +202,7 @@ def _run_declared_command(context: Context, view: ClusterView, role: str, words:
     if node is None:
         known = sorted({command for node in hosts for command in _commands(view, node, role)})
         raise ManorError(f"`{role}` has no command `{words[0]}`; it has {', '.join(known) or 'none'}")
-    sandbox = str(found_at(view.schedule, "roles", role, "sandbox") or role)
+    sandbox = sandbox_of(view.schedule, role)
     if not tracks_runs(view, node):
         return _run_on_old_node(context, node, shell_script("run_declared"), [role, sandbox, *words])
     flags = [] if context.options.detach else ["--tee"]

@@ -10,15 +10,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-import msgspec
-
 from manor.deployment.one_off import declared_daemons
 from manor.deployment.services import ClusterView, role_state
 from manor.model.declaration import Daemon, PerNode, holds
 from manor.model.reports import ENDED, NodeReport
 from manor.model.role_state import Setup
 from manor.model.rules.nodes import machine_labels
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import role_part
 
 
 class Tie(StrEnum):
@@ -141,8 +139,7 @@ def _tie(
         if any(pin is not None and pin.host == node and not pin.can_fail_over for pin in pins):
             return Tie.VOLUME
     daemon = declared_daemons(view, project).get(service, Daemon())
-    per_node = msgspec.convert(found_at(view.schedule, "roles", project, "per_node") or [], list[str])
-    if isinstance(daemon.instances, PerNode) or service in per_node:
+    if isinstance(daemon.instances, PerNode) or service in role_part(view.schedule, project).per_node:
         return Tie.GLOBAL
     if not active_nodes:
         return Tie.NO_NODE

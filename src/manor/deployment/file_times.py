@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from manor.compose.yaml_output import Tagged
+from manor.vagga.image_store.file_index import read_entries
 from manor.vagga.inputs.path_rules import below_work
 
 
@@ -23,8 +24,6 @@ def mounted_paths(steps: Iterable[Tagged], root: Path) -> dict[str, Path]:
 
 def image_times(image_root: Path, mounted: dict[str, Path]) -> dict[bytes, int]:
     """Return the time of each path in a vagga image, in seconds."""
-    from manor.vagga.image_store.layers import read_entries
-
     times = {path: entry.time // 10**9 for path, entry in read_entries(image_root.parent / "files").items()}
     for inside, source in mounted.items():
         for path in [path for path in times if path == inside or path.startswith(f"{inside}/")]:

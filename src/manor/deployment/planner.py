@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 import msgspec
@@ -43,8 +42,7 @@ from manor.volumes.hazards import find_hazards, find_idle_volume_hazards
 from manor.volumes.mounts import read_mounts
 
 
-@dataclass(frozen=True, slots=True)
-class _Contents:
+class _Contents(msgspec.Struct, frozen=True):
     """A release as the scheduler runs it."""
 
     role: Role

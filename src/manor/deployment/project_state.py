@@ -15,6 +15,7 @@ from manor.http.client import NotAuthorised, Refused
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
 from manor.model.role_state import Slot
+from manor.model.schedule_parts import role_parts, sandbox_of
 from manor.volumes.pin import VolumePin, read_pins
 
 
@@ -43,8 +44,8 @@ def read_state(
     view: ClusterView, project: str, version: str | None = None, release: ReleaseSpec | None = None
 ) -> ProjectState:
     """Return a project's state. A change of release needs the present `version` and its content."""
-    role = (view.schedule.get("roles") or {}).get(project) or {}
-    sandbox = role.get("sandbox") or project
+    role = role_parts(view.schedule).get(project)
+    sandbox = sandbox_of(view.schedule, project)
     scheduled = role_state(view.schedule, project)
     services = view.services(project) if project in view.projects else {}
     return ProjectState(
@@ -54,7 +55,7 @@ def read_state(
         release=release or ReleaseSpec(),
         history=(*scheduled.earlier, scheduled.previous) if scheduled and scheduled.previous else (),
         slot=scheduled.slots.get(scheduled.slot) if scheduled else None,
-        declares_itself=not role or role.get("declared_by") == "release",
+        declares_itself=role is None or role.declared_by == "release",
         instances={name: service.wanted for name, service in services.items()},
         manual_counts={name: service.manual_count for name, service in services.items()},
         databases=scheduled.databases if scheduled else {},

@@ -22,7 +22,7 @@ from manor.model.network.service_map import NODE_PORTS
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.responses import CertificateInfo, NodeInfo, RoleInfo
 from manor.model.rules.releases import declared_role
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import network_part
 
 LONG_ROUTES_FORMAT: Final = 2
 COMPRESS_FORMAT: Final = 3
@@ -48,13 +48,13 @@ def _check_cluster_ports(agent: Client | Connection, counts: Mapping[str, int]) 
     if not needed:
         return
     try:
-        services: Any = found_at(schedule_of(agent.get("/v1/schedule")), "network", "services")
+        services = network_part(schedule_of(agent.get("/v1/schedule"))).services
     except Refused as error:
         if error.status != 404:  # a new cluster has no schedule yet
             raise
         return
-    others = [service for name, service in (services or {}).items() if name.partition("/")[0] not in counts]
-    free = PORTS_PER_CLUSTER_MAX - sum(len(service.get("ports", ())) for service in others)
+    others = [service for name, service in services.items() if name.partition("/")[0] not in counts]
+    free = PORTS_PER_CLUSTER_MAX - sum(len(service.ports) for service in others)
     if needed > free:
         problem = f"the services have {needed} ports, and {free} of the cluster's {PORTS_PER_CLUSTER_MAX} are free"
         raise DeployFailed(f"{', '.join(counts)}: {problem}; list fewer, here or in another project")

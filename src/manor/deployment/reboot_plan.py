@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from msgspec import convert
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
@@ -14,7 +13,7 @@ from manor.model.ingress.routes import scheduled_routes
 from manor.model.ingress.status import routes_digest
 from manor.model.reports import NodeReport
 from manor.model.responses import NodeMode
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import network_part
 from manor.volumes.operation import read_operations
 
 
@@ -77,7 +76,7 @@ def pauses(view: ClusterView, names: Sequence[str]) -> dict[str, list[Resident]]
 
 def awaited_routes(view: ClusterView) -> str | None:
     """Name the nodes that have yet to apply the routes, or return None. An older node reports no generation."""
-    generation = convert(found_at(view.schedule, "network", "generation") or 0, int)
+    generation = network_part(view.schedule).generation or 0
     behind = [
         name
         for name, node in view.nodes.items()

@@ -16,7 +16,7 @@ from manor.deployment.updates import send_action
 from manor.features import Feature
 from manor.http.client import Client
 from manor.model.reports import NodeReport
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import role_part
 
 IMAGES_WITHIN_S: Final = 120.0  # as long as an update waits for them
 
@@ -114,5 +114,6 @@ def describe_manual_counts(
     for job in state.cron:
         if jobs is not None and job not in jobs:  # the deployment removes it
             continue
-        if state.pause_of(job) and found_at(schedule, "roles", project, "jobs", job, "schedule"):
+        scheduled = role_part(schedule, project).jobs.get(job)
+        if state.pause_of(job) and scheduled is not None and scheduled.schedule:
             yield f"warning: the schedule of {job} stays paused; `manor start {project}/{job}` resumes it"

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Container
-from dataclasses import dataclass
 from pathlib import Path
+
+import msgspec
 
 from manor.compose.parser.loader import Selection, find_files, load_project
 from manor.compose.parser.model import Diagnostics, Project
@@ -14,8 +15,7 @@ from manor.config.errors import ManorError, visible
 from manor.deployment.options import DeployOptions
 
 
-@dataclass(frozen=True, kw_only=True)
-class SharedSecrets:
+class SharedSecrets(msgspec.Struct, frozen=True, kw_only=True):
     message: str
     is_hazard: bool  # otherwise only a warning: this may be the project's only environment
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeVar
 
 import msgspec
@@ -337,8 +336,7 @@ class ClusterState(_State, kw_only=True):
             self.admitted[name] = max(now, self.forgotten.pop(name, 0))
 
 
-@dataclass(frozen=True, slots=True)
-class Parent:
+class Parent(msgspec.Struct, frozen=True):
     """A schedule this round starts from."""
 
     hash: str

@@ -61,14 +61,11 @@ class ServiceBackend(Struct, frozen=True, kw_only=True):
 
     entries: list[str] = []
     ready: int = 0
-    draining: dict[str, int] = {}
 
 
 class ServicePart(Struct, frozen=True, kw_only=True):
-    sandbox: str = ""
+    ports: dict[str, int] = {}
     backends: dict[str, ServiceBackend] = {}  # by node
-    listens: bool = False
-    request_ports: list[int] = []
 
 
 class NetworkPart(Struct, frozen=True, kw_only=True):

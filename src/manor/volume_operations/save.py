@@ -18,6 +18,7 @@ from manor.client.wait import retry
 from manor.config.errors import ManorError
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
+from manor.model.schedule_parts import role_parts
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
@@ -83,11 +84,11 @@ def _last_backup(inventory: Inventory, volume: VolumeInfo) -> _Source:
 def _live_source(access: VolumeAccess, inventory: Inventory, volume: VolumeInfo, *, archive: bool) -> _Source:
     sandbox, _, name = volume.name.partition("/")
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-    for role in access.schedule()["roles"].values():
-        job = role.get("backup_commands", {}).get(name)
-        if job and role.get("sandbox") == sandbox and not archive:
-            command = ["lithos_cmd", *dump_arguments(f"{sandbox}/{job['instance']}", job["command"])]
-            return _Source(job["node"], command, f"{now}.dump")
+    for role in role_parts(access.schedule()).values():
+        job = role.backup_commands.get(name)
+        if job and role.sandbox == sandbox and not archive:
+            command = ["lithos_cmd", *dump_arguments(f"{sandbox}/{job.instance}", job.command)]
+            return _Source(job.node, command, f"{now}.dump")
     return _Source(live_node(inventory, volume), [], f"{now}.tar.gz")
 
 

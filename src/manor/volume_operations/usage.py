@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request
 from manor.config.errors import ManorError
+from manor.model.schedule_parts import role_parts
 from manor.model.views.listings import ScheduleData
 from manor.model.views.volumes import VolumeInfo, users_of
 from manor.provision.remote import NodeTooOld
@@ -70,5 +71,4 @@ def check_mounted(filled: Sequence[Step], schedule: ScheduleData, volumes: Mappi
 
 
 def _is_deployed(schedule: ScheduleData, sandbox: str) -> bool:
-    roles = (schedule.get("roles") or {}).values()
-    return any(role.get("sandbox") == sandbox and role.get("version") and not role.get("setup_only") for role in roles)
+    return any(role.sandbox == sandbox and role.is_deployed for role in role_parts(schedule).values())

@@ -18,7 +18,8 @@ import pytest
 
 from manor.kernel import mounts
 from manor.kernel.files import remove_tree
-from manor.vagga.image_store.layers import normalize_layer, read_entries, walk_files
+from manor.vagga.image_store.file_index import read_entries
+from manor.vagga.image_store.layers import normalize_layer, walk_files
 from tests.vagga.oci_images import layer, write_layout
 from tests.vagga.projects import BUSY_PROGRAMS, ProjectFolder, copy_programs, make_tiny, processes_in, wait_for
 

@@ -17,7 +17,8 @@ from typing import Final
 import pytest
 
 from manor.kernel import mounts
-from manor.vagga.image_store.layers import normalize_layer, read_entries
+from manor.vagga.image_store.file_index import read_entries
+from manor.vagga.image_store.layers import normalize_layer
 from tests.simulation_size import seeds, size
 from tests.vagga.projects import TIMEOUT_S, ProjectFolder, children_of, make_tiny, new_place, processes_in, wait_for
 

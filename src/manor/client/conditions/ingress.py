@@ -7,8 +7,9 @@ awaited.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Outcome, Waiting
@@ -20,8 +21,7 @@ from manor.model.responses import CertificateInfo
 CONFIRMED_WITHIN_S: Final = 40.0  # a node reports an ingress that does not start after 30 s
 
 
-@dataclass(frozen=True, slots=True)
-class Unconfirmed:
+class Unconfirmed(msgspec.Struct, frozen=True):
     """The nodes that have not confirmed a change by the end of the wait."""
 
     running: list[str]

@@ -7,7 +7,8 @@ cut off, or whose verwalter is stopped, keeps its instances.
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, field
+
+import msgspec
 
 from manor.client.snapshot import ClusterView
 from manor.client.wait import Unknown
@@ -45,11 +46,10 @@ def require_reports(view: ClusterView, hosts: Collection[str], consequence: str)
         raise Unknown("verwalter to report", silent, text=text)
 
 
-@dataclass
-class StateAges:
+class StateAges(msgspec.Struct):
     """Tells how long instances have been in their states. A report shows that only up to the time it was sent."""
 
-    _entered_at: dict[tuple[str, str], tuple[tuple[str, int], float]] = field(default_factory=dict)
+    _entered_at: dict[tuple[str, str], tuple[tuple[str, int], float]] = {}
 
     def seconds(self, view: ClusterView, instance: InstanceInfo, now: float) -> float:
         """Return the age of an instance's state. Call it for every snapshot, or a change may be missed."""

@@ -10,7 +10,7 @@ from manor.client.conditions.reports import StateAges, require_reports, unreport
 from manor.client.snapshot import ClusterView, Snapshot
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.model.responses import NodeInfo, RoleInfo
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import sandbox_of
 from manor.model.views.services import ServiceStatus
 
 SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
@@ -165,7 +165,7 @@ def project_stopped(project: str, snapshot: Snapshot) -> Outcome[None]:
     """Nothing of a removed project runs on a node that is not dead."""
     view = snapshot.view
     snapshot.require_leader()
-    sandbox = str(found_at(view.schedule, "roles", project, "sandbox") or project)
+    sandbox = sandbox_of(view.schedule, project)
     others = {instance.name for instance in view.instances if instance.role != project}  # roles may share a sandbox
     running = [host for host, node in view.nodes.items() if _containers(node, sandbox) - others]
     require_reports(view, [*running, *unreported_nodes(view, project)], f"{project} may still run there")

@@ -8,10 +8,12 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.names import name_nodes
 from manor.model.reports import NodeReport
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import ScheduleData, ServiceBackend, ServicePart, network_part
 
 
-def port_warnings(routes: Iterable[Route], reports: Mapping[str, NodeReport | None], schedule: object) -> Iterator[str]:
+def port_warnings(
+    routes: Iterable[Route], reports: Mapping[str, NodeReport | None], schedule: ScheduleData
+) -> Iterator[str]:
     """Yield the warnings for some routes. `reports` are those of the live nodes with an ingress."""
     for route in routes:
         if route.domain is None and not route.loopback:
@@ -20,10 +22,10 @@ def port_warnings(routes: Iterable[Route], reports: Mapping[str, NodeReport | No
             yield from _hidden_addresses(route, reports.keys(), schedule)
 
 
-def _hidden_addresses(route: Route, nodes: Set[str], schedule: object) -> Iterator[str]:
+def _hidden_addresses(route: Route, nodes: Set[str], schedule: ScheduleData) -> Iterator[str]:
     subject = f"{route.service}: despite `mode: host`, {route}"
-    backends = found_at(schedule, "network", "services", route.service, "backends")
-    without_instance = [node for node in nodes if not found_at(backends, node, "entries")]
+    backends = network_part(schedule).services.get(route.service, ServicePart()).backends
+    without_instance = [node for node in nodes if not backends.get(node, ServiceBackend()).entries]
     if route.is_http and any(other.domain for other in scheduled_routes(schedule)):
         yield f"{subject} goes through the ingress, which serves domains; the client's address is in X-Forwarded-For"
     elif without_instance:

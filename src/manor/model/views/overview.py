@@ -11,7 +11,7 @@ from manor.delivery.origin import Origin
 from manor.model.ingress.routes import scheduled_routes
 from manor.model.release import ImageSource
 from manor.model.responses import CertificateInfo, RoleInfo
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import role_part, role_parts
 from manor.model.views.compose import image_sources, is_compose_project
 from manor.model.views.events import ReleaseEvent
 from manor.model.views.guarantees import ClusterFacts, Guarantee, find_guarantees
@@ -53,8 +53,8 @@ class Project(ProjectSummary, kw_only=True):
 
 def project_names(schedule: ScheduleData) -> list[str]:
     """Return the names of the deployed Compose projects. A removed project stays in the schedule, without a version."""
-    roles = schedule.get("roles") or {}
-    return sorted(name for name, part in roles.items() if is_compose_project(schedule, name) and part.get("version"))
+    roles = role_parts(schedule)
+    return sorted(name for name, part in roles.items() if is_compose_project(schedule, name) and part.version)
 
 
 def list_projects(schedule: ScheduleData, certificates: Iterable[CertificateInfo]) -> dict[str, ProjectSummary]:
@@ -122,7 +122,7 @@ def describe_project(
 def _guarantees(name: str, cluster: ClusterServices, release: Mapping[str, Any]) -> list[Guarantee]:
     """Return none if roles.yaml or a custom scheduler decides instead of the release."""
     state = role_state(cluster.schedule, name)
-    if state is None or found_at(cluster.schedule, "roles", name, "declared_by") != "release":
+    if state is None or role_part(cluster.schedule, name).declared_by != "release":
         return []
     facts = ClusterFacts(
         nodes=cluster.nodes,

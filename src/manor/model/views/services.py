@@ -14,6 +14,7 @@ from manor.model.ingress.routes import scheduled_routes
 from manor.model.responses import InstanceInfo, JobInfo, NodeInfo, RoleInfo
 from manor.model.role_state import Override, RoleState
 from manor.model.schedule import ENTRY_SUFFIX, found_at
+from manor.model.schedule_parts import role_part
 from manor.model.views.listings import describe_roles, list_instances
 from manor.model.views.runs import RunInfo, list_runs
 from manor.volumes.pin import VolumePin, read_pins
@@ -123,7 +124,7 @@ class ClusterServices(msgspec.Struct, frozen=True, dict=True):
 
     def is_setup_only(self, project: str) -> bool:
         """Return whether the project has only what `manor run` has started before its first deployment."""
-        return found_at(self.schedule, "roles", project, "setup_only") is True
+        return role_part(self.schedule, project).setup_only
 
     def _service(self, project: str, name: str) -> ServiceStatus:
         role = self.projects[project]

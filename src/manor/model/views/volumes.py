@@ -11,6 +11,7 @@ import msgspec
 from manor.model.responses import NodeInfo
 from manor.model.role_state import Places, Slot
 from manor.model.schedule import found_at
+from manor.model.schedule_parts import role_parts
 from manor.model.views.listings import ScheduleData
 from manor.volumes.pin import OffSiteBackup, SavedCopy, State, StoredBackup, VolumePin, read_pins
 from manor.volumes.replication import Stage
@@ -61,16 +62,16 @@ def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inv
                     volume.copies.append(host)
         for key in _stale_on_disk(node, pins):
             inventory.volumes[key].copies.append(host)
-    for role, part in (schedule.get("roles") or {}).items():
-        _add_services(inventory, schedule, role, part.get("sandbox"))
+    for role, part in role_parts(schedule).items():
+        _add_services(inventory, schedule, role, part.sandbox)
     return inventory
 
 
 def users_of(schedule: ScheduleData, key: str) -> list[str]:
     """Return the daemons and commands that mount a volume, whether or not it is pinned."""
     inventory = Inventory({key: VolumeInfo(key)}, set())
-    for role, part in (schedule.get("roles") or {}).items():
-        _add_services(inventory, schedule, role, part.get("sandbox"))
+    for role, part in role_parts(schedule).items():
+        _add_services(inventory, schedule, role, part.sandbox)
     return inventory.volumes[key].users
 
 
@@ -124,7 +125,7 @@ def _observe(key: str, pin: VolumePin, node: NodeInfo | None) -> Observation | N
     )
 
 
-def _add_services(inventory: Inventory, schedule: ScheduleData, role: str, sandbox: str) -> None:
+def _add_services(inventory: Inventory, schedule: ScheduleData, role: str, sandbox: str | None) -> None:
     slots = msgspec.convert(found_at(schedule, "state", role, "slots") or {}, dict[str, Slot])
     for service, setup in (pair for slot in slots.values() for pair in (slot.daemons | slot.commands).items()):
         for name in (*setup.volumes, *setup.shipped_volumes):

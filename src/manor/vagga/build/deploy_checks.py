@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel import rooted_paths
-from manor.vagga.image_store.layers import Entry, get_layer, read_entries
+from manor.vagga.image_store.file_index import Entry, read_entries
+from manor.vagga.image_store.layers import get_layer
 from manor.vagga.image_store.store import Image, Store
 from manor.vagga.steps.image_config import IMAGE_CONFIG
 

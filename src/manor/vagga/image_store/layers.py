@@ -14,20 +14,19 @@ import errno
 import fcntl
 import hashlib
 import os
-import re
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from manor.kernel import process, rooted_paths
 from manor.kernel.files import remove_tree, write_whole
 from manor.kernel.holes import sha256_of
-from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.image_store.file_index import Entry, read_entries, unescape
 from manor.vagga.image_store.sparse import copy_content, stored_size
 from manor.vagga.image_store.store import LAST_USE, Image, Store, replace_link
 from manor.vagga.warm_start.runner import lock_in_use
@@ -37,26 +36,6 @@ SYNCED: Final = "synced"
 OPAQUE: Final = "user.overlay.opaque"  # a directory that hides what is below; Documentation/filesystems/overlayfs.rst
 _OVERLAY_PREFIX: Final = "user.overlay."
 _FICLONE: Final = 0x40049409  # linux/fs.h
-_ESCAPED: Final = re.compile(r"[\s\\\x00-\x1f\x7f-\x9f\ud800-\udfff]")
-
-
-class Entry(NamedTuple):
-    """One line of a `files` index. Times are in ns; `content` is a file's SHA-256 or a symlink's target.
-
-    kind: f file, d directory, o opaque directory, l symlink, p FIFO, w whiteout.
-    """
-
-    kind: str
-    mode: int
-    owner: str
-    size: int
-    time: int
-    content: str
-    attributes: str
-
-    def line(self, path: str) -> str:
-        kind, mode, *rest = self
-        return " ".join([kind, f"{mode:04o}", *(_escaped(str(field)) or "-" for field in (*rest, path))]) + "\n"
 
 
 class LayerMeta(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,7 +68,7 @@ class Layer:
     def hiding_paths(self) -> list[str]:
         """The paths that hide those of lower layers: whiteouts and opaque directories."""
         with open(self.directory / "files", encoding="utf-8") as lines:
-            return [_unescaped(line.split()[-1]) for line in lines if line[0] in "wo"]
+            return [unescape(line.split()[-1]) for line in lines if line[0] in "wo"]
 
 
 def image_as_layer(image: Image) -> Layer:
@@ -214,35 +193,6 @@ def _normalize_entry(path: str, epoch: int) -> Entry | None:
 
 
 _KINDS: Final = {stat.S_IFREG: "f", stat.S_IFDIR: "d", stat.S_IFLNK: "l", stat.S_IFIFO: "p", stat.S_IFCHR: "w"}
-
-
-def read_entries(file: Path) -> dict[str, Entry]:
-    """Read the `files` index of a layer or image."""
-    entries = {}
-    with open(file, encoding="utf-8") as lines:
-        for line in lines:
-            kind, mode, *rest = line.split()
-            owner, size, time, content, attributes, path = map(_unescaped, rest)
-            if path != "." and not {"", ".", ".."}.isdisjoint(path.split("/")):  # path traversal
-                raise PreparationError(f"{file} names `{path}`, which vagga never writes; remove it and build again")
-            entries[path] = Entry(kind, int(mode, 8), owner, int(size), int(time), content, attributes)
-    return entries
-
-
-def _escaped(text: str) -> str:
-    r"""Blanks, backslashes and what cannot be printed as \ooo, byte by byte; a lone `-` too, which means nothing."""
-    if text == "-":
-        return r"\055"
-    return _ESCAPED.sub(lambda found: "".join(f"\\{byte:03o}" for byte in os.fsencode(found[0])), text)
-
-
-def _unescaped(field: str) -> str:
-    if field == "-":
-        return ""
-    if "\\" not in field:
-        return field
-    plain = re.sub(rb"\\([0-7]{3})", lambda found: bytes([int(found[1], 8)]), os.fsencode(field))
-    return os.fsdecode(plain)
 
 
 # From layers to a plain directory

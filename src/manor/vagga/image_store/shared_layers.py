@@ -21,7 +21,8 @@ from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.delivery.named_pipes import PIPES_FILE, change_file_type, format_pipes
 from manor.delivery.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, SET_ID_BITS, Privileges, format_privileges
 from manor.vagga.image_store.build_state import BuildState
-from manor.vagga.image_store.layers import Entry, Layer, Merged, flatten, merge
+from manor.vagga.image_store.file_index import Entry
+from manor.vagga.image_store.layers import Layer, Merged, flatten, merge
 from manor.vagga.image_store.store import SHARED_LAYER, Image, ImageMeta, Store, exclusive_lock, write_json
 from manor.vagga.warm_start.runner import lock_in_use
 
