@@ -84,7 +84,6 @@ def _down(context: Context) -> None:
                 check_removal(access, _plan_removal(access, name))
             remove_project(context.agent, project, keeps_volumes=not options.volumes)
         for name in doomed:
-            changes.made(name, f"the volume {name} may be partly deleted; repeat the command")
             run_removal(access, _plan_removal(access, name), print)
             changes.made(name, f"the volume {name} is deleted")
 
