@@ -18,7 +18,7 @@ def test_only_a_running_job_of_the_abandoned_release_is_named(monkeypatch, slot,
     report = {"id": "n1", "hostname": "n1", "at": 0, "jobs": {"id": {"status": "any", "ended": ended}}}
     responses = {"/v1/schedule": {"data": {"state": {"shop": state}}}, "/v1/nodes": {"n1": {"report": report}}}
     agent = SimpleNamespace(get=lambda path, kind=object: msgspec.convert(responses[path], kind))
-    monkeypatch.setattr(follow, "follow_all", lambda *_, **__: 0)
+    monkeypatch.setattr(follow, "follow_releases", lambda *_: None)
     lines = []
     verify(
         Session(agent, SimpleNamespace(say=lines.append), object()),

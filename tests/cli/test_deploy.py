@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -16,23 +17,35 @@ import pytest
 
 from manor.cli import deploy, project
 from manor.cli.clusters import Cluster, ClusterFile
+from manor.client.conditions.rollout_status import Progress, summarize
 from manor.config.errors import ManorError
 from manor.delivery.progress import JsonDisplay, LinesDisplay
 from manor.delivery.push import read_release
-from manor.deployment import build_images, follow, last_lines, release_diff, rollout, updates, upload
+from manor.deployment import build_images, follow, last_lines, release_diff, updates, upload
 from manor.deployment.deprecated import start_rollbacks
 from manor.deployment.release import DeployFailed
-from manor.http.client import Client, NoConnection, Refused
+from manor.deployment.session import Session
+from manor.http.client import Client, Refused
 from manor.model.output_page import OutputPage
-from manor.model.responses import Problem, Problems, RoleInfo
-from manor.provision import clusters
+from manor.model.responses import Problem, Problems, RoleInfo, Status
+from tests.client.clock import virtual_clock
 from tests.compose.unbuilt_release import release_with
 
+__all__ = ["virtual_clock"]
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
-@pytest.fixture(autouse=True)
-def no_pauses(monkeypatch):
-    monkeypatch.setattr(updates.ScheduleWatch, "wait", lambda *_: True)
-    monkeypatch.setattr(updates, "POLL_S", 0.0)
+
+def progress(role, version, problems=()):
+    return summarize(msgspec.convert(role, RoleInfo), version, problems)
+
+
+def follow_site(roles, version, problems=()):
+    """Follow the role `site`, which goes to its next state at each look."""
+
+    def get(path, *_):
+        return {"site": next(roles)} if path == "/v1/roles" else Problems(at=0, problems=list(problems))
+
+    follow.follow_releases(Session(SimpleNamespace(get=get), JsonDisplay()), {"site": version})
 
 
 def test_an_update_begins_when_the_scheduler_has_seen_the_release() -> None:
@@ -54,62 +67,35 @@ def test_versions_count_up_within_a_day() -> None:
 @pytest.mark.parametrize(
     ("role", "expected"),
     [
-        ({}, rollout.Progress("waits for v2 to begin")),
-        ({"version": "v2", "ready": 1, "wanted": 4}, rollout.Progress("1 of 4 ready", 25)),
+        ({}, Progress("waits for v2 to begin")),
+        ({"version": "v2", "ready": 1, "wanted": 4}, Progress("1 of 4 ready", 25)),
         (
             {"version": "v2", "ready": 0, "wanted": 4, "failed": {"a": "no user id"}},
-            rollout.Progress("0 of 4 ready; a: no user id", 0),
+            Progress("0 of 4 ready; a: no user id", 0),
         ),
-        ({"version": "v2", "ready": 4, "wanted": 4}, rollout.Progress("v2, 4 of 4 ready", 100, done=True)),
+        ({"version": "v2", "ready": 4, "wanted": 4}, Progress("v2, 4 of 4 ready", 100, done=True)),
         (
             {
                 "version": "v1",
                 "update": {"from": "v1", "to": "v2", "step": "share 20%", "waits_for": "hold until 9:17"},
             },
-            rollout.Progress("share 20% to v2, waits for hold until 9:17"),
+            Progress("share 20% to v2, waits for hold until 9:17"),
         ),
     ],
 )
-def test_progress_in_words(role: Mapping[str, Any], expected: rollout.Progress) -> None:
-    assert follow.progress(role, "v2") == expected
+def test_progress_in_words(role: Mapping[str, Any], expected: Progress) -> None:
+    assert progress(role, "v2") == expected
 
 
 def test_an_update_that_turns_back_has_failed() -> None:
     role = {"version": "v1", "update": {"from": "v1", "to": "v2", "direction": "backward", "reason": "4 failures"}}
-    assert follow.progress(role, "v2").failure == "v2 was rolled back: 4 failures"
+    assert progress(role, "v2").failure == "v2 was rolled back: 4 failures"
 
 
 def test_an_update_that_the_leader_pauses_has_failed() -> None:
-    failure = follow.progress(updating("v2", paused=True, reason="db crashes"), "v2").failure
+    failure = progress(updating("v2", paused=True, reason="db crashes"), "v2").failure
     assert failure == "v2 was paused: db crashes; see `manor status`"
-    assert follow.progress(updating("v2", paused=True), "v2").failure is None
-
-
-def test_an_update_is_followed_on_another_node_when_one_goes_down(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clusters, "ASK_AGAIN_S", 0.0)
-    others: list[NoConnection | Client] = [NoConnection("all restart"), Client("b")]
-
-    def any_agent(_: Cluster) -> Client:
-        found = others.pop(0)
-        if isinstance(found, Exception):
-            raise found
-        return found
-
-    def get(agent: Client, path: str, *_into) -> Any:
-        if agent.url == "a":
-            raise NoConnection("it is off")
-        if path == "/v1/problems":
-            return Problems(at=0, problems=[])
-        return {"site": {"version": "v2", "ready": 1, "wanted": 1}}
-
-    monkeypatch.setattr(Cluster, "any_agent", any_agent)
-    monkeypatch.setattr(Client, "get", get)
-    cluster = Cluster("c", Path("/nonexistent"), ClusterFile())
-    assert follow.follow_all(cluster, Client("a"), {"site": "v2"}, JsonDisplay(), follow=True) == 0
-    others[:] = [NoConnection("for good")] * 3
-    monkeypatch.setattr(clusters, "BACK_WITHIN_S", 0.0)
-    with pytest.raises(NoConnection, match="for good"):
-        follow.follow_all(cluster, Client("a"), {"site": "v2"}, JsonDisplay(), follow=True)
+    assert progress(updating("v2", paused=True), "v2").failure is None
 
 
 def test_without_a_release_file_all_that_the_image_configures_is_released(tmp_path: Path) -> None:
@@ -125,18 +111,14 @@ def test_without_a_release_file_all_that_the_image_configures_is_released(tmp_pa
     }
 
 
-def test_a_role_that_does_not_come_up_is_reported_with_its_problems(monkeypatch, capsys):
-    monkeypatch.setattr(rollout, "FIRST_RELEASE_WITHIN_S", 0.0)
+def test_a_role_that_does_not_come_up_is_reported_with_its_problems(capsys):
     role = {"nodes": [], "failed": {"node1": "`lithos_switch`: exit status 1; no such image"}}
     problems = [
         Problem(kind="x", severity="critical", role=name, since=0, message=f"{name} fails", remedy="fix it")
         for name in ("other", "site")
     ]
-    responses = {"/v1/roles": {"site": role}, "/v1/problems": Problems(at=0, problems=problems)}
-    monkeypatch.setattr(Client, "get", lambda _, path, *_into: responses[path])
-    cluster = Cluster("c", Path("/nonexistent"), ClusterFile())
     with pytest.raises(DeployFailed) as caught:
-        follow.follow_all(cluster, Client("a"), {"site": "v1"}, JsonDisplay(), follow=True)
+        follow_site(itertools.repeat(role), "v1", problems)
     assert str(caught.value).splitlines() == [
         "site: does not come up",
         "    site fails; fix it",
@@ -145,18 +127,14 @@ def test_a_role_that_does_not_come_up_is_reported_with_its_problems(monkeypatch,
     assert "waits for v1 to begin; node1: `lithos_switch`: exit" in capsys.readouterr().out
 
 
-def test_a_slow_first_release_is_followed_while_it_makes_progress(monkeypatch):
-    polls = []
+def test_a_slow_first_release_is_followed_while_it_makes_progress(virtual_clock):
+    def roles():
+        while True:
+            virtual_clock.sleep(20)
+            yield {"version": "v1", "ready": min(int(virtual_clock.time // 100), 5), "wanted": 5}
 
-    def get(*_):
-        polls.append(None)
-        return {"site": {"version": "v1", "ready": len(polls), "wanted": 5}}
-
-    monkeypatch.setattr(follow, "time", SimpleNamespace(monotonic=lambda: 100 * len(polls), time=lambda: 0))
-    monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
-    monkeypatch.setattr(Client, "get", get)
-    assert follow.follow_all(None, Client("a"), {"site": "v1"}, JsonDisplay(), follow=True) == 0
-    assert len(polls) == 5
+    follow_site(roles(), "v1")
+    assert virtual_clock.time >= 500
 
 
 @pytest.mark.parametrize(("running", "before"), [("v5", "v2"), ("v2", "v1"), ("v0", "v2")])
@@ -168,13 +146,13 @@ def test_a_rollback_returns_to_what_was_good(running: str, before: str) -> None:
     }  # fmt: skip
     if running == "v0":  # no longer listed
         role["failed_versions"] = {"v6": {}, "v5": {}, "v4": {}}
-    assert updates.previous_version("site", role) == before
+    assert updates.previous_version("site", msgspec.convert(role, RoleInfo)) == before
     role["versions"] = ["v6", running]
     with pytest.raises(ManorError, match="there is no good version before"):
-        updates.previous_version("site", role)
+        updates.previous_version("site", msgspec.convert(role, RoleInfo))
 
 
-def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Just then it is needed most; another update would be refused."""
     update = {"from": "v1", "to": "v2", "direction": "forward"}
     answers = [
@@ -183,9 +161,13 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
         {"version": "v1", "ready": 4, "wanted": 4, "failed_versions": {"v2": {}}},
     ]
     said: list[Any] = []
-    monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
     def get(_client, path, *_into):
+        if path == "/v1/problems":
+            return Problems(at=0, problems=[])
+        if path.startswith("/v1/next-schedule"):
+            return SimpleNamespace(hash="")
         if path == "/v1/roles":
             return {"site": answers.pop(0)}
         return {} if path.startswith("/v1/nodes") else {"release": {}}
@@ -227,7 +209,7 @@ def test_a_failed_release_is_told_with_the_last_log_lines_of_what_failed(monkeyp
     """Others of the role go on writing, and the update may be over before anybody asks."""
     why = {"reason": "migrate failed: exit status 1", "entries": ["migrate"]}
     role = {"version": "v1", "nodes": ["a", "b"], "failed_versions": {"v2": why}}
-    assert follow.progress(role, "v2").failure == "v2 was rolled back: migrate failed: exit status 1"
+    assert progress(role, "v2").failure == "v2 was rolled back: migrate failed: exit status 1"
     said = {"a": [(2, "Traceback"), (2, "RuntimeError: \x1b[2Jno such table")], "b": [(1, "older")]}
 
     def get(_agent: Client, path: str, into: type[OutputPage]) -> OutputPage:
@@ -247,14 +229,17 @@ def test_a_failed_release_is_told_with_the_last_log_lines_of_what_failed(monkeyp
 
 def test_a_misspelt_daemon_fails_at_once_and_a_pending_migration_is_not_success():
     role = {"version": "v1", "rollback_to": None, "ready": 0, "wanted": 0}
-    assert follow.progress(role, "v1").done, "a role with cron jobs only"
-    assert not follow.progress(role | {"ready": 1, "wanted": 1, "waits_for": "migrate"}, "v1").done
-    misspelt = follow.progress(role | {"missing_daemons": {"wbe": "version v1 has only `web`"}}, "v1")
+    assert progress(role, "v1").done, "a role with cron jobs only"
+    assert not progress(role | {"ready": 1, "wanted": 1, "waits_for": "migrate"}, "v1").done
+    misspelt = progress(role | {"missing_daemons": {"wbe": "version v1 has only `web`"}}, "v1")
     assert misspelt.failure == "nothing runs; `wbe` is declared, but version v1 has only `web`"
 
 
 def updating(target, **details):
     return {"version": "v1", "update": {"from": "v1", "to": target, **details}}
+
+
+LED = msgspec.convert({"leader": {"hostname": "a"}}, Status)
 
 
 class BusyCluster:
@@ -264,9 +249,11 @@ class BusyCluster:
         self.states = [None, *states]
         self.started = []
 
-    def get(self, _path):
+    def get(self, path, *_):
+        if path == "/v1/status":
+            return LED
         self.states = self.states[1:] or self.states
-        return {"site": self.states[0]}
+        return {"site": self.states[0]} if self.states[0] else {}
 
     def send_action(self, action):
         if "update" in self.states[0]:
@@ -312,9 +299,8 @@ def test_a_deploy_stops_waiting_when_that_would_not_help(state, reason):
     assert cluster.started == []
 
 
-def test_the_wait_for_an_update_is_limited(monkeypatch):
-    monkeypatch.setattr(updates, "UPDATE_WITHIN_S", 0.0)
-    with pytest.raises(DeployFailed, match="v2 does not finish"):
+def test_the_wait_for_an_update_is_limited():
+    with pytest.raises(DeployFailed, match="after 1800 s waiting for the update to v2 to finish; see `manor status`"):
         BusyCluster(updating("v2")).deploy("v9")
 
 
@@ -322,43 +308,51 @@ def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action():
     states = iter([None, {"from": "v1", "to": "v2", "direction": "backward"}, None])
     responses = [{"ok": False, "error": "a rollback is running"}] * 2 + [{"ok": True}]
     agent = SimpleNamespace(
-        get=lambda _: {"site": {"version": "v1", "update": next(states)}}, send_action=lambda _: responses.pop(0)
+        get=lambda path, *_: LED if path == "/v1/status" else {"site": {"version": "v1", "update": next(states)}},
+        send_action=lambda _: responses.pop(0),
     )
     updates.begin(agent, release_with({}, name="site", version="v3"), LinesDisplay())
     assert responses == []
 
 
+def test_a_refusal_that_no_update_explains_is_final():
+    agent = BusyCluster({"version": "v1"})
+    agent.send_action = lambda _: {"ok": False, "error": "no such version"}
+    with pytest.raises(DeployFailed, match=r"^site: no such version$"):
+        agent.deploy("v9")
+
+
+@pytest.mark.parametrize(
+    ("step", "present", "said"),
+    [
+        ("deliver", {}, None),
+        ("publish_release", {}, "may have arrived: the first deployment of site continues"),
+        ("publish_release", {"site": RoleInfo(version="v1")}, "is uploaded, but no update was requested"),
+    ],
+)
+def test_an_interrupted_upload_is_a_change_only_once_the_release_is_sent(monkeypatch, capsys, step, present, said):
+    def interrupt(*_, **__):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(upload, "deliver", lambda *_, **__: None)
+    monkeypatch.setattr(upload, step, interrupt)
+    releases = [release_with({}, name="site")]
+    monkeypatch.setattr(deploy, "deploy", lambda _, display: upload.deliver_all(None, None, releases, present, display))
+    assert deploy.main([]) == 130
+    assert (said or "interrupted; nothing was deployed") in capsys.readouterr().err
+
+
 def test_a_crash_loop_is_not_a_finished_deployment():
     loop = Problem(kind="crash_loop", severity="critical", role="site", since=0, message="site: web crashes", remedy="")
     role = {"version": "v1", "ready": 2, "wanted": 2}
-    assert follow.progress(role, "v1", [loop]) == rollout.Progress("2 of 2 ready; web crashes", 100, done=False)
+    assert progress(role, "v1", [loop]) == Progress("2 of 2 ready; web crashes", 100, done=False)
 
 
-def test_a_finished_update_is_not_missed_when_the_next_starts_at_once(monkeypatch, capsys):
+def test_a_finished_update_is_not_missed_when_the_next_starts_at_once(capsys):
     states = [{"version": old, "update": {"from": old, "to": new}} for old, new in [("v1", "v2"), *[("v2", "v3")] * 2]]
     states[:0] = [states[0], {"version": "v1", "rollback_to": "v2"}]  # the second is a stale response
-    monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
-    monkeypatch.setattr(Client, "get", lambda *_: {"site": states.pop(0)})
-    assert follow.follow_all(None, Client("a"), {"site": "v2"}, JsonDisplay(), follow=True) == 0
+    follow_site(iter(states), "v2")
     assert "an update to v3 has started since" in capsys.readouterr().out
-
-
-def test_an_update_is_followed_in_the_majority_of_a_partition(monkeypatch):
-    lost = Problem(kind="no_leader", severity="critical", since=0, message="no leader", remedy="")
-
-    def get(agent, path, *_into):
-        is_cut_off = agent.through == "a"
-        return {
-            "/v1/status": {"leader": None if is_cut_off else {"hostname": "b"}},
-            "/v1/problems": Problems(at=0, problems=[lost] if is_cut_off else []),
-            "/v1/roles": {"site": {"version": "v1" if is_cut_off else "v2", "ready": 1, "wanted": 1}},
-        }[path]
-
-    monkeypatch.setattr(Client, "get", get)
-    monkeypatch.setattr(rollout, "FIRST_RELEASE_WITHIN_S", 0.0)
-    hosts = tuple(clusters.Host(login=name, name=name, address="") for name in "ab")
-    cluster = Cluster("c", Path("/nonexistent"), ClusterFile(hosts=hosts))
-    assert follow.follow_all(cluster, cluster.agent(hosts[0]), {"site": "v2"}, JsonDisplay(), follow=True) == 0
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

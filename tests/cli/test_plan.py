@@ -9,7 +9,7 @@ import pytest
 
 from manor import cli
 from manor.cli import deploy, scale
-from manor.deployment import change, planner, updates, upload
+from manor.deployment import change, planner, upload
 from manor.deployment.from_images import release_of
 from manor.deployment.plan import Order, Wanted
 from manor.deployment.project_state import ProjectState
@@ -133,7 +133,6 @@ def project(tmp_path, monkeypatch, capsys, kind):
     monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: saved)
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: saved)
     monkeypatch.setattr(upload, "deliver_all", project.cluster.deliver_all)
-    monkeypatch.setattr(updates.ScheduleWatch, "wait", lambda *_: True)
     monkeypatch.setattr("manor.client.wait.clock", VirtualClock())
     monkeypatch.setattr("manor.cli.kill.require_root", lambda *_: None)
     project.build()

@@ -25,7 +25,6 @@ def shop(project, monkeypatch):
     project.manor("deploy --no-build")
     for action in ({"action": "lock_volume"}, {"action": "unlock_volume", "filled": "yes"}):
         assert project.cluster.send_action({"role": "_cluster", "volume": DATA, "id": "load", **action})["ok"]
-    monkeypatch.setattr(migrations, "SEEN_WITHIN_S", 0)
     monkeypatch.setattr(migrations, "process_log_lines", lambda *_: "\n    no such table")
     return project
 

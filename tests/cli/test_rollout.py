@@ -3,10 +3,9 @@
 import msgspec
 import pytest
 
+from manor.client.conditions.rollout import Observation, Rollout, Row, Trouble
 from manor.deployment.deprecated import describe_differences
 from manor.deployment.last_lines import process_log_lines, without_repeated_runs
-from manor.deployment.rollout import Observation, Rollout, Row, Trouble
-from manor.deployment.updates import unsettled_version
 from manor.model.output_page import OutputLine, OutputPage
 from manor.model.responses import InstanceInfo, Problem, RoleInfo
 from manor.model.versions import read_versions
@@ -31,11 +30,12 @@ def observe(rollout, now, role, instances=(), problems=()):
     return rollout.observe(Observation(now, {"shop": msgspec.convert(role, RoleInfo)}, problems, instances))
 
 
-def quiet(events):
-    return [f"{event.name}: {event.text}" for event in events if isinstance(event, Row) and not event.is_detail]
+def quiet(events, *, on_terminal=False):
+    rows = [event for event in events if isinstance(event, Row) and not event.is_detail]
+    return [f"{row.name}: {row.text}" for row in rows if on_terminal or not row.is_transient]
 
 
-def test_an_update_shows_each_change_of_a_changed_service_once():
+def test_a_log_gets_one_line_for_each_service_and_a_terminal_each_change():
     rollout, role = Rollout({"shop": "v2"}, 0), {"version": "v1", "update": UPDATE}
     database, old, new = instance("db-a", "v1"), instance("web-a", "v1"), instance("web-b", "v2")
     starting = instance("web-b", "v2", "starting")
@@ -43,7 +43,14 @@ def test_an_update_shows_each_change_of_a_changed_service_once():
     for web in ([old, old], [old, old, starting], [old, old, starting], [old, new], [old, new, starting]):
         events += observe(rollout, 1, role, [database, *web])
     events += observe(rollout, 2, {"version": "v2", "ready": 3, "wanted": 3}, [instance("db-a", "v2"), new, new])
-    assert quiet(events) == ["web: starting", "web: 1 of 2 ready", "web: 2 of 2 ready"]
+    assert quiet(events) == ["db: unchanged", "web: 2 of 2 ready"]
+    assert [row for row in quiet(events, on_terminal=True) if row.startswith("web")] == [
+        "web: running v1",
+        "web: starting on a",
+        "web: 1 of 2 ready",
+        "web: 1 of 2 ready; starting on a",
+        "web: 2 of 2 ready",
+    ]
     assert (rollout.left, rollout.results) == ({}, {"shop": "v2, 3 of 3 ready"})
 
 
@@ -76,7 +83,7 @@ def test_a_crash_loop_is_explained_once_and_ends_with_that_services_output():
             break
     troubles = [(event.processes, event.is_final) for event in events if isinstance(event, Trouble)]
     assert troubles == [(["db"], False), (["db"], True)]
-    assert len(events) == 6, "two states of the project, two of the service, and the two explanations"
+    assert quiet(events) == ["db: restarted on a", "db: failing on a"], "flapping is silent"
     assert "`manor logs shop/db`" in events[-1].remedy
 
 
@@ -94,7 +101,7 @@ def test_only_a_migration_that_fails_now_is_explained_and_only_once():
 
 def test_a_wait_is_shown_when_it_lasts():
     rollout, role = Rollout({"shop": "v2"}, 0), {"version": "v1", "update": UPDATE | {"waits_for": "the image on b"}}
-    shown = [quiet(observe(rollout, now, role)) for now in (0, 5, 20, 400)]
+    shown = [quiet(observe(rollout, now, role)) for now in (0, 5, 7, 400)]
     assert shown == [[], [], ["shop: waits for the image on b"], []]
 
 
@@ -143,7 +150,7 @@ def test_a_failing_health_check_is_shown_when_it_lasts_and_explains_the_rollback
     events = observe(rollout, 0, role, [unready("web-b", "status 1 at 0"), unready("db-b", "refused")])
     for now in (5, 20, 25):
         events += observe(rollout, now, role, [unready("web-b", f"status 1 at {now}"), instance("db-b", "v2")])
-    assert quiet(events) == ["web: starting", "db: starting", "db: 1 of 1 ready", "web: not ready yet: status 1 at 20"]
+    assert quiet(events) == ["db: 1 of 1 ready", "web: not ready yet on a: status 1 at 20"]
     trouble = observe(rollout, 30, {"version": "v1", "failed_versions": {"v2": {"reason": "it fails"}}})[-1]
     assert trouble.cause == "v2 was rolled back: it fails\n    web: status 1 at 25"
 
@@ -269,7 +276,9 @@ def migrating(run):
 def test_a_first_deployment_fails_soon_once_nothing_else_is_starting(role_at, ends_at):
     ended_at, cause = follow(role_at)
     assert ended_at == ends_at and cause.startswith("does not come up")
-    assert unsettled_version(READY | role_at(ended_at)) == "v2", "the same command follows it again"
+    assert msgspec.convert(READY | role_at(ended_at), RoleInfo).unsettled_version == "v2", (
+        "the same command follows it again"
+    )
 
 
 def test_a_crash_loop_that_has_stopped_fails_nothing():
@@ -278,7 +287,7 @@ def test_a_crash_loop_that_has_stopped_fails_nothing():
         20,
         "v2, 0 of 1 ready; the crash loop of web began earlier; see `manor status`",
     )
-    assert unsettled_version(READY) is None
+    assert msgspec.convert(READY, RoleInfo).unsettled_version is None
 
 
 def test_the_last_lines_of_a_busy_node_come_on_a_later_page():
@@ -318,7 +327,7 @@ def test_a_wait_is_not_shown_after_its_end():
     observe(rollout, 0, waiting, [instance("web-b", "v2", "starting")])
     assert quiet(observe(rollout, 16, waiting, ready)) == ["web: 1 of 1 ready"]
     assert quiet(observe(rollout, 40, waiting, ready)) == ["shop: waits for web"]
-    assert quiet(observe(rollout, 41, waiting | {"update": UPDATE}, ready)) == ["shop: continuing with v2"]
+    assert quiet(observe(rollout, 41, waiting | {"update": UPDATE}, ready), on_terminal=True) == ["shop: deploying v2"]
 
 
 def test_a_rollback_is_not_awaited_if_the_old_release_cannot_start_either():
@@ -331,3 +340,8 @@ def test_a_rollback_is_not_awaited_if_the_old_release_cannot_start_either():
     assert failure.is_final and "still waits for db of v1" in failure.remedy
     failure = observe(rollout, 3, role | {"ready": 0, "wanted": 1}, [old])[-1]
     assert "to become ready, and only 0 of 1 instances are ready." in failure.remedy
+
+
+def test_a_first_release_that_has_exited_for_good_is_explained_with_its_output():
+    trouble = observe(Rollout({"shop": "v2"}, 0), 1, READY | {"given_up": {"web": "exited with status 1"}})[-1]
+    assert (trouble.cause, trouble.processes, trouble.is_final) == ("`web` exited with status 1", ["web"], True)

@@ -16,8 +16,14 @@ from manor.deployment.verifier import Goal, verify
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest, options_digest, routes_digest
+from manor.model.responses import Leader, Status
+from tests.client.clock import virtual_clock
 from tests.compose.unbuilt_release import release_with
 
+__all__ = ["virtual_clock"]
+pytestmark = pytest.mark.usefixtures("virtual_clock")
+
+LED = Status(leader=Leader(hostname="a"))
 ROUTES = declared_routes("shop/web", {"publish": ["8000:80"], "domains": ["shop.test:80"]})
 PORT, URL = "shop/web is published on port 8000", "https://shop.test"
 
@@ -27,13 +33,17 @@ def node(*faults, closed=(), checked=("80/tcp", "443/tcp", "8000/tcp"), **ingres
     return {"report": report | {"ingress": {"routes": routes_digest(ROUTES), "faults": faults} | ingress}}
 
 
-def printed(*polls, routes=ROUTES):
-    """Each of `polls` is one response about the nodes. All must be requested, and no more."""
+def printed(*polls, routes=ROUTES, certificate=None):
+    """Each of `polls` is one response about the nodes. All must be requested; the last is repeated."""
     left = list(polls)
-    fixed = {"/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(routes)}}}, "/v1/certificates": []}
+    fixed = {
+        "/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(routes)}}},
+        "/v1/certificates": [] if certificate is None else [{"domain": "shop.test", **certificate}],
+        "/v1/status": msgspec.to_builtins(LED),
+    }
 
-    def get(path, kind=None):
-        return fixed[path] if path in fixed else msgspec.convert(left.pop(0), kind)
+    def get(path, kind=object):
+        return msgspec.convert(fixed[path] if path in fixed else left.pop(0) if left else polls[-1], kind)
 
     lines = list(served_routes.describe_served(SimpleNamespace(get=get), routes))
     assert not left
@@ -55,8 +65,29 @@ def test_it_waits_for_the_ingress_and_then_for_the_firewall_check():
 def test_a_fault_withholds_only_what_no_node_serves():
     taken = node({"text": "in use", "port": "443/tcp"}, {"text": "rejected", "roles": ["blog"]})
     warning = "warning: shop/web: domain shop.test is not served on a: in use"
-    assert printed({"a": taken}) == [warning, PORT]
     assert printed({"a": taken, "b": node()}) == [warning, PORT, URL]
+
+
+@pytest.mark.parametrize(
+    ("certificate", "taken", "url"),
+    [
+        ({}, "80/tcp", None),
+        ({}, "443/tcp", "http://shop.test"),
+        ({"source": "acme"}, "80/tcp", None),  # the order of its first certificate needs that port
+        ({"source": "own", "not_after": 9}, "80/tcp", URL),
+        ({"source": "own", "not_after": 9}, "443/tcp", None),
+        ({"source": "own", "not_after": 9}, None, None),  # nginx serves nothing
+    ],
+)
+def test_a_domain_needs_the_ports_of_its_url(certificate, taken, url):
+    nodes = dict.fromkeys("ab", node({"text": "it fails; repair it", "port": taken}))
+    if url is not None:
+        assert printed(nodes, certificate=certificate)[-1] == url
+        return
+    with pytest.raises(
+        DeployFailed, match=r"no node serves domain shop\.test of shop/web: on a and b, it fails; repair"
+    ):
+        printed(nodes, certificate=certificate)
 
 
 def test_a_port_that_a_load_balancer_may_reach_is_printed_with_a_warning():
@@ -72,9 +103,9 @@ def test_a_port_that_no_node_can_open_fails_the_deployment():
         printed({"a": taken, "b": taken})
 
 
-def test_silence_confirms_nothing(monkeypatch):
-    monkeypatch.setattr(served_routes, "CONFIRMED_WITHIN_S", 0)
-    assert ["on a: no confirmation" in line for line in printed({"a": node(routes=None)})] == [True, True]
+def test_silence_confirms_nothing():
+    with pytest.raises(DeployFailed, match="no node serves port 8000 of shop/web: on a, no confirmation in 40 s"):
+        printed({"a": node(routes=None)})
 
 
 def test_an_older_node_is_named():
@@ -110,16 +141,13 @@ def test_repeating_the_deployment_fails_again(port_taken, monkeypatch):
         repeat(dry_run=False)
 
 
-def test_a_domain_that_another_project_took_meanwhile_fails_the_deployment(port_taken, monkeypatch):
-    monkeypatch.setattr(served_routes, "SCHEDULED_WITHIN_S", 0)
-    lines = served_routes.describe_served(port_taken, declared_routes("shop/db", {"domains": ["race.test:80"]}))
-    assert next(lines) == "warning: shop/db: domain race.test is not served: taken"
-    with pytest.raises(DeployFailed, match="domain of shop/db was refused"):
-        list(lines)
+def test_a_domain_that_another_project_took_meanwhile_fails_the_deployment(port_taken):
+    with pytest.raises(DeployFailed, match=r"no node serves domain race\.test of shop/db: taken"):
+        list(served_routes.describe_served(port_taken, declared_routes("shop/db", {"domains": ["race.test:80"]})))
 
 
 def test_a_rollback_to_a_taken_port_fails(port_taken, monkeypatch):
-    monkeypatch.setattr(follow, "follow_all", lambda *_, **__: 0)
+    monkeypatch.setattr(follow, "follow_releases", lambda *_: None)
     with pytest.raises(DeployFailed, match="no node serves port 8000"):
         verify(Session(port_taken, LinesDisplay(), object()), [Goal(project="shop", version="v1", is_rollback=True)])
 
@@ -135,18 +163,17 @@ def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
         restart._run(context)
 
     run("db")
-    with pytest.raises(DeployFailed, match="no node serves port 8000"):
+    with pytest.raises(DeployFailed, match="no node serves port 8000 of shop/web: on a, in use"):
         run("web")
-    assert warnings == ["shop/db: taken", "shop/web: port 8000 is not served on a: in use"]
+    assert warnings == ["shop/db: taken"]
 
 
-def test_a_new_protection_of_a_route_must_be_in_force(monkeypatch):
+def test_a_new_protection_of_a_route_must_be_in_force():
     guarded = {"domain": "shop.test", "port": 80, "allow": ["192.0.2.0/24"]}
     routes = declared_routes("shop/web", {"publish": ["8000:80"], "routes": [guarded]})
     before = {"a": node(options=options_digest(ROUTES))}
     assert URL in printed(before, {"a": node(options=options_digest(routes))}, routes=routes)
     assert URL in printed({"older": node()}, routes=routes)
-    monkeypatch.setattr(served_routes, "CONFIRMED_WITHIN_S", 0)
     with pytest.raises(DeployFailed, match="a has not applied its passwords"):
         printed(before, routes=routes)
 

@@ -7,13 +7,20 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.deployment import served_routes, service_routing, target_ports
+from manor.client.conditions import service_routing
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Waiting
+from manor.deployment import served_routes
 from manor.deployment.deprecated import wait_until_ready
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.state import InstanceStatus
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import routes_digest
 from manor.verwalter.api.listeners import _find_open_ports
+from tests.client.clock import virtual_clock
+
+__all__ = ["virtual_clock"]
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 
 def deploy(daemon, *polls, features=("listeners",), command=served_routes.describe_served):
@@ -29,6 +36,7 @@ def deploy(daemon, *polls, features=("listeners",), command=served_routes.descri
         "/v1/schedule": {"data": schedule},
         "/v1/certificates": [],
         "/v1/nodes": {},
+        "/v1/status": {"leader": {"hostname": "a"}},
         "/v1/nodes?brief=1": {"a": {"report": report | {"ingress": {"routes": routes_digest(routes)}}}},
     }
     left = list(polls)
@@ -46,7 +54,11 @@ def deploy(daemon, *polls, features=("listeners",), command=served_routes.descri
 @pytest.mark.parametrize(
     ("daemon", "ports", "error"),
     [
-        ({"publish": ["8080:9999"]}, {"ports": [80, 81]}, "port 8080 leads to port 9999, .* listens only on 80, 81;"),
+        (
+            {"publish": ["8080:9999"]},
+            {"ports": [80, 81]},
+            "port 8080 leads to port 9999, .* listens on port 80, 81, not on",
+        ),
         ({"publish": ["8080:80"]}, {"loopback_ports": [80]}, "only at localhost"),
         ({"publish": ["8080:80"], "domains": ["a.test:81"]}, {"ports": [80]}, "domain a.test leads to port 81"),
     ],
@@ -66,7 +78,10 @@ def test_a_wrong_port_fails(daemon, ports, error):
 )
 def test_a_closed_port_beside_a_working_one_warns(daemon, served):
     warning, *lines = deploy(daemon, {"ports": [80]})
-    assert warning.startswith("warning: ") and "leads to port 9999, but the service listens only on 80;" in warning
+    assert (
+        warning.startswith("warning: ")
+        and "leads to port 9999, but the service listens on port 80, not on 9999;" in warning
+    )
     assert lines == [served]
 
 
@@ -75,8 +90,7 @@ def test_a_service_that_listens_nowhere_may_still_be_starting():
     assert "listens on no TCP port yet" in warning
 
 
-def test_a_port_may_open_after_the_health_check_has_passed(monkeypatch):
-    monkeypatch.setattr(target_ports, "_POLL_S", 0)
+def test_a_port_may_open_after_the_health_check_has_passed():
     early = {"ports": [25672], "ready_for_ms": 59_000}
     assert deploy({"publish": ["81:5672"]}, early, {"ports": [5672]}) == ["shop/web is published on port 81"]
 
@@ -87,14 +101,13 @@ def test_a_volume_command_waits_for_the_port_and_only_warns_of_a_wrong_one(monke
         wait_until_ready(agent, ["shop/web"], lines.append)
         return lines
 
-    monkeypatch.setattr(target_ports, "_POLL_S", 0)
     monkeypatch.setattr("manor.deployment.services.ClusterView.projects", {})  # so it counts as ready
     assert deploy({"publish": ["81:80"]}, {"ready_for_ms": 59_000}, {"ports": [80]}, command=after_save) == []
     (warning,) = deploy({"publish": ["81:80"]}, {"ports": [8000]}, command=after_save)
-    assert "listens only on 8000" in warning
+    assert "listens on port 8000, not on 80;" in warning
 
 
-def test_every_node_must_have_applied_the_map_in_which_the_service_is_ready(monkeypatch):
+def test_every_node_must_have_applied_the_map_in_which_the_service_is_ready():
     def schedule(generation, ready):
         services = {"shop/web": {"backends": {"a": {"entries": ["web-a"], "ready": ready}}}}
         return {"data": {"network": {"generation": generation, "services": services}}}
@@ -103,10 +116,10 @@ def test_every_node_must_have_applied_the_map_in_which_the_service_is_ready(monk
         report = {"id": "b", "hostname": "b", "at": 0, "network": {}, "routes_generation": generation}
         return {"b": {"report": report}, "old": {"report": report | {"network": None, "routes_generation": 0}}}
 
-    monkeypatch.setattr(service_routing, "_POLL_S", 0)
-    left = [schedule(5, ready=0), schedule(6, ready=1), nodes(5), nodes(6)]
-    agent = SimpleNamespace(get=lambda _, kind=object: msgspec.convert(left.pop(0), kind))
-    assert service_routing.wait_for_routing(agent, ["shop/web"]) == [] and not left
+    applied = service_routing.RoutingApplied(["shop/web"])
+    looks = [(schedule(5, ready=0), 5), (schedule(6, ready=1), 5), (schedule(7, ready=1), 6)]
+    outcomes = [applied(Snapshot.of({"/v1/schedule": seen, "/v1/nodes?brief=1": nodes(own)})) for seen, own in looks]
+    assert outcomes == [Waiting("the routes to shop/web"), Waiting("the new routes", ["b"]), Done([])]
 
 
 def test_an_older_node_is_not_queried():

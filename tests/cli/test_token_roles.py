@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from manor import cli
-from manor.deployment import updates
 from manor.features import Feature
 from manor.http.access import check_permission, check_scope
 from manor.http.client import Answer, Client, Refused
@@ -18,7 +17,6 @@ from manor.http.formats import Format
 from manor.http.message import Request
 from manor.http.routes import RouteTable, Suffixes
 from manor.lithos.formats.default_sandbox import DefaultSandbox
-from manor.model.responses import Status
 from manor.provision.clusters import Cluster
 from manor.trust.tokens import Identity
 from manor.verwalter.api.certificates import CertificateHandlers
@@ -129,8 +127,6 @@ class GuardedCluster:
             return []
         if method != "GET":
             return self._cluster.send(method, path, body)
-        if route == "/v1/status":
-            return Status()
         if route == "/v1/logs/output/shop":
             return {"lines": [], "next": ""}
         if route == "/v1/default-sandbox":
@@ -147,7 +143,7 @@ def guard(project, monkeypatch):  # noqa: F811
     monkeypatch.setattr(Client, "ask", lambda _client, *request, **_: guard.ask(*request))
     monkeypatch.setattr(Cluster, "any_agent", lambda *_: Client("node1", token="token"))
     monkeypatch.setattr(Cluster, "remote", lambda *_: pytest.fail("the command needs a shell on a node"))
-    monkeypatch.setattr(updates, "SEEN_WITHIN_S", 0)
+    monkeypatch.setattr("manor.client.conditions.updates.SEEN_WITHIN_S", 0)
     guard.project = project
     return guard
 

@@ -6,8 +6,12 @@ import pytest
 
 from manor.deployment import verdicts
 from manor.deployment.release import DeployFailed
+from manor.deployment.session import Session
 from manor.http.client import NoConnection
 from manor.model.responses import Problems
+from tests.client.clock import virtual_clock
+
+__all__ = ["virtual_clock"]
 
 
 def role(outcome, **fields):
@@ -16,24 +20,26 @@ def role(outcome, **fields):
 
 
 @pytest.fixture
-def report(monkeypatch):
+def report(virtual_clock):
     """Takes the role at each look, or None for a node that is down. Returns what was said."""
-    monkeypatch.setattr(verdicts, "_POLL_S", 0)
-    monkeypatch.setattr(verdicts, "fetch_problems", lambda _: Problems(at=0, problems=[]))
 
-    def run(*roles, wait=True, **options):
+    def run(*roles, wait=True, watch_s=None, problems=list):
         left, said = list(roles), []
 
         def get(path, *_):
+            if path == "/v1/problems":
+                return Problems(at=0, problems=problems())
             if path != "/v1/roles":
-                return []
+                return SimpleNamespace(leader="a") if path == "/v1/status" else []
             if (found := left.pop(0)) is None:
                 raise NoConnection("down")
             return {"shop": found}
 
-        agent = SimpleNamespace(get=get)
-        cluster = SimpleNamespace(another_agent=lambda: agent)
-        verdicts.report_verdicts(cluster, agent, {"shop": "v2"}, SimpleNamespace(say=said.append), wait=wait, **options)
+        session = Session(SimpleNamespace(get=get), SimpleNamespace(say=said.append))
+        if wait:
+            verdicts.await_verdicts(session, {"shop": "v2"}, watch_s or {})
+        else:
+            verdicts.check_verdicts(session, {"shop": "v2"})
         return said
 
     return run
@@ -47,7 +53,10 @@ def test_without_the_flag_it_looks_once(report):
 
 
 def test_the_wait_outlasts_a_node(report):
-    assert report(role("watching"), None, {}, role("watching"), role("passed"))[1:] == ["shop: v2 has passed"]
+    assert report(role("watching"), None, {}, role("watching"), role("passed")) == [
+        "waiting for the verdict on v2; the cluster compares it with v1",
+        "shop: v2 has passed",
+    ]
     assert report(role("inconclusive", reason="db is down")) == ["warning: shop: no verdict on v2: db is down"]
     assert report({"version": "v2"}) == ["shop: v2 is not being watched, so it gets no verdict"]
 
@@ -65,21 +74,19 @@ def test_a_bad_end_fails(report, last, message):
         report(role("watching"), last)
 
 
-def test_a_first_release_is_observed_and_fails_on_a_late_crash_loop(report, monkeypatch):
+def test_a_first_release_is_observed_and_fails_on_a_late_crash_loop(report):
     first = [{"version": "v2", "rollback_to": None}] * 12
-    assert "has no crash loop" in report(*first, watch_s={"shop": 0})[-1]
+    assert "has no crash loop" in report(*first, watch_s={"shop": 5})[-1]
     loop = SimpleNamespace(role="shop", kind="crash_loop", subject="worker", message="worker keeps crashing")
     looks = iter([[]] * 5 + [[loop]])
-    monkeypatch.setattr(verdicts, "fetch_problems", lambda _: SimpleNamespace(problems=next(looks)))
     with pytest.raises(DeployFailed, match="v2 is failing: worker keeps crashing"):
-        report(*first, watch_s={"shop": 300})
+        report(*first, watch_s={"shop": 300}, problems=lambda: next(looks))
 
 
-def test_failing_requests_are_no_success_although_the_old_release_had_no_traffic(report, monkeypatch):
+def test_failing_requests_are_no_success_although_the_old_release_had_no_traffic(report):
     failing = SimpleNamespace(role="shop", kind="requests_failing", subject="web", message="web fails 600 of 600")
-    monkeypatch.setattr(verdicts, "fetch_problems", lambda _: SimpleNamespace(problems=[failing]))
     with pytest.raises(DeployFailed, match="web fails 600 of 600"):
-        report(role("inconclusive"))
+        report(role("inconclusive"), problems=lambda: [failing])
 
 
 def test_a_release_that_could_not_be_measured_fails_the_wait(report):

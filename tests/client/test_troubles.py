@@ -57,12 +57,32 @@ def shows_maintenance(cluster):
     return cluster.in_maintenance[LEADER] == cluster.in_maintenance[WORKER] == ["shop/app"]
 
 
+def runs_image(image):
+    return lambda cluster: cluster.images() == {image} and "ready" in cluster.states("app")
+
+
+def deploy_twice(cluster):
+    """A repeated rollback could then go too far."""
+    for _ in range(2):
+        assert cluster.manor("deploy --no-build") == 0, cluster.output
+        cluster.advance(30)
+        cluster.build()
+
+
 def stop_soon(cluster):
     """Someone else stops the service."""
     cluster.at(cluster.time + 20, lambda: cluster.play.act(role="shop", action="scale", daemon="app", count=0))
 
 
 ROWS = {
+    "deploy": Row("--no-build", runs_image("image2"), "the rollout of shop", says_waiting=f"starting on {WORKER}"),
+    "rollback": Row(
+        "",
+        runs_image("image2"),
+        "the rollback of shop to",
+        prepare=deploy_twice,
+        says_waiting=f"starting on {WORKER}",
+    ),
     "scale": Row("app=2 queue=0", runs(app=["ready"] * 2, queue=[]), "shop/app is set to 2 instances"),
     "stop": Row("", runs(app=[], queue=[]), "shop/app is marked as stopped"),
     "start": Row("app", runs(app=["ready"]), "shop/app is set to the file's count", after="stop app"),
@@ -93,7 +113,6 @@ WITHOUT_A_ROW = {
     " push, alerts, node reboot, node start-services, node remove, node forget, volumes save, volumes promote,"
     " volumes remove",
     "share the waits of `volumes move` or of `maintenance`": "volumes load, volumes wait, volumes cancel, certificate",
-    "have tests of their own": "deploy, rollback",
 }
 
 

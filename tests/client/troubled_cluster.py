@@ -18,7 +18,9 @@ from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release
 from manor.deployment import upload
 from manor.features import Feature
-from manor.model.responses import NodeOffer
+from manor.model.health import snapshot as health
+from manor.model.health.problems import find_problems
+from manor.model.responses import Leader, NodeOffer, Status
 from manor.model.schedule import hash_of
 from manor.model.views.listings import describe_nodes, describe_roles
 from manor.provision.clusters import Cluster, ClusterFile, Host
@@ -120,6 +122,11 @@ class TroubledCluster(VirtualClock):
         """Return the states of the service's processes, whatever the nodes report."""
         lives = [(name, life) for running in self._running.values() for name, life in running.items()]
         return [self._describe(life)["state"] for name, life in lives if name.startswith(f"shop/{service}-")]
+
+    def images(self):
+        """Return the images of the processes that are not stopping."""
+        lives = [life for running in self._running.values() for life in running.values()]
+        return {life["image"] for life in lives if life["ends"] == math.inf}
 
     def view(self):
         return ClusterView(self.play.schedule, describe_nodes(self._nodes, self.play.schedule))
@@ -242,6 +249,12 @@ class TroubledCluster(VirtualClock):
             view = ClusterView(schedule, nodes())
             return describe_roles(schedule, view.nodes, view.instances)
 
+        def problems():
+            view = ClusterView(schedule, nodes())
+            status = Status(hostname=LEADER, leader=Leader(hostname=LEADER))
+            seen = {"nodes": view.nodes, "schedule": schedule, "roles": roles(), "instances": view.instances}
+            return find_problems(health.Snapshot(now=self.play.now, status=status, from_leader=True, **seen))
+
         no_leader = {"kind": "no_leader", "severity": "critical", "since": 0, "message": "no leader", "remedy": "wait"}
         offers = dict.fromkeys(NODES, NodeOffer(reported=True, labels={"work": "true"}, capacity={}))
         releases = self.play.runtime.get("shop", {})
@@ -257,7 +270,7 @@ class TroubledCluster(VirtualClock):
             "/v1/nodes": nodes,
             "/v1/roles": roles,
             "/v1/instances": lambda: ClusterView(schedule, nodes()).instances,
-            "/v1/problems": lambda: {"at": 0, "problems": [] if is_led else [no_leader]},
+            "/v1/problems": lambda: {"at": 0, "problems": problems() if is_led else [no_leader]},
             "/v1/placement": lambda: offers,
             "/v1/logs/shipped/shop": list,
             "/v1/default-sandbox": lambda: DefaultSandbox(roles_from_releases=True, own_sandboxes=["shop"]),

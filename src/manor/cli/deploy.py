@@ -312,5 +312,5 @@ main = Command(
     _arguments,
     project=True,
     json="print progress as JSON, one object per line",
-    interrupted="the update continues, run the same command to follow it",
+    interrupted="nothing was deployed",
 )

@@ -7,10 +7,10 @@ from datetime import datetime
 from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
+from manor.client.conditions.verdict import fetch_releases
 from manor.config.errors import ManorError, shortened, visible
 from manor.deployment.safeguard import fetch_origins
 from manor.deployment.services import ClusterView, role_state
-from manor.deployment.verdicts import fetch_releases
 from manor.model.verdict import Verdict
 from manor.model.views.releases import ReleaseInfo, list_releases
 

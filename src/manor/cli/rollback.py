@@ -9,7 +9,10 @@ from manor.cli.runner import Command, Context, Parser
 from manor.delivery.progress import QuietDisplay
 from manor.deployment.change import apply_changes, rollback_of
 from manor.deployment.options import ChangeOptions
+from manor.deployment.rollback import failed_rollback_target
 from manor.deployment.session import Session
+from manor.deployment.stored_release import fetch_role
+from manor.deployment.unconfirmed_rollback import UnconfirmedRollback
 
 
 def _arguments(parser: Parser) -> None:
@@ -29,8 +32,30 @@ def _run(context: Context) -> None:
 
 
 def roll_back_projects(session: Session, projects: Sequence[str], options: ChangeOptions) -> None:
-    changes = [rollback_of(session.reads, project, options.version, dry_run=options.dry_run) for project in projects]
-    apply_changes(session, changes, options)
+    """Roll back. After a rollback that has failed or was interrupted, the same command has the same target."""
+    assert session.cluster is not None
+    notes = {project: UnconfirmedRollback(session.cluster, project) for project in projects}
+    changes = []
+    for project in projects:
+        version = options.version or _unfinished_target(session, project, notes[project])
+        changes.append(rollback_of(session.reads, project, version, dry_run=options.dry_run))
+
+    def record(_plans: object) -> None:
+        for change in changes if options.version is None else ():
+            notes[change.state.name].record(change.role, change.wanted.rollback_to)
+
+    apply_changes(session, changes, options, on_accepted=record)
+    for note in () if options.dry_run else notes.values():
+        note.clear()
+
+
+def _unfinished_target(session: Session, project: str, note: UnconfirmedRollback) -> str | None:
+    role = fetch_role(session.reads, project)
+    target = role.version if note.has_led_to(role) else failed_rollback_target(session.reads, project, role)
+    if target is not None:
+        advice = "to go further back, name one of `manor releases`"
+        session.note(f"{project}: repeating the rollback to {target}, which was not seen to succeed; {advice}")
+    return target
 
 
 main = Command(
@@ -40,5 +65,5 @@ main = Command(
     _arguments,
     project=True,
     json="print progress as JSON, one object per line",
-    interrupted="the rollback continues; see `manor ps`",
+    interrupted="nothing was rolled back",
 )

@@ -145,6 +145,8 @@ class Connection:
 
     def _wait_for_schedule(self, at_most_s: float) -> None:
         """Sleep until the node has another schedule. The first call returns at once."""
+        if not isinstance(self.agent, Client):
+            return waiting.clock.sleep(at_most_s)
         query = urlencode({"hash": self._schedule_hash, "timeout": round(at_most_s * 1000)})
         briefly = replace(self.agent, answer_within_s=at_most_s + QUICK_S)
         try:

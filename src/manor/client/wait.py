@@ -23,6 +23,7 @@ EVERY_S: Final = 0.5
 QUIET_S: Final = 3.0  # a shorter wait is not worth a line
 QUICK_S: Final = 5.0  # timeout of a request that only shows whether a node responds
 _BLOCKED_S: Final = 6.0  # a check that takes this long is announced while it runs
+_PAUSE_MAX_S: Final = 3.0  # a node that responds slowly needs its CPU, so the pause is as long as the check
 _NODES_NAMED: Final = 5
 
 T = TypeVar("T")
@@ -143,6 +144,7 @@ def poll(
     stages: set[Hashable] = {None}
     announcer = _Announcer(say)
     while True:
+        checked_at = now()
         try:
             with clock.alarm(_BLOCKED_S, announcer.announce):
                 outcome = check(now() - began_at)
@@ -171,7 +173,7 @@ def poll(
             announcer.waiting = outcome
             if now() - began_at >= quiet_s:
                 announcer.announce()
-            (pause or clock.sleep)(every_s)
+            (pause or clock.sleep)(max(every_s, min(now() - checked_at, _PAUSE_MAX_S)))
 
 
 def retry(request: Callable[[], T], say: Say = to_stderr) -> T:

@@ -156,6 +156,12 @@ def show_row(display: Display, name: str, state: str) -> None:
     (display.inner if isinstance(display, QuietDisplay) else display).node(name, state)
 
 
+def show_transient(display: Display, name: str, state: str) -> None:
+    """Show a state only on a terminal, where the next one replaces it."""
+    if isinstance(display.inner if isinstance(display, QuietDisplay) else display, TerminalDisplay):
+        show_row(display, name, state)
+
+
 def show_step(display: Display, name: str, state: str) -> None:
     """Show a state that stands in for the details which a quiet display leaves out."""
     if isinstance(display, QuietDisplay):

@@ -32,7 +32,7 @@ from manor.deployment.safeguard import OnHazard, choose_reaction, confirm_hazard
 from manor.deployment.scaling import send_counts, wait_for_images
 from manor.deployment.services import ClusterView, schedule_of
 from manor.deployment.session import Session
-from manor.deployment.silent_nodes import warn_of_silent_nodes
+from manor.deployment.silent_nodes import require_managed_nodes, warn_of_silent_nodes
 from manor.deployment.stored_release import fetch_role, fetch_roles
 from manor.deployment.updates import begin, restart_service
 from manor.deployment.verifier import Goal, report_unverified, verify
@@ -78,13 +78,13 @@ def deployment_of(
 def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run: bool = False) -> Change:
     """Return the change that rolls back to a version, by default the one that served before. Raises DeployFailed."""
     role = fetch_role(reads, project)
-    target = rollback_target(project, msgspec.to_builtins(role), version)
-    if is_current(msgspec.to_builtins(role), target):
+    target = rollback_target(project, role, version)
+    if is_current(role, target):
         return Change(ProjectState(name=project), Wanted(rollback_to=target), role)
     spec = ReleaseSpec.read(fetch_metadata(reads, project, target))
     state = fetch_state(reads, project, role, spec)
     is_unchecked = bool(state.volumes) and not (spec and state.release)
-    leader_checks = is_unchecked and not dry_run and leader_checks_volumes(reads, msgspec.to_builtins(role))
+    leader_checks = is_unchecked and not dry_run and leader_checks_volumes(reads, role)
     return Change(state, Wanted(release=spec, rollback_to=target, leader_checks=leader_checks), role)
 
 
@@ -106,6 +106,10 @@ def apply_changes(
     if options.dry_run:
         changes = [_with_restarted_release(session.reads, change) for change in changes]
     plans = [_plan(change) for change in changes]
+    for change, plan in zip(changes, plans, strict=True):
+        if plan.release is not None and not (options.dry_run or options.no_follow):
+            outcome = "nothing was deployed" if change.built else "nothing was rolled back"
+            require_managed_nodes(session.reads, plan.project, change.state.nodes, outcome)
     _show(session, changes, plans, options, unconfirmed)
     if options.dry_run:
         return {}
@@ -257,7 +261,7 @@ def _execute(session: Session, change: Change, plan: Plan, options: ChangeOption
         start_rollback(
             agent,
             plan.project,
-            msgspec.to_builtins(change.role),
+            change.role,
             plan.release.rollback_to,
             display,
             is_named=options.version is not None,
@@ -301,7 +305,7 @@ def _report_unchanged(session: Session, roles: Mapping[str, RoleInfo]) -> None:
             session.warn(f"{name} still waits for {role.waits_for}; see `manor status`")
         elif role.ready < role.wanted:
             session.warn(f"{name} has only {role.ready} of {role.wanted} instances ready; see `manor status`")
-        dismiss_rollback(session.agent, name, msgspec.to_builtins(role), session.display)
+        dismiss_rollback(session.agent, name, role, session.display)
 
 
 def _goal(change: Change, options: ChangeOptions, *, is_repeated: bool) -> Goal:

@@ -1,95 +1,105 @@
-"""Follow a rollout to its end: poll the cluster for `rollout.py`, and show its events."""
+"""Follow a rollout to its end: give the cluster's snapshots to `Rollout`, and show its events."""
 
 from __future__ import annotations
 
-import contextlib
+import math
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Final
 
-import msgspec
-
-from manor.client.problems import fetch_problems
+from manor.client import changes
+from manor.client.conditions.managed_nodes import unmanaged_nodes
+from manor.client.conditions.progress_rows import Row
+from manor.client.conditions.rollout import LEADER_WITHIN_S, Observation, Rollout, Trouble
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Failed, Outcome, Waiting, now
 from manor.config.errors import visible
-from manor.delivery.progress import Display, JsonDisplay, end_rows, show_results, show_row
-from manor.delivery.retry import retrying
+from manor.delivery.progress import JsonDisplay, end_rows, show_results, show_row, show_transient
 from manor.deployment.last_lines import process_log_lines
 from manor.deployment.release import DeployFailed
-from manor.deployment.rollout import (
-    Observation,
-    Progress,
-    Rollout,
-    Trouble,
-    format_problems,
-    leader_problem,
-    summarize,
-)
-from manor.deployment.updates import POLL_S, ScheduleWatch
-from manor.http.client import Client, NoConnection, Refused
-from manor.model.responses import InstanceInfo, Problem, RoleInfo
-from manor.provision.clusters import Cluster
+from manor.deployment.session import Session
+from manor.http.client import Refused
+from manor.model.responses import InstanceInfo, Kind, RoleInfo
 
 STARTED_WITHIN_S: Final = 5.0  # before it is followed, a rollout may have run its first processes
-_PAUSE_MAX_S: Final = 3.0
 INSTANCES_EVERY_S: Final = 2.0  # the list covers the whole cluster, so it is fetched sooner only after a change
+POLL_S: Final = 0.25
 
 
-def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display, *, follow: bool) -> int:
-    """Wait until every role runs its version. Raises DeployFailed if one is rolled back or does not come up."""
-    if not follow:
-        return 0
-    rollout, is_json = Rollout(targets, time.monotonic()), isinstance(display, JsonDisplay)
-    listed = Observation(float("-inf"), {})  # the last one with instances
-    watch, since_ms = ScheduleWatch(), int(1000 * (time.time() - STARTED_WITHIN_S))
-    while rollout.left:
-        began = time.monotonic()
-        try:
-            seen = _observe(agent, targets, None if is_json else listed)
-        except NoConnection:
-            agent = cluster.another_agent()  # others go on with the update
-            continue
-        listed = listed if seen.instances is None else seen
-        for event in rollout.observe(seen):
-            if isinstance(event, Trouble):
-                _explain(agent, event, seen.roles.get(event.role) or RoleInfo(), display, since_ms)
-            elif event.is_detail:
-                display.node(event.name, visible(event.text), event.percent)
-            elif not is_json or event.name in targets:  # the rows of --json are roles
-                show_row(display, event.name, visible(event.text))
-        pause_s = min(max(POLL_S, seen.now - began), _PAUSE_MAX_S)  # a slow node needs its CPU for the rollout
-        if (rollout.left and not watch.wait(agent, pause_s)) or leader_problem(seen.problems):
-            agent = cluster.another_agent()
-    show_results(display, {name: rollout.results[name] for name in targets})
-    display.done({"roles": dict(targets)})
-    return 0
+def follow_releases(session: Session, targets: Mapping[str, str]) -> None:
+    """Wait until every project runs its version. Raises DeployFailed if one is rolled back or does not come up."""
+    results = session.connection.wait(
+        _Follower(session, targets),
+        within_s=math.inf,
+        every_s=POLL_S,
+        unknown_within_s=LEADER_WITHIN_S,
+        error=DeployFailed,
+        wake_on_schedule=True,
+    )
+    show_results(session.display, {name: results[name] for name in targets})
+    session.display.done({"roles": dict(targets)})
 
 
-def _observe(agent: Client, targets: Mapping[str, str], listed: Observation | None) -> Observation:
-    found = agent.get("/v1/roles")
-    roles = {name: msgspec.convert(found[name], RoleInfo) for name in targets if name in found}
-    problems, instances = fetch_problems(agent).problems, None
-    if listed is not None and (roles != listed.roles or time.monotonic() - listed.now > INSTANCES_EVERY_S):
-        with contextlib.suppress(Refused):  # an older node; the rollout is followed without rows for its services
-            instances = agent.get("/v1/instances", list[InstanceInfo])
-    return Observation(time.monotonic(), roles, problems, instances)
+class _Follower:
+    """The condition of `follow_releases`. It is done with a line for each project."""
+
+    def __init__(self, session: Session, targets: Mapping[str, str]) -> None:
+        self._session = session
+        self._targets = targets
+        self._rollout = Rollout(targets, now())
+        self._is_json = isinstance(session.display, JsonDisplay)  # its rows are projects
+        self._listed = Observation(-math.inf, {})  # the last one with instances
+        self._since_ms = int(1000 * (time.time() - STARTED_WITHIN_S))
+
+    def __call__(self, snapshot: Snapshot) -> Outcome[dict[str, str]]:
+        seen = self._observe(snapshot)
+        events = self._rollout.observe(seen)
+        for name in self._rollout.results:
+            changes.made(name, f"{name} runs {self._targets[name]}")
+        for event in events:
+            if isinstance(event, Row):
+                self._show(event)
+                continue
+            text = self._explain(event, seen.roles.get(event.role) or RoleInfo())
+            if event.is_final:
+                changes.forget(event.role)  # the text says what runs
+                end_rows(self._session.display, {event.role: "failed"})
+                return Failed(text)
+            self._session.display.say(text)
+        if self._rollout.left:
+            return Waiting(f"the rollout of {', '.join(self._rollout.left)}", is_shown=True)
+        return Done(self._rollout.results)
+
+    def _observe(self, snapshot: Snapshot) -> Observation:
+        roles = {name: role for name, role in snapshot.roles.items() if name in self._targets}
+        problems = snapshot.problems
+        snapshot.require_leader()
+        has_unmanaged = any(problem.kind == Kind.NODE_UNMANAGED for problem in problems)
+        unmanaged = unmanaged_nodes(snapshot.brief_nodes) if has_unmanaged else set()
+        if self._is_json or (roles == self._listed.roles and snapshot.now - self._listed.now <= INSTANCES_EVERY_S):
+            return Observation(snapshot.now, roles, problems, None, unmanaged)
+        self._listed = Observation(snapshot.now, roles, problems, _list_instances(snapshot), unmanaged)
+        return self._listed
+
+    def _show(self, row: Row) -> None:
+        display = self._session.display
+        if row.is_detail:
+            display.node(row.name, visible(row.text), row.percent)
+        elif row.is_transient:
+            show_transient(display, row.name, visible(row.text))
+        elif not self._is_json or row.name in self._targets:
+            show_row(display, row.name, visible(row.text))
+
+    def _explain(self, trouble: Trouble, role: RoleInfo) -> str:
+        cause = "\n".join(map(visible, trouble.cause.splitlines()))
+        lines = process_log_lines(self._session.agent, trouble.role, role.nodes, trouble.processes, self._since_ms)
+        return f"{trouble.role}: {cause}{lines}" + (f"\n{trouble.remedy}" if trouble.remedy else "")
 
 
-def _explain(agent: Client, trouble: Trouble, role: RoleInfo, display: Display, since_ms: int) -> None:
-    cause = "\n".join(map(visible, trouble.cause.splitlines()))
-    lines = process_log_lines(agent, trouble.role, role.nodes, trouble.processes, since_ms)
-    text = f"{trouble.role}: {cause}{lines}" + (f"\n{trouble.remedy}" if trouble.remedy else "")
-    if trouble.is_final:
-        end_rows(display, {trouble.role: "failed"})
-        raise DeployFailed(text)
-    display.say(text)
-
-
-def progress(role: Mapping[str, Any], version: str, problems: Sequence[Problem] = ()) -> Progress:
-    """Return `summarize` for an undecoded role of `/v1/roles`. Kept for existing callers."""
-    return summarize(msgspec.convert(role, RoleInfo), version, problems)
-
-
-def describe_problems(agent: Client, role: Mapping[str, Any], name: str | None = None) -> str:
-    """Return `format_problems` for an undecoded role of `/v1/roles`. Kept for existing callers."""
-    problems = retrying(lambda: fetch_problems(agent)).problems
-    return format_problems(msgspec.convert(role, RoleInfo), name or role.get("sandbox"), problems)
+def _list_instances(snapshot: Snapshot) -> list[InstanceInfo]:
+    try:
+        return snapshot.instances
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return []  # an older node; the rollout is followed without rows for its services

@@ -7,13 +7,17 @@ rest. Functions raise ManorError.
 from __future__ import annotations
 
 import contextlib
-import time
+import math
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from manor.client.connection import MAX_AGE_S, Connection
+from manor.client.conditions.managed_nodes import (
+    has_majority,
+    may_elect,
+)
+from manor.client.connection import Connection
 from manor.compose.compiler import NativeProject, explain_finding
 from manor.compose.parser.model import Project
 from manor.delivery.releases import read_release
@@ -31,8 +35,7 @@ from manor.http.client import Refused
 from manor.lithos.validation.resolve import sandbox_findings
 from manor.model.declaration import Daemon, Scaled
 from manor.model.release import ReleaseSpec
-from manor.model.responses import NodeInfo, NodeOffer, RoleInfo, Status
-from manor.model.rules.majority import describe_lost_majority
+from manor.model.responses import NodeOffer, RoleInfo, Status
 from manor.model.rules.releases import declared_role
 
 _PEERS_FOUND_WITHIN_S: Final = 15.0  # a verwalter that has just started has heard from nobody
@@ -81,17 +84,13 @@ def check_native_roles(reads: Connection, directory: Path, roles: Mapping[str, P
 
 def require_majority(reads: Connection) -> None:
     """Raise DeployFailed, naming the missing nodes, if too few are left to elect a leader."""
-    deadline = time.monotonic() + _PEERS_FOUND_WITHIN_S
-    while True:
-        status: Status = reads.get("/v1/status", Status)
-        if status.leader is not None or status.partition.majority or status.partition.minority_allowed:
-            return
-        if time.monotonic() >= deadline:
-            break
-        time.sleep(MAX_AGE_S)
-    nodes = reads.get("/v1/nodes?brief=1", dict[str, NodeInfo])
-    missing = [name for name, node in nodes.items() if node.state != "alive" and not node.is_self]
-    raise DeployFailed(f"nothing was deployed: {describe_lost_majority(missing)}")
+    status: Status = reads.get("/v1/status", Status)
+    if not may_elect(status):
+        reads.wait(partial(has_majority, _PEERS_FOUND_WITHIN_S), within_s=math.inf, error=_refusal, needs_leader=False)
+
+
+def _refusal(cause: str) -> DeployFailed:
+    return DeployFailed(f"nothing was deployed: {cause}")
 
 
 def require_right_to_deploy(reads: Connection, role: str) -> None:

@@ -19,7 +19,7 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import BuiltRelease
 from manor.model.documents import convert_leniently
 from manor.model.release import ReleaseSpec
-from manor.model.responses import RoleInfo
+from manor.model.responses import RoleInfo, Update
 
 
 @dataclass
@@ -82,6 +82,7 @@ _DECODERS: Final[dict[str, Callable[[Any], Any]]] = {  # by a parameter's annota
     "ReleaseSpec | None": ReleaseSpec.read,
     "RoleInfo": _read_role,
     "RoleInfo | None": _read_role,
+    "Update | None": lambda update: convert_leniently(update, Update) if isinstance(update, Mapping) else update,
     "Mapping[str, RoleInfo]": lambda roles: {name: _read_role(role) for name, role in roles.items()},
 }
 

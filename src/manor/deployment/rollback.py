@@ -3,39 +3,41 @@
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
 
+from msgspec import UNSET
+
+from manor.client import changes
+from manor.client.conditions.updates import slot_in_force
 from manor.client.connection import Connection
+from manor.client.snapshot import schedule_of
 from manor.delivery.progress import Display, show_row
-from manor.deployment.ingress_changes import POLL_S
 from manor.deployment.node_features import nodes_without
 from manor.deployment.release import DeployFailed
-from manor.deployment.served_routes import SCHEDULED_WITHIN_S
-from manor.deployment.services import role_state, schedule_of
 from manor.deployment.shipped_notices import fetch_shipped_notices
-from manor.deployment.updates import previous_version, roll_back, send_action, send_checked_action, update_target
+from manor.deployment.updates import SEEN_POLL_S, previous_version, roll_back, send_action, send_checked_action
 from manor.features import Feature
 from manor.http.client import Client, ClientError
-from manor.model.responses import Kind, NodeInfo
-from manor.model.role_state import Slot
+from manor.model.responses import Kind, NodeInfo, RoleInfo
+from manor.model.views.services import role_state
 
 
-def is_current(role: Mapping[str, Any], version: str) -> bool:
+def is_current(role: RoleInfo, version: str) -> bool:
     """Return whether a role runs a version, with no update under way."""
-    return version == role["version"] and not role.get("update")
+    return version == role.version and role.update is None
 
 
-def leader_checks_volumes(reads: Connection, role: Mapping[str, Any]) -> bool:
+def leader_checks_volumes(reads: Connection, role: RoleInfo) -> bool:
     """Return whether the leader will name the hazards of a rollback. That came with ONE_WRITER."""
-    return "rollback_to" in role and not nodes_without(reads, Feature.ONE_WRITER)
+    return role.rollback_to is not UNSET and not nodes_without(reads, Feature.ONE_WRITER)
 
 
 def start_rollback(
     agent: Client,
     name: str,
-    role: Mapping[str, Any],
+    role: RoleInfo,
     target: str,
     display: Display,
     *,
@@ -47,18 +49,21 @@ def start_rollback(
 
     `is_named`: the user has chosen the target. `accepted` and `confirm` are those of `send_checked_action`.
     """
-    if "rollback_to" in role:
-        # A scheduler that does not know `exact` refuses any version but its own choice.
-        exact = {"exact": True} if is_named else {}
-        send_checked_action(agent, name, accepted, confirm, action="rollback", version=target, **exact)
+    change = f"the rollback of {name} to {target} continues; `manor rollback -p {name} {target}` follows it"
+    if role.rollback_to is UNSET:
+        with changes.attempt(name, change):
+            roll_back(agent, name, target, role.update, display)
     else:
-        roll_back(agent, name, target, role.get("update"), display)
+        # A scheduler that does not know `exact` refuses any version but its own choice.
+        exact = {"exact": True} if is_named or target != role.rollback_to else {}
+        send_checked_action(agent, name, accepted, confirm, change, action="rollback", version=target, **exact)
     show_row(display, name, f"rolling back to {target}")
 
 
 def report_rollback(agent: Client, name: str, version: str, began_at: float, display: Display) -> None:
     """Name the shipped files that a finished rollback has skipped, and the jobs that it has left running."""
-    slot = _wait_for_slot(agent, name, version)
+    condition = partial(slot_in_force, name, version)
+    slot = Connection(agent, display.say).wait(condition, within_s=math.inf, every_s=SEEN_POLL_S, needs_leader=False)
     if slot and any(setup.shipped_volumes for setup in (*slot.daemons.values(), *slot.commands.values())):
         for notice in fetch_shipped_notices(agent, name, began_at):
             display.say(notice)
@@ -84,43 +89,37 @@ def report_abandoned_jobs(agent: Client, name: str, version: str, display: Displ
                 display.say(f"warning: {name}: {text}")
 
 
-def _wait_for_slot(agent: Client, name: str, version: str) -> Slot | None:
-    """Return the role's running slot, once the queried node's schedule has caught up with the leader's.
-
-    None if unknown.
-    """
-    deadline = time.monotonic() + SCHEDULED_WITHIN_S
-    with contextlib.suppress(ClientError):  # `check_served` reports it
-        while state := role_state(schedule_of(agent.get("/v1/schedule")), name):
-            if (state.version == version and state.update is None) or time.monotonic() > deadline:
-                return state.slots[state.slot]
-            time.sleep(POLL_S)
-    return None
+def failed_rollback_target(reads: Connection, name: str, role: RoleInfo) -> str | None:
+    """Return the version that served before, if a rollback to it has failed. The scheduler would skip it."""
+    failed = [version for version, failure in role.failed_versions.items() if not failure.manual]
+    if role.update is not None or not set(failed).intersection(role.versions):
+        return None
+    state = role_state(schedule_of(reads.get("/v1/schedule")), name)
+    previous = None if state is None else state.previous
+    return previous if previous in failed and previous in role.versions else None
 
 
-def rollback_target(name: str, role: Mapping[str, Any], version: str | None) -> str:
+def rollback_target(name: str, role: RoleInfo, version: str | None) -> str:
     """Return the named version, or the one that served before. Raises DeployFailed if it cannot be reached."""
-    if not role.get("version"):
+    if not role.version:
         raise DeployFailed(f"`{name}` is not deployed; run `manor deploy`")
-    if version is None or version == role.get("rollback_to"):
+    if version is None or version == role.rollback_to:
         return previous_version(name, role)
-    known = role.get("versions") or ()
-    if version not in known:
-        raise DeployFailed(f"{name}: the nodes do not keep a release {version}; they keep {', '.join(known)}")
-    if role.get("update") and version not in (role["update"].get("from"), role.get("rollback_to")):
-        target = update_target(role)
-        running = f"an update to {target}" if target else "a rollback"
+    if version not in role.versions:
+        raise DeployFailed(f"{name}: the nodes do not keep a release {version}; they keep {', '.join(role.versions)}")
+    if role.update is not None and version != role.update.from_:
+        running = f"an update to {role.update_target}" if role.update_target else "a rollback"
         remedy = f"wait for its end, or undo it with `manor rollback -p {name}`"
         raise DeployFailed(f"{name}: {running} is running; {remedy}")
     return version
 
 
-def dismiss_rollback(agent: Client, name: str, role: Mapping[str, Any], display: Display) -> None:
+def dismiss_rollback(agent: Client, name: str, role: RoleInfo, display: Display) -> None:
     """Remove an automatic rollback from the list of problems.
 
     Whoever deploys the running release has taken the bad change back.
     """
-    if all(failure.get("manual") for failure in (role.get("failed_versions") or {}).values()):
+    if all(failure.manual for failure in role.failed_versions.values()):
         return
     from manor.client.problems import fetch_problems
 

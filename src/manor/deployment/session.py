@@ -18,7 +18,7 @@ class Session:
 
     agent: Client
     display: Display
-    cluster: Cluster | None = None  # needed to deliver and to follow a release
+    cluster: Cluster | None = None  # needed to deliver a release
     to_stderr: Callable[[str], None] | None = None  # set if the display is only for results
 
     @cached_property

@@ -1,15 +1,43 @@
-"""Name the nodes that have not confirmed a change."""
+"""Name the nodes that cannot apply a change, or have not confirmed one."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+import math
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import Final
 
+from manor.client.conditions.managed_nodes import (
+    describe_unmanaged,
+    unmanaged_nodes,
+    unmanaged_remedy,
+    unmanaged_services,
+)
 from manor.client.conditions.reports import is_silent, project_nodes
 from manor.client.connection import Connection
+from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.model.names import name_nodes
 from manor.model.responses import NodeInfo
+
+_RESTARTS_WITHIN_S: Final = 15.0  # as in an upgrade
+
+
+def require_managed_nodes(reads: Connection, project: str, nodes: Mapping[str, NodeInfo], outcome: str) -> None:
+    """Raise DeployFailed if an instance of the project is on a node whose verwalter is stopped. No update could end.
+
+    `nodes` are those that were read for the plan, if any. `outcome` says what has therefore not happened.
+    """
+    if not unmanaged_nodes(nodes or reads.get("/v1/nodes?brief=1", dict[str, NodeInfo])):
+        return
+    services = reads.wait(partial(unmanaged_services, project, _RESTARTS_WITHIN_S), within_s=math.inf)
+    if services:
+        hosts = set[str]().union(*services.values())
+        raise DeployFailed(
+            f"{outcome}: {describe_unmanaged(hosts)}, where {project} runs {', '.join(sorted(services))}\n"
+            f"{unmanaged_remedy(hosts)} Then repeat this command; --no-follow begins on the other nodes at once."
+        )
 
 
 def warn_of_silent_nodes(agent: Client, projects: Collection[str], warn: Callable[[str], None]) -> None:

@@ -10,6 +10,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
+from manor.client import changes
 from manor.delivery.batches import BATCH_BYTES_MAX
 from manor.delivery.manifest import read_cached_hashes
 from manor.delivery.progress import Display
@@ -71,11 +72,18 @@ def deliver_all(
         for release in group:
             deliver(cluster, release, display, publish=False)
         for release in sorted(group, key=lambda release: order.index(release.name)):
-            published.append(publish_release(agent, release, display, renumber=renumber and not are_linked))
+            with changes.attempt(release.name, _describe_upload(release.name, present)):
+                published.append(publish_release(agent, release, display, renumber=renumber and not are_linked))
     if are_linked:
         for release in published:
             seen_release(agent, release)
     return published
+
+
+def _describe_upload(name: str, present: Mapping[str, RoleInfo]) -> str:
+    if present.get(name, RoleInfo()).version is None:  # a first release starts by itself
+        return f"the first deployment of {name} continues; run the same command to follow it"
+    return f"the new release of {name} is uploaded, but no update was requested; run the same command to deploy it"
 
 
 def deliver(cluster: Cluster, release: BuiltRelease, display: Display, *, publish: bool = True) -> None:

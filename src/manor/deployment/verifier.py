@@ -107,11 +107,10 @@ def _follow_releases(session: Session, goals: Sequence[Goal]) -> None:
     targets = {goal.project: goal.version for goal in goals if goal.version is not None}
     if not targets:
         return
-    from manor.deployment.follow import follow_all
+    from manor.deployment.follow import follow_releases
 
-    assert session.cluster is not None
     began_at = time.monotonic()
-    follow_all(session.cluster, session.agent, targets, session.display, follow=True)
+    follow_releases(session, targets)
     for goal in goals:
         if goal.is_rollback:
             report_rollback(session.agent, goal.project, targets[goal.project], began_at, session.display)
@@ -124,11 +123,12 @@ def _check_verdicts(session: Session, goals: Sequence[Goal], *, wait: bool) -> N
     targets = {goal.project: goal.judged for goal in goals if goal.judged is not None}
     if not targets:
         return
-    from manor.deployment.verdicts import report_verdicts
+    from manor.deployment.verdicts import await_verdicts, check_verdicts
 
-    assert session.cluster is not None
-    watch_s = {goal.project: goal.watch_s for goal in goals if goal.watch_s is not None}
-    report_verdicts(session.cluster, session.agent, targets, session.display, wait=wait, watch_s=watch_s)
+    if wait:
+        await_verdicts(session, targets, {goal.project: goal.watch_s for goal in goals if goal.watch_s is not None})
+    else:
+        check_verdicts(session, targets)
 
 
 def _check_replication(session: Session, projects: Collection[str]) -> None:

@@ -5,12 +5,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.delivery.progress import JsonDisplay
-from manor.deployment import follow, updates
-from manor.http.client import Client, NoAnswer, Refused
-from manor.model.responses import Problems
+from manor.client import connection, wait
+from manor.http.client import Client, Refused
 from manor.verwalter.api.schedule_changes import ScheduleChanges
 from tests.verwalter.cluster import ALONE, running_cluster, until
+
+
+def wait_for_checks(agent, count):
+    outcomes = iter([*[wait.Waiting("it")] * (count - 1), wait.Done(None)])
+    connection.Connection(agent).wait(lambda _: next(outcomes), within_s=600, needs_leader=False, wake_on_schedule=True)
 
 
 def test_only_another_schedule_wakes_those_who_wait():
@@ -36,8 +39,8 @@ def test_only_another_schedule_wakes_those_who_wait():
 
 @pytest.mark.system
 def test_a_client_waits_in_the_daemon(tmp_path, monkeypatch):
-    monkeypatch.setattr(updates, "time", SimpleNamespace(sleep=lambda _: pytest.fail("it polls")))
-    monkeypatch.setattr(updates, "QUICK_S", 60)
+    monkeypatch.setattr(wait.clock, "sleep", lambda _: pytest.fail("it polls"))
+    monkeypatch.setattr(connection, "QUICK_S", 60)
     with running_cluster(tmp_path, "alpha", settings=ALONE) as cluster:
         cluster.wait_stable()
         before = cluster.ask("alpha", "next-schedule")[1]["hash"]
@@ -48,7 +51,7 @@ def test_a_client_waits_in_the_daemon(tmp_path, monkeypatch):
             return before != found == cluster.ask("alpha", "status")[1]["schedule_id"]
 
         until(names_the_current_one)
-        updates.ScheduleWatch().wait(Client(f"{cluster.address['alpha']}:{cluster.port}"), 0.1)
+        wait_for_checks(Client(f"{cluster.address['alpha']}:{cluster.port}"), 2)
         assert [cluster.ask("alpha", f"next-schedule?timeout={bad}")[0] for bad in ("x", "-1", "10001")] == [400] * 3
 
 
@@ -62,24 +65,6 @@ def test_a_client_names_the_schedule_that_it_saw_and_polls_an_older_node(monkeyp
         return into(hash="6f0c")
 
     monkeypatch.setattr(Client, "get", get)
-    monkeypatch.setattr(updates, "time", SimpleNamespace(sleep=pauses.append))
-    watch = updates.ScheduleWatch()
-    for _ in range(2):
-        watch.wait(Client("node"), 0.25)
-    assert (paths, pauses) == (["hash=&timeout=250", "hash=6f0c&timeout=250"], [0.25])
-
-
-def test_a_node_that_stops_responding_during_the_wait_is_not_asked_again(monkeypatch):
-    asked = []
-
-    def get(client, path, *_):
-        if path.startswith("/v1/next-schedule"):
-            raise NoAnswer("it is off")
-        asked.append(client.url)
-        return {"site": {"version": "v2", "ready": len(asked), "wanted": 2}}
-
-    monkeypatch.setattr(Client, "get", get)
-    monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
-    cluster = SimpleNamespace(another_agent=lambda: Client("b"))
-    follow.follow_all(cluster, Client("a"), {"site": "v2"}, JsonDisplay(), follow=True)
-    assert asked == ["a", "b"]
+    monkeypatch.setattr(wait.clock, "sleep", pauses.append)
+    wait_for_checks(Client("node"), 3)
+    assert (paths, pauses) == (["hash=&timeout=500", "hash=6f0c&timeout=500"], [0.5])

@@ -61,6 +61,7 @@ def _returning_roles(this: RoleRound, version: str) -> list[RoleRound]:
 
 
 def _return_to(this: RoleRound, version: str, failure: Failure | None = None) -> None:
+    this.state.failed.pop(version, None)  # an earlier attempt says nothing about this one
     slots.begin(this, version)
     if (update := this.state.update) is not None:
         # No steps: this version has passed its canaries, and its migrations may not know the newer schema.

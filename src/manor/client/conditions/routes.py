@@ -1,0 +1,210 @@
+"""Whether the nodes serve a release's ports and domains.
+
+A route that some node serves is served, and the other nodes get a warning. One that none serves is a failure, unless
+a firewall closes it, which may be on purpose.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from manor.client.conditions.ingress import CONFIRMED_WITHIN_S, has_routes_applied, is_stuck
+from manor.client.conditions.service_routing import RoutingApplied
+from manor.client.conditions.target_ports import ClosedTarget, TargetsOpen
+from manor.client.conditions.updates import SCHEDULED_WITHIN_S
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Outcome, Waiting
+from manor.features import Feature, has_feature
+from manor.model.health.port_warnings import port_warnings
+from manor.model.ingress.route_options import RouteOptions
+from manor.model.ingress.routes import Route, scheduled_routes
+from manor.model.names import name_nodes
+from manor.model.reports import NodeReport
+from manor.model.responses import CertificateInfo, NodeInfo
+from manor.model.schedule import found_at
+
+
+@dataclass(slots=True)
+class RouteReport:
+    served: list[Route] = field(default_factory=list)
+    urls: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+    too_old: set[str] = field(default_factory=set)  # nodes that cannot tell, and count as serving
+
+
+@dataclass(frozen=True, slots=True)
+class _Obstacle:
+    text: str
+    is_firewall: bool = False
+
+
+@dataclass(slots=True)
+class _Survey:
+    """What the nodes report about some routes."""
+
+    ports: dict[tuple[int, str], dict[str, _Obstacle | None]] = field(default_factory=dict)  # route's index, port
+    unscheduled: dict[int, str] = field(default_factory=dict)  # why no node is even asked to serve a route
+    restrictions: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    unprotected: set[str] = field(default_factory=set)  # nodes that may still serve a route without its protection
+    unconfirmed: set[str] = field(default_factory=set)
+    too_old: set[str] = field(default_factory=set)
+    with_listeners: set[str] = field(default_factory=set)  # the nodes that can list their instances' ports
+    warnings: list[str] = field(default_factory=list)
+    is_schedule_behind: bool = False
+
+
+class RoutesServed:
+    """The nodes have confirmed the routes, reach their services, and those listen. Done with the report.
+
+    Nodes apply routes while the instances start, so one snapshot is usually enough.
+    """
+
+    def __init__(self, routes: Sequence[Route]) -> None:
+        self._routes = routes
+        self._survey: _Survey | None = None
+        self._routing = RoutingApplied({route.service for route in routes})
+        self._targets: TargetsOpen | None = None
+
+    def __call__(self, snapshot: Snapshot) -> Outcome[RouteReport]:
+        if self._survey is None:
+            survey = _survey(self._routes, snapshot.schedule, snapshot.brief_nodes)
+            snapshot.require_leader()
+            if survey.unconfirmed and snapshot.waited_s < CONFIRMED_WITHIN_S:
+                return Waiting("the ports and domains to open", survey.unconfirmed)
+            if survey.is_schedule_behind and snapshot.waited_s < SCHEDULED_WITHIN_S:
+                return Waiting("the ports and domains to be scheduled")
+            self._survey = survey
+        if self._targets is None:
+            behind = self._routing(snapshot)
+            if not isinstance(behind, Done):
+                return behind
+            if behind.value:
+                nodes = name_nodes(behind.value)
+                self._survey.warnings.append(f"the new instances may not be reachable through {nodes} yet")
+            self._targets = TargetsOpen(self._routes, self._survey.with_listeners)
+        closed = self._targets(snapshot)
+        if not isinstance(closed, Done):
+            return closed
+        has_domains = any(route.domain for route in self._routes)
+        certificates = snapshot.get("/v1/certificates", list[CertificateInfo]) if has_domains else []
+        return Done(_report(self._routes, self._survey, closed.value, {each.domain: each for each in certificates}))
+
+
+def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeInfo]) -> _Survey:
+    survey = _Survey()
+    scheduled = scheduled_routes(schedule)
+    granted = {(route.service, str(route)): route for route in scheduled}
+    alive = {name: node.report for name, node in nodes.items() if node.state == "alive"}
+    reports = {name: report for name, report in alive.items() if _has_ingress(report)}
+    current = {name for name, report in reports.items() if has_routes_applied(report, scheduled)}
+    survey.with_listeners = {name for name, own in alive.items() if own and has_feature(own, Feature.LISTENERS)}
+    survey.warnings += port_warnings(routes, reports, schedule)
+    for index, route in enumerate(routes):
+        own = granted.get((route.service, str(route)))
+        if own is None or (own.options or RouteOptions()) != (route.options or RouteOptions()):
+            survey.is_schedule_behind = True
+        if own is None:  # another project may have taken it since the check before the deployment
+            reason = found_at(schedule, "network", "errors", route.service) or "the schedule does not have it"
+            survey.unscheduled[index] = f"{reason}; see `manor status`"
+        elif not reports:
+            survey.unscheduled[index] = "no live node has the label that `ingress` in verwalter.yaml names"
+        else:
+            if route.is_protected:
+                survey.unprotected.update(name for name in reports if name not in current or is_stuck(reports[name]))
+            for port in route.ports:
+                survey.ports[index, port] = {
+                    name: _find_obstacle(route, port, name, report if name in current else None, survey)
+                    for name, report in reports.items()
+                }
+    return survey
+
+
+def _has_ingress(report: NodeReport | None) -> bool:
+    return report is None or report.ingress is None or report.ingress.is_enabled
+
+
+def _find_obstacle(route: Route, port: str, node: str, report: NodeReport | None, survey: _Survey) -> _Obstacle | None:
+    """Return why a node does not serve a route on a port. Notes in `survey` if it cannot tell, or cannot yet."""
+    if report is not None:
+        if report.ingress is None:
+            survey.too_old.add(node)
+            return None
+        for fault in report.ingress.faults:
+            is_of_role = not fault.roles or route.role in fault.roles
+            if is_of_role and fault.port in (None, port) and fault.domain in (None, route.domain):
+                return _Obstacle(fault.text.removeprefix(f"{route.service}: "))
+        if route.loopback:
+            return None
+        if report.network is not None and report.network.error is not None:
+            return _Obstacle(report.network.error)
+        if report.network is not None and port in report.network.checked_ports:
+            closed = next((closed for closed in report.network.closed_ports if closed.port == port), None)
+            if closed is not None and closed.open_to is None:
+                return _Obstacle(f"the firewall closes {port}: {closed.cause}; {closed.remedy}", is_firewall=True)
+            if closed is not None:
+                text = f"{port} is open only to {closed.open_to}: {closed.cause}; for other clients, {closed.remedy}"
+                survey.restrictions[text].add(node)
+            return None
+    survey.unconfirmed.add(node)
+    return _Obstacle(f"no confirmation in {CONFIRMED_WITHIN_S:.0f} s; see `manor status`")
+
+
+def _report(
+    routes: Sequence[Route],
+    survey: _Survey,
+    closed_targets: Sequence[ClosedTarget],
+    certificates: Mapping[str, CertificateInfo],
+) -> RouteReport:
+    report = RouteReport(too_old=survey.too_old)
+    dead_ends = [target.route for target in closed_targets if target.is_everywhere]
+    for index, route in enumerate(routes):
+        if index in survey.unscheduled:
+            report.failures.append(f"no node serves {route} of {route.service}: {survey.unscheduled[index]}")
+            continue
+        certificate = certificates.get(route.domain or "")
+        needed = [survey.ports[index, port] for port in _needed_ports(route, certificate)]
+        lost = [nodes for nodes in needed if all(each and not each.is_firewall for each in nodes.values())]
+        if lost:
+            causes = "; ".join(f"on {name_nodes(hosts)}, {text}" for text, hosts in _by_cause(lost).items())
+            report.failures.append(f"no node serves {route} of {route.service}: {causes}")
+            continue
+        for text, hosts in _by_cause([survey.ports[index, port] for port in route.ports]).items():
+            report.warnings.append(f"{route.service}: {route} is not served on {name_nodes(hosts)}: {text}")
+        if route not in dead_ends and all(None in nodes.values() for nodes in needed):
+            report.served.append(route)
+            if route.domain is not None and not route.is_wildcard:
+                report.urls.append(f"{'http' if _is_plain(certificate) else 'https'}://{route.domain}")
+    report.warnings += [f"on {name_nodes(nodes)}, {text}" for text, nodes in survey.restrictions.items()]
+    report.warnings += survey.warnings
+    for target in closed_targets:
+        (report.failures if target.is_error else report.warnings).append(str(target))
+    if survey.unprotected:
+        nodes = name_nodes(survey.unprotected, "has", "have")
+        report.failures.append(f"{nodes} not applied its passwords and allow lists; see `manor status`")
+    return report
+
+
+def _is_plain(certificate: CertificateInfo | None) -> bool:
+    """Return whether a domain will get no certificate."""
+    return certificate is not None and certificate.source is None
+
+
+def _needed_ports(route: Route, certificate: CertificateInfo | None) -> list[str]:
+    """Return the ports without which a route's URL does not work. A first certificate is ordered through port 80."""
+    if route.domain is not None and _is_plain(certificate):
+        return ["80/tcp"]
+    if route.domain is not None and certificate is not None and certificate.not_after is not None:
+        return ["443/tcp"]
+    return route.ports
+
+
+def _by_cause(ports: Sequence[Mapping[str, _Obstacle | None]]) -> dict[str, set[str]]:
+    hosts: dict[str, set[str]] = defaultdict(set)
+    for obstacles in ports:
+        for node, obstacle in obstacles.items():
+            if obstacle is not None:
+                hosts[obstacle.text].add(node)
+    return hosts

@@ -1,0 +1,63 @@
+"""Whether every node routes to services that have just become ready.
+
+An instance is ready on its own node first. The others learn of it from a later schedule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Outcome, Waiting
+from manor.model.responses import NodeInfo
+from manor.model.schedule import found_at
+
+_LISTED_WITHIN_S: Final = 3.0  # a service that is unhealthy or complete is never listed as ready
+_APPLIED_WITHIN_S: Final = 20.0
+
+
+@dataclass
+class RoutingApplied:
+    """The nodes have the service map in which these `PROJECT/SERVICE` are ready. Done with those that stay behind."""
+
+    services: Collection[str]
+    _began_at: float | None = field(default=None, init=False)
+    _generation: int | None = field(default=None, init=False)  # later ones are other changes
+
+    def __call__(self, snapshot: Snapshot) -> Outcome[list[str]]:
+        if self._began_at is None:
+            self._began_at = snapshot.now
+        waited_s = snapshot.now - self._began_at
+        if self._generation is None:
+            network = found_at(snapshot.schedule, "network")
+            starting = sorted(service for service in self.services if _is_starting(network, service))
+            if starting and waited_s < _LISTED_WITHIN_S:
+                return Waiting(f"the routes to {', '.join(starting)}")
+            generation = found_at(network, "generation")
+            if not isinstance(generation, int) or found_at(network, "confirmed_generation") == generation:
+                return Done([])
+            self._generation = generation
+        behind = [name for name, node in snapshot.brief_nodes.items() if _is_behind(node, self._generation)]
+        if behind and waited_s < _APPLIED_WITHIN_S:
+            return Waiting("the new routes", behind)
+        return Done(behind)
+
+
+def _is_starting(network: object, service: str) -> bool:
+    backends = found_at(network, "services", service, "backends")
+    if not isinstance(backends, dict):
+        return False
+    has_instances = any(found_at(backend, "entries") for backend in backends.values())
+    return has_instances and not any(found_at(backend, "ready") for backend in backends.values())
+
+
+def _is_behind(node: NodeInfo, generation: int) -> bool:
+    """Return whether a node has yet to apply this generation of the routes.
+
+    A node without a running lithos, or with an older one, reports no `network` and is not awaited.
+    """
+    if node.state != "alive" or node.mode.mode == "maintenance" or node.report is None:
+        return False
+    return node.report.network is not None and node.report.routes_generation < generation

@@ -1,0 +1,95 @@
+"""Released functions that the conditions in `client/` have replaced. Only `_aliases.py` refers to them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from urllib.parse import urlencode
+
+from manor.client import wait as waiting
+from manor.client.conditions.rollout_status import Progress, format_problems, summarize
+from manor.client.conditions.service_routing import RoutingApplied
+from manor.client.conditions.target_ports import ClosedTarget, TargetsOpen
+from manor.client.connection import Connection
+from manor.client.problems import fetch_problems
+from manor.delivery.progress import Display
+from manor.deployment.follow import follow_releases
+from manor.deployment.session import Session
+from manor.deployment.verdicts import await_verdicts, check_verdicts
+from manor.http.client import Client, ClientError, NoAnswer
+from manor.model.ingress.routes import Route
+from manor.model.responses import CurrentSchedule, Kind, Problem, RoleInfo
+from manor.provision.clusters import Cluster
+
+
+class ScheduleWatch:
+    def __init__(self) -> None:
+        self._hash = ""
+
+    def wait(self, agent: Client, at_most_s: float) -> bool:
+        query = urlencode({"hash": self._hash, "timeout": round(at_most_s * 1000)})
+        try:
+            briefly = replace(agent, answer_within_s=at_most_s + waiting.QUICK_S)
+            self._hash = briefly.get(f"/v1/next-schedule?{query}", CurrentSchedule).hash
+        except NoAnswer:
+            return False
+        except ClientError:
+            waiting.clock.sleep(at_most_s)
+        return True
+
+
+def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display, *, follow: bool) -> int:
+    if follow:
+        follow_releases(Session(agent, display, cluster), targets)
+    return 0
+
+
+def report_verdicts(
+    cluster: Cluster,
+    agent: Client,
+    targets: Mapping[str, str],
+    display: Display,
+    *,
+    wait: bool,
+    watch_s: Mapping[str, float] = {},
+) -> None:
+    session = Session(agent, display, cluster)
+    if wait:
+        await_verdicts(session, targets, watch_s)
+    else:
+        check_verdicts(session, targets)
+
+
+def wait_for_routing(agent: Client, services: Collection[str]) -> list[str]:
+    return Connection(agent).wait(RoutingApplied(services), within_s=math.inf, needs_leader=False)
+
+
+def wait_for_targets(
+    agent: Client, routes: Sequence[Route], nodes: Collection[str], say: Callable[[str], None]
+) -> list[ClosedTarget]:
+    return Connection(agent, say).wait(TargetsOpen(routes, nodes), within_s=math.inf, needs_leader=False)
+
+
+def leader_problem(problems: Sequence[Problem]) -> Problem | None:
+    return next((each for each in problems if each.kind == Kind.NO_LEADER or each.subject == "leader"), None)
+
+
+def progress(role: RoleInfo, version: str, problems: Sequence[Problem] = ()) -> Progress:
+    return summarize(role, version, problems)
+
+
+def describe_problems(agent: Client, role: RoleInfo, name: str | None = None) -> str:
+    return format_problems(role, name or role.sandbox, waiting.retry(lambda: fetch_problems(agent)).problems)
+
+
+def update_target(role: RoleInfo) -> str | None:
+    return role.update_target
+
+
+def destination(role: RoleInfo) -> str | None:
+    return role.destination
+
+
+def unsettled_version(role: RoleInfo) -> str | None:
+    return role.unsettled_version
