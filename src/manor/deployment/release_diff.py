@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,7 @@ from manor.delivery.releases import encode_release, without_mounts
 from manor.delivery.retry import retrying
 from manor.deployment.release import BuiltRelease
 from manor.http.client import Client, Refused
-from manor.model.responses import RoleInfo
+from manor.model.responses import NodeInfo, RoleInfo
 
 
 def differs(agent: Client, release: BuiltRelease, present: RoleInfo) -> bool:
@@ -43,14 +43,20 @@ def _is_stored(agent: Client, path: str, metadata: Mapping[str, Any]) -> bool:
 
 def undelivered_images(agent: Client, release: BuiltRelease) -> dict[str, Path]:
     """Return the images that a live node may lack, layers first. Only vagga's names stand for the content."""
-    nodes = retrying(lambda: agent.get("/v1/nodes")).values()
-    reports = [node["report"] or {} for node in nodes if node.get("state") != "dead"] or [{}]
-    held = [(report.get("sandboxes") or {}).get(release.sandbox, {}).get("images", ()) for report in reports]
+    nodes: dict[str, NodeInfo] = retrying(lambda: agent.get("/v1/nodes", dict[str, NodeInfo]))
+    live = [node for node in nodes.values() if node.state != "dead"] or [NodeInfo()]
+    held = [_images_on(node, release.sandbox) for node in live]
     return {
         name: path
         for name, path in {**release.layers(), **release.other_images, release.image_name: release.image}.items()
         if release.source_of(path).name is None or not all(name in images for images in held)
     }
+
+
+def _images_on(node: NodeInfo, sandbox: str) -> Collection[str]:
+    if node.report is None or sandbox not in node.report.sandboxes:
+        return ()
+    return node.report.sandboxes[sandbox].images
 
 
 def images_to_send(agent: Client, release: BuiltRelease) -> Iterator[dict[str, Path]]:
