@@ -6,11 +6,11 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote
 
+from manor.client.wait import retry
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import Display
 from manor.delivery.push import report_publication
 from manor.delivery.releases import encode_release
-from manor.delivery.retry import retrying
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, Refused
 
@@ -25,7 +25,7 @@ def publish_release(agent: Client, release: BuiltRelease, display: Display, *, r
     for names_left in reversed(range(NAMES_MAX if renumber else 1)):
         path = f"/v1/delivery/runtime/{quote(release.name)}/{quote(release.version)}?majority=1"
         try:
-            response = retrying(partial(agent.send, "PUT", path, encode_release(release.metadata)))
+            response = retry(partial(agent.send, "PUT", path, encode_release(release.metadata)))
             break
         except Refused as error:
             if error.status != 409:

@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from manor.client.wait import retry
 from manor.delivery.project_section import without_project_section
 from manor.delivery.releases import encode_release, without_mounts
-from manor.delivery.retry import retrying
 from manor.deployment.release import BuiltRelease
 from manor.http.client import Client, Refused
 from manor.model.responses import NodeInfo, RoleInfo
@@ -33,7 +33,7 @@ def differs(agent: Client, release: BuiltRelease, present: RoleInfo) -> bool:
 
 def _is_stored(agent: Client, path: str, metadata: Mapping[str, Any]) -> bool:
     try:
-        retrying(lambda: agent.send("PUT", path, encode_release(metadata)))
+        retry(lambda: agent.send("PUT", path, encode_release(metadata)))
     except Refused as error:
         if error.status == 409:
             return False
@@ -43,7 +43,7 @@ def _is_stored(agent: Client, path: str, metadata: Mapping[str, Any]) -> bool:
 
 def undelivered_images(agent: Client, release: BuiltRelease) -> dict[str, Path]:
     """Return the images that a live node may lack, layers first. Only vagga's names stand for the content."""
-    nodes: dict[str, NodeInfo] = retrying(lambda: agent.get("/v1/nodes", dict[str, NodeInfo]))
+    nodes: dict[str, NodeInfo] = retry(lambda: agent.get("/v1/nodes", dict[str, NodeInfo]))
     live = [node for node in nodes.values() if node.state != "dead"] or [NodeInfo()]
     held = [_images_on(node, release.sandbox) for node in live]
     return {

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.client import changes
+from manor.client.wait import retry
 from manor.delivery.batches import BATCH_BYTES_MAX
 from manor.delivery.manifest import read_cached_hashes
 from manor.delivery.progress import Display
 from manor.delivery.push import Options, push
-from manor.delivery.retry import retrying
 from manor.delivery.rsync import RsyncTransport
 from manor.delivery.source import shared_layers
 from manor.deployment.publish_release import publish_release
@@ -91,7 +91,7 @@ def deliver(cluster: Cluster, release: BuiltRelease, display: Display, *, publis
     if release.deliver_images is not None:
         assert not publish, "`deliver_all` publishes it"
         return release.deliver_images(release)
-    agent, transport = retrying(lambda: open_upload_channel(cluster))
+    agent, transport = retry(lambda: open_upload_channel(cluster))
 
     def send(name: str, path: Path, metadata: Mapping[str, Any] | None = None) -> None:
         options = Options(

@@ -15,9 +15,8 @@ from typing import Final
 from manor.client.conditions.services import SETTLES_WITHIN_S, STAYS_UP_S, ServicesSettled
 from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
-from manor.client.wait import QUIET_S, DeadlineExceeded, Outcome, Say, WaitFailed, to_stderr
+from manor.client.wait import QUIET_S, DeadlineExceeded, Outcome, Say, WaitFailed, retry, to_stderr
 from manor.config.errors import ManorError, visible
-from manor.delivery.retry import retrying
 from manor.deployment.ingress_changes import wait_for_withdrawal
 from manor.deployment.release import DeployFailed
 from manor.deployment.rollback import report_abandoned_jobs, report_rollback
@@ -135,7 +134,7 @@ def _check_replication(session: Session, projects: Collection[str]) -> None:
     if not projects:
         return
     agent = session.agent
-    scheduled = schedule_of(retrying(lambda: agent.get("/v1/schedule"))).get("roles") or {}
+    scheduled = schedule_of(retry(lambda: agent.get("/v1/schedule"))).get("roles") or {}
     parts = [part for name, part in scheduled.items() if name in projects]
     keys = [f"{part['sandbox']}/{name}" for part in parts for name in part.get("volume_options", ())]
     if not keys:

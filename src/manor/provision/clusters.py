@@ -183,7 +183,10 @@ class Cluster:
         raise NoConnection(f"no node of cluster `{self.name}` answers: {'; '.join(failures) or 'it has none'}")
 
     def another_agent(self) -> Client:
-        """Fail over after losing a node. Waits up to a minute, because all may be restarting."""
+        """Fail over after losing a node. Waits up to a minute, because all may be restarting.
+
+        Kept for existing callers: commands use `Connection.leave`.
+        """
         return poll(lambda _: Done(self.any_agent()), within_s=0, every_s=ASK_AGAIN_S, unknown_within_s=BACK_WITHIN_S)
 
 
