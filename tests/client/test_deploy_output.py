@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.client.troubled_cluster import RELEASE, WORKER, TroubledCluster
+from tests.client.troubled_cluster import NODES, RELEASE, WORKER, TroubledCluster
 
 INTERNAL = re.compile(r"\broles?\b|\bdaemons?\b|verwalter-ctl|cantal|lithos|\d+\.\d+\.\d+\.\d+")
 
@@ -68,6 +68,13 @@ def test_a_release_that_hangs_ends_with_the_cause_and_a_remedy(shop):
     assert (status, lines[2:4]) == (1, ["app: starting on n3", "queue: starting on n3"])
     assert lines[5].startswith("manor deploy: shop: v4 was rolled back: no progress within 100 s; waited for app")
     assert lines[6] == "shop stays on v3. Fix the cause and deploy again; `manor logs shop` shows more."
+
+
+def test_a_lost_cluster_is_named_by_its_nodes(shop):
+    shop.after_change = lambda: shop.powered_off.update(NODES)
+    status, lines = shop.deploy()
+    assert status == 3 and lines[-2].endswith("the rollout of shop v4 continues; run the same command to follow it")
+    assert "n1 does not respond" in lines[-1]
 
 
 def test_a_stopped_verwalter_is_named_before_anything_changes(shop):

@@ -105,6 +105,11 @@ def kill_without_verwalter(operator):
     starts = operator.database("cat /data/starts")
     operator.cluster.run("node3", "systemctl", "stop", "verwalter")
     operator.wait_for_nodes(node1="alive", node2="alive", node3="unmanaged")
+    compose = operator.directory / "compose.yaml"
+    compose.write_text(COMPOSE.replace("grace_period: 1s", "grace_period: 2s"))
+    refusal = operator.manor("deploy", status=1).stderr
+    assert "nothing was deployed: verwalter does not respond on node3, where shop runs db" in refusal
+    compose.write_text(COMPOSE)
     options = {"cwd": operator.directory, "env": operator.environment, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(["manor", "kill", "db"], **options) as kill:
         assert "manor kill: waiting for verwalter to report on node3\n" in kill.stderr

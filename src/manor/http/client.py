@@ -266,6 +266,8 @@ class Client:
                 self.failover.note_failure()
             if failures:
                 raise type(error)(failures[0]) from error
+            if isinstance(error.__cause__, Exception):  # the URL is only the far end of the tunnel
+                raise type(error)(f"{login} does not respond on port {port}: {reason(error.__cause__)}") from error
             raise
 
 

@@ -21,7 +21,7 @@ class IngressFault(msgspec.Struct, frozen=True):
     port: str | None = None
     domain: str | None = None
     roles: list[str] = []
-    cannot_bind: bool = False
+    cannot_bind: bool = False  # older clients fail only for such a fault
 
 
 class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -78,7 +78,7 @@ def _start_update(this: RoleRound, action: Action) -> str:
     if state.update is not None and slots.has_served(this):
         source, target = (state.slots[slot].version for slot in (state.update.source, state.update.target))
         if state.update.backward:
-            raise ActionRefused(f"a rollback to {source} is running; wait until it ends, or `force` a version")
+            raise ActionRefused(f"a rollback to {source} is running; wait until it ends, or see `manor status`")
         remedy = f"revert it with `manor rollback -p {this.name}`, or wait for its end"
         raise ActionRefused(f"an update to {target} is running; {remedy}")
     if version == state.version:

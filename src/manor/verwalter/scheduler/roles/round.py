@@ -170,7 +170,7 @@ class _Round:
             self._frozen.add(name)
             for key in self.answers:
                 if found_at(self.document, "actions", key, "role") == name:
-                    self.answers[key] = {"ok": False, "error": f"role `{name}` is frozen: {reason}"}
+                    self.answers[key] = {"ok": False, "error": f"`{name}` is frozen: {reason}"}
             if (role := self.rounds.pop(name, None)) is not None and (state := self._merged_state(name)) is not None:
                 role.state, role.complete = state, False  # its ports and jobs stay as they were
                 self.rounds[name] = role
@@ -327,7 +327,7 @@ class _Round:
 
     def _apply_to_role(self, name: str, action: Mapping[str, Any]) -> str:
         if name in self.parts:
-            raise ActionRefused(f"role `{name}`: {self.parts[name].role['info'].get('error', 'it was removed')}")
+            raise ActionRefused(f"`{name}`: {self.parts[name].role['info'].get('error', 'it was removed')}")
         if name not in self.rounds:
             known = ", ".join(f"`{other}`" for other in self.names)
             raise ActionRefused(f"unknown role `{name}`; known are {known}")
