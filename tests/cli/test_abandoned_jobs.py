@@ -6,8 +6,9 @@ import msgspec
 import pytest
 
 from manor.deployment import follow
+from manor.deployment.goal import Goal
 from manor.deployment.session import Session
-from manor.deployment.verifier import Goal, verify
+from manor.deployment.verifier import verify
 
 
 @pytest.mark.parametrize(("slot", "ended", "warns"), [("b", None, True), ("b", 5, False), ("a", None, False)])

@@ -3,9 +3,10 @@
 import pytest
 
 from manor.deployment import upload
-from manor.deployment.change import apply_changes, deployment_of
+from manor.deployment.change import apply_changes
 from manor.deployment.options import ChangeOptions
 from manor.deployment.release import DeployFailed
+from manor.deployment.requests import deployment_of
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.stored_release import fetch_role
 from manor.model.views.guarantees import STOP_FIRST, Effect

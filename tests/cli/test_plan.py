@@ -13,6 +13,7 @@ from manor.deployment import change, planner, upload
 from manor.deployment.from_images import release_of
 from manor.deployment.plan import Order, Wanted
 from manor.deployment.project_state import ProjectState
+from manor.deployment.requests import describe_restore
 from manor.deployment.safeguard import Safeguard
 from manor.deployment.scaling import send_counts
 from manor.provision.clusters import Cluster, ClusterFile
@@ -196,7 +197,7 @@ def test_a_command_fails_if_its_service_does(project, command):
 
 @pytest.mark.parametrize("kind", MOUNTS)
 def test_a_restore_stops_the_services_that_mount_the_volume(project):
-    lines = change.describe_restore(project.cluster, [f"shop/{project.mount.volume}", "blog/data"])
+    lines = describe_restore(project.cluster, [f"shop/{project.mount.volume}", "blog/data"])
     assert lines == ["shop: would stop app while its data is replaced"] * ("NAME" in project.mount.config)
 
 
@@ -280,6 +281,14 @@ def test_a_script_learns_of_a_hazard_of_the_source_before_the_build(project, mon
     before, *after = project.manor(f"deploy {option}", 1 - builds).split("building")
     assert "warning: this checkout is older" in before
     assert len(after) == builds and "older" not in "".join(after)
+
+
+def test_each_step_names_its_conditions_also_if_it_seems_done():
+    state = ProjectState(name="shop", instances={"web": 1, "db": 1}, manual_counts={"idle": 0, "api": 2})
+    plan = planner.make_plan(state, Wanted(counts={"web": 3, "idle": 0, "api": 2}, restarted=("db",)))
+    assert list(plan.describe()) == ["would scale web from 1 to 3", "would restart db"]
+    assert plan.counts == plan.goal.counts == {"web": 3, "idle": 0, "api": 2}
+    assert (plan.goal.ready, plan.goal.served, plan.goal.version) == (["db"], ["web", "db", "api"], None)
 
 
 def test_a_release_that_the_node_does_not_show_is_not_called_safe():

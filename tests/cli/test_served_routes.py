@@ -8,11 +8,12 @@ import pytest
 from manor.cli import deploy, down, restart
 from manor.client.connection import Connection
 from manor.delivery.progress import LinesDisplay
-from manor.deployment import change, follow, ingress_changes, served_routes
+from manor.deployment import executor, follow, ingress_changes, requests, served_routes
+from manor.deployment.goal import Goal
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
-from manor.deployment.verifier import Goal, verify
+from manor.deployment.verifier import verify
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest, options_digest, routes_digest
@@ -129,7 +130,7 @@ def port_taken():
 def test_repeating_the_deployment_fails_again(port_taken, monkeypatch):
     monkeypatch.setattr(deploy, "declare_role", lambda _, release, *__: release)
     monkeypatch.setattr(deploy, "check_routes", lambda *_: [])
-    monkeypatch.setattr(change, "differs", lambda *_: False)
+    monkeypatch.setattr(requests, "differs", lambda *_: False)
     metadata = {"role": {"daemons": {"web": {"publish": ["8000:80"]}}}}
     release = release_with(metadata)
 
@@ -153,7 +154,7 @@ def test_a_rollback_to_a_taken_port_fails(port_taken, monkeypatch):
 
 
 def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
-    monkeypatch.setattr(change, "restart_service", lambda *_: None)
+    monkeypatch.setattr(executor, "restart_service", lambda *_: None)
     warnings = []
 
     def run(name):

@@ -7,7 +7,7 @@ import sys
 from typing import NamedTuple
 
 from manor import cli
-from manor.deployment import change, compose_project, planner
+from manor.deployment import change, compose_project, executor, planner, requests
 from manor.provision import administration, credentials
 from manor.volume_operations import fencing, move
 
@@ -33,7 +33,7 @@ def deploy_misses_no_variable(patch):
 
 
 def deploy_forgets_the_jobs_after_a_restore(patch):
-    patch(change, "pending_jobs", lambda *arguments: ())
+    patch(requests, "pending_jobs", lambda *arguments: ())
 
 
 def restore_does_not_fence_the_old_node(patch):
@@ -52,7 +52,7 @@ def move_brings_back_a_deleted_file(patch):
 
 
 def start_neither_executes_nor_verifies(patch):
-    patch(change, "send_counts", lambda *arguments: None)
+    patch(executor, "send_counts", lambda *arguments: None)
     patch(change, "verify", lambda *arguments, **options: None)
 
 

@@ -13,7 +13,7 @@ from manor.backup.restore_plan import (
 )
 from manor.cli.fencing import confirm_and_fence
 from manor.config.units import parse_duration
-from manor.deployment.change import describe_restore
+from manor.deployment.requests import describe_restore
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.restore import Restore
 

@@ -6,8 +6,9 @@ from collections.abc import Callable
 
 from manor.cli.runner import Context, Parser
 from manor.delivery.progress import LinesDisplay
-from manor.deployment.change import Change, apply_changes
+from manor.deployment.change import apply_changes
 from manor.deployment.options import ChangeOptions
+from manor.deployment.requests import Change
 from manor.deployment.session import Session
 
 

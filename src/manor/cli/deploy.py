@@ -27,7 +27,7 @@ from manor.config.errors import ManorError, visible
 from manor.delivery.names import check_role_version
 from manor.delivery.progress import Display, QuietDisplay
 from manor.deployment.build_images import build_roles, needs_node
-from manor.deployment.change import apply_changes, deployment_of
+from manor.deployment.change import apply_changes
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.directory_lock import lock_generated_files
 from manor.deployment.executables import require_executables
@@ -40,6 +40,7 @@ from manor.deployment.plan import Plan
 from manor.deployment.preflight import check_native_roles, check_project, require_right_to_deploy
 from manor.deployment.published_routes import check_routes
 from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.requests import deployment_of
 from manor.deployment.safeguard import OnHazard, Safeguard, choose_reaction
 from manor.deployment.sandbox_check import declare_role
 from manor.deployment.scaling import describe_manual_counts

@@ -11,9 +11,9 @@ from manor.cli.run_containers import select_runs, stop_runs, warn_of_other_runs
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.config.errors import ManorError
-from manor.deployment.change import Change
 from manor.deployment.plan import Wanted
 from manor.deployment.project_state import read_state
+from manor.deployment.requests import Change
 from manor.deployment.scaling import send_counts
 from manor.deployment.services import ClusterView, long_running
 from manor.kernel.signal_numbers import LinuxSignal

@@ -6,9 +6,9 @@ from manor.cli.changes import add_dry_run, change_services
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.config.errors import ManorError
-from manor.deployment.change import Change
 from manor.deployment.plan import Wanted
 from manor.deployment.project_state import read_state
+from manor.deployment.requests import Change
 from manor.deployment.services import ClusterView, ServiceStatus, long_running
 
 
@@ -34,7 +34,7 @@ def _run(context: Context) -> None:
         _require_managed(view, [service for service in services if service.service in names])
     for name in names:
         changes.pending(f"{project}/{name}", f"{project}/{name} was not restarted")
-    change_services(context, Change(read_state(view, project), Wanted(restarted=tuple(names)), served=names))
+    change_services(context, Change(read_state(view, project), Wanted(restarted=tuple(names))))
 
 
 def _require_managed(view: ClusterView, services: list[ServiceStatus]) -> None:

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from manor.cli.changes import add_dry_run, add_hazard_options
 from manor.cli.runner import Command, Context, Parser
 from manor.delivery.progress import QuietDisplay
-from manor.deployment.change import apply_changes, rollback_of
+from manor.deployment.change import apply_changes
 from manor.deployment.options import ChangeOptions
+from manor.deployment.requests import rollback_of
 from manor.deployment.rollback import failed_rollback_target
 from manor.deployment.session import Session
 from manor.deployment.stored_release import fetch_role

@@ -11,10 +11,10 @@ from manor.cli.run_containers import select_runs, stop_late_runs, stop_runs, war
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.config.errors import ManorError
-from manor.deployment.change import Change
 from manor.deployment.node_features import require_feature
 from manor.deployment.plan import Wanted
 from manor.deployment.project_state import read_state
+from manor.deployment.requests import Change
 from manor.deployment.scaling import send_counts
 from manor.deployment.services import ClusterView, long_running, role_state
 from manor.features import Feature
@@ -46,8 +46,7 @@ def _scale(context: Context) -> None:
     view = context.connection.view(needs_leader=True)
     long_running(view, project, names)
     counts = {name: count for name, (_, count) in zip(names, context.options.counts, strict=True)}
-    served = [name for name, count in counts.items() if count != 0]
-    change_services(context, Change(read_state(view, project), Wanted(counts=counts), served=served))
+    change_services(context, Change(read_state(view, project), Wanted(counts=counts)))
 
 
 def _stop(context: Context) -> None:
@@ -106,7 +105,7 @@ def _start(context: Context) -> None:
         raise ManorError(f"`{project}` is not deployed yet; `manor deploy` starts it")
     if not stopped:
         print("nothing is stopped")
-    change = Change(read_state(view, project), Wanted(counts=dict.fromkeys(stopped)), served=names, ready=names)
+    change = Change(read_state(view, project), Wanted(counts=dict.fromkeys(stopped)), served=names)
     change_services(context, change)
 
 

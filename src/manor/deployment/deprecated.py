@@ -14,19 +14,21 @@ from manor.client.conditions.services import REPORTED_WITHIN_S
 from manor.client.snapshot import ClusterView
 from manor.client.wait import Waiting, now
 from manor.delivery.progress import Display
-from manor.deployment.change import apply_changes, rollback_of
+from manor.deployment.change import apply_changes
 from manor.deployment.deprecated_assembly import FORMAT_KEY, built_daemons
+from manor.deployment.goal import Goal
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan import Wanted
 from manor.deployment.planner import make_plan
 from manor.deployment.project_state import ProjectState
 from manor.deployment.release import BuiltRelease
 from manor.deployment.release_diff import describe_uploads
+from manor.deployment.requests import rollback_of
 from manor.deployment.scaling import send_counts
 from manor.deployment.services import ServiceStatus
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.stored_release import fetch_release_file
-from manor.deployment.verifier import Goal, settled_services, verify, verify_services
+from manor.deployment.verifier import settled_services, verify, verify_services
 from manor.http.client import Client
 from manor.lithos.formats.container import DataVolume
 from manor.model.release import ReleaseSpec

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from urllib.parse import urlencode
+
+import msgspec
 
 from manor.client import wait as waiting
 from manor.client.conditions.rollout_status import Progress, format_problems, summarize
@@ -15,11 +18,14 @@ from manor.client.connection import Connection
 from manor.client.problems import fetch_problems
 from manor.delivery.progress import Display
 from manor.deployment.follow import follow_releases
+from manor.deployment.release import BuiltRelease
+from manor.deployment.routes import describe_routes, routes_of
 from manor.deployment.session import Session
 from manor.deployment.verdicts import await_verdicts, check_verdicts
 from manor.http.client import Client, ClientError, NoAnswer
 from manor.model.ingress.routes import Route
-from manor.model.responses import CurrentSchedule, Kind, Problem, RoleInfo
+from manor.model.responses import CertificateInfo, CurrentSchedule, Kind, Problem, RoleInfo
+from manor.model.versions import UpdateWatch
 from manor.provision.clusters import Cluster
 
 
@@ -93,3 +99,28 @@ def destination(role: RoleInfo) -> str | None:
 
 def unsettled_version(role: RoleInfo) -> str | None:
     return role.unsettled_version
+
+
+def watch_seconds(releases: Iterable[BuiltRelease]) -> dict[str, float]:
+    """Return how long each role's release is watched. Roles whose watch is off are left out."""
+    watches = {
+        release.name: msgspec.convert(release.metadata.get("update_watch") or {}, UpdateWatch) for release in releases
+    }
+    return {name: watch.seconds for name, watch in watches.items() if watch.action != "off"}
+
+
+def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
+    """Return `https://DOMAIN`, or `http://DOMAIN` for one that will get no certificate."""
+    plain: set[str] = set()
+    if domains:
+        with contextlib.suppress(ClientError):  # the deployment has succeeded regardless
+            plain = {
+                certificate.domain
+                for certificate in agent.get("/v1/certificates", list[CertificateInfo])
+                if certificate.source is None
+            }
+    return [f"{'http' if domain in plain else 'https'}://{domain}" for domain in domains]
+
+
+def describe_ports(release: BuiltRelease) -> list[str]:
+    return describe_routes(routes_of(release))

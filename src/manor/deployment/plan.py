@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import force_setattr
 
+from manor.deployment.goal import Goal
+from manor.deployment.release import BuiltRelease
+from manor.deployment.routes import routes_of
 from manor.model.release import ReleaseSpec
+from manor.model.responses import RoleInfo
+from manor.model.versions import UpdateWatch
 
 if TYPE_CHECKING:
     from manor.model.views.guarantees import Guarantee
@@ -69,6 +75,18 @@ class ServiceStep(Struct, frozen=True):
     before: int | None = None  # instance counts
     after: int | None = None
     options: tuple[str, ...] = ()
+    sets_count: bool = False  # to `after`, by hand rather than through a release
+
+    def add_conditions(self, goal: Goal) -> Goal:
+        """Return the goal with what must hold after this step. A release's own conditions cover its services."""
+        served = [*(goal.served or ()), self.service]
+        if self.sets_count:
+            counts = {**goal.counts, self.service: self.after}
+            return replace(goal, counts=counts, served=goal.served if self.after == 0 else served)
+        if self.action in (Action.RESTART, Action.START):
+            done = "the restart is over" if self.action is Action.RESTART else "it was started already"
+            return replace(goal, ready=[*goal.ready, self.service], served=served, done=done)
+        return goal
 
     def describe(self) -> str:
         options = _quoted(self.options)
@@ -99,13 +117,39 @@ class Hazard(Struct, frozen=True):
 
 
 class ReleaseStep(Struct, frozen=True, kw_only=True):
+    """Deploy a built release, or roll back to a stored one."""
+
     replaces: str | None = None
     rollback_to: str | None = None  # None: a new release
     settings: tuple[str, ...] = ()  # the project's own options that change
+    built: BuiltRelease | None = None
+    version: str | None = None  # that must come into force; a new release gets it when it is published
+    judged: str | None = None  # without one: the running version, if its verdict counts
+    role: RoleInfo = RoleInfo()  # before the step
+    had_routes: bool = False
+
+    def add_conditions(self, goal: Goal) -> Goal:
+        """Return the goal with what must hold after this step."""
+        goal = replace(goal, version=self.version, had_routes=self.had_routes, served=None)
+        if self.built is None:
+            return replace(goal, is_rollback=True, replication=True)
+        spec = self.built.spec
+        watch = spec.update_watch or UpdateWatch()
+        return replace(
+            goal,
+            shipped_since=self.built.begun if self.version and spec.shipped_volumes else None,
+            judged=self.version or self.judged,
+            watch_s=None if watch.action == "off" else watch.seconds,
+            replication=bool(spec.declared("volumes")),
+            routes=() if self.role.is_in_roles_file else routes_of(self.built),
+        )
 
 
 class Plan(Struct, frozen=True):
-    """All that a command does to one project."""
+    """All that a command does to one project.
+
+    Steps that seem to be done already are not shown. They are verified, so that repeating a failed command fails again.
+    """
 
     project: str
     release: ReleaseStep | None = None
@@ -113,6 +157,25 @@ class Plan(Struct, frozen=True):
     volumes: tuple[VolumeStep, ...] = ()
     hazards: tuple[Hazard, ...] = ()
     guarantees: tuple[Guarantee, ...] = ()  # afterwards, if the command concerns a Compose project's release
+    done_release: ReleaseStep | None = None
+    done_services: tuple[ServiceStep, ...] = ()
+
+    @property
+    def goal(self) -> Goal:
+        """The conditions of all steps."""
+        goal = Goal(project=self.project, served=())
+        for step in (*self.services, *self.done_services, self.release, self.done_release):
+            if step is not None:
+                goal = step.add_conditions(goal)
+        return goal
+
+    @property
+    def counts(self) -> dict[str, int | None]:
+        """The counts to set, with those that seem set: only the leader knows, and repeating one is harmless."""
+        return {step.service: step.after for step in (*self.services, *self.done_services) if step.sets_count}
+
+    def services_to(self, action: Action) -> list[str]:
+        return [step.service for step in self.services if step.action is action]
 
     @property
     def is_empty(self) -> bool:

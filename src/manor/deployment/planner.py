@@ -74,14 +74,16 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
         release = ReleaseStep(replaces=state.version, rollback_to=wanted.rollback_to, settings=settings)
     services += [ServiceStep(Action.STOP, run) for run in wanted.stopped_runs]
     services += [ServiceStep(Action.RUN_JOB, job) for job in wanted.migrations]
-    services += _count_steps(state, wanted.counts)
+    count_steps = list(_count_steps(state, wanted.counts))
+    done = tuple(step for step in count_steps if step.after == state.manual_counts.get(step.service))
+    services += [step for step in count_steps if step not in done]
     services += [_restart_step(state, service) for service in wanted.restarted]
     services += _pause_steps(state, wanted.restored)
     hazards = (*map(Hazard, wanted.hazards), *_release_hazards(state, wanted), *_sharing_hazards(state, wanted.counts))
     guarantees = []
     if state.declares_itself and (spec := wanted.release or wanted.same_release):
         guarantees = find_guarantees(spec.document, facts_of(state))
-    return Plan(state.name, release, tuple(services), tuple(volumes), hazards, tuple(guarantees))
+    return Plan(state.name, release, tuple(services), tuple(volumes), hazards, tuple(guarantees), done_services=done)
 
 
 def _can_compare(state: ProjectState, wanted: Wanted) -> bool:
@@ -221,8 +223,6 @@ def _count_steps(state: ProjectState, counts: Mapping[str, int | None]) -> Itera
         if is_shared and (count or 0) > 1:
             raise DeployFailed(f"{state.name}: {scaling_refusal(service, state.databases[service])}")
         manual_count = state.manual_counts.get(service)
-        if count == manual_count:
-            continue
         instances = state.instances.get(service, 0)
         if count is None:
             action = Action.START if manual_count == 0 else Action.RESET_COUNT
@@ -232,7 +232,7 @@ def _count_steps(state: ProjectState, counts: Mapping[str, int | None]) -> Itera
             action = Action.HOLD_COUNT
         else:
             action = Action.SCALE
-        yield ServiceStep(action, service, before=instances, after=count)
+        yield ServiceStep(action, service, before=instances, after=count, sets_count=True)
 
 
 def _running_setups(state: ProjectState) -> Mapping[str, Setup]:

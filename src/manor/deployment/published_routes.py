@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
-
-import msgspec
 
 from manor.client.connection import Connection
 from manor.deployment.node_features import nodes_without
 from manor.deployment.release import BuiltRelease, DeployFailed, fetch_default_sandbox
+from manor.deployment.routes import role_routes, routes_of
 from manor.deployment.services import schedule_of
 from manor.features import Feature
-from manor.http.client import Client, ClientError, Refused
+from manor.http.client import Client, Refused
 from manor.model.allowances import Allowances
 from manor.model.allowed_domains import read_allowed_domains
-from manor.model.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
+from manor.model.ingress.routes import Route, grant, sandbox_problem, scheduled_routes
 from manor.model.network.allocation import PORTS_PER_ROLE_MAX
 from manor.model.network.service_map import NODE_PORTS
-from manor.model.release import ReleaseSpec, ServiceRecord
-from manor.model.responses import CertificateInfo, NodeInfo, RoleInfo
-from manor.model.rules.releases import declared_role
+from manor.model.release import ServiceRecord
+from manor.model.responses import NodeInfo, RoleInfo
 from manor.model.schedule_parts import network_part
 
 LONG_ROUTES_FORMAT: Final = 2
@@ -119,64 +116,11 @@ def old_ingress_nodes(agent: Client | Connection, needed: int = LONG_ROUTES_FORM
     return sorted(name for name, report in reports.items() if report.ingress_format < needed)
 
 
-def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
-    """Return `https://DOMAIN`, or `http://DOMAIN` for one that will get no certificate."""
-    plain: set[str] = set()
-    if domains:
-        with contextlib.suppress(ClientError):  # the deployment has succeeded regardless
-            plain = {
-                certificate.domain
-                for certificate in agent.get("/v1/certificates", list[CertificateInfo])
-                if certificate.source is None
-            }
-    return [f"{'http' if domain in plain else 'https'}://{domain}" for domain in domains]
-
-
-def describe_ports(release: BuiltRelease) -> list[str]:
-    return describe_routes(routes_of(release))
-
-
-def describe_routes(routes: Sequence[Route]) -> list[str]:
-    """Return a line for each service that publishes ports, and for each route in the long form."""
-    ports: dict[str, list[str]] = {}
-    for route in routes:
-        if route.domain is None:
-            ports.setdefault(route.service, []).append(f"{route}{' (loopback only)' * route.loopback}")
-    served = [f"{route.service} serves {route.summary}" for route in routes if route.options]
-    return [*(f"{service} is published on {', '.join(texts)}" for service, texts in ports.items()), *served]
-
-
-def routes_of(release: BuiltRelease) -> list[Route]:
-    """Return a built release's routes. One without a port leads to a port of its image, as on the cluster."""
-    exposed = {name: daemon.exposed_ports for name, daemon in release.spec.daemons.items()}
-    return _role_routes(release.name, release.spec.role, exposed)
-
-
-def has_routes(metadata: ReleaseSpec) -> bool:
-    """Return whether a stored release declares a domain or a published port."""
-    daemons = metadata.declared("daemons").values()
-    return any(daemon.get(key) for daemon in daemons for key in ("domains", "publish", "routes"))
-
-
 def refuse_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Collection[str]) -> None:
     """Raise DeployFailed if a service, perhaps a renamed one, needs a domain or port that a kept orphan still has."""
-    routes = [(str(route), route.service.partition("/")[2]) for route in _role_routes(project, role)]
+    routes = [(str(route), route.service.partition("/")[2]) for route in role_routes(project, role)]
     held = {route: service for route, service in routes if service in orphans}
     for route, service in routes:
         if route in held and service not in orphans:
             problem = f"`{service}` needs {route}, which the removed service `{held[route]}` still has"
             raise DeployFailed(f"{problem}; deploy with --remove-orphans to move it")
-
-
-def _role_routes(project: str, role: Any, exposed_ports: Mapping[str, Sequence[str]] = {}) -> list[Route]:
-    daemons = (role.get("daemons") or {}) if isinstance(role, dict) else {}
-    if any(isinstance(daemon, dict) and daemon.get("routes") for daemon in daemons.values()):
-        parsed = declared_role(role, (), ()).daemons  # sizes and durations are still text
-        daemons = dict(daemons)
-        for name, daemon in parsed.items():
-            listen = exposed_ports.get(name, ()) if daemon.listen is None else daemon.listen
-            daemons[name] = (daemons[name] or {}) | {"routes": msgspec.to_builtins(daemon.routes), "listen": listen}
-    try:
-        return [route for name, daemon in daemons.items() for route in declared_routes(f"{project}/{name}", daemon)]
-    except ValueError as error:
-        raise DeployFailed(f"{project}: {error}") from error

@@ -10,8 +10,8 @@ from manor.client.conditions.routes import RouteReport, RoutesServed
 from manor.client.connection import Connection
 from manor.client.snapshot import schedule_of
 from manor.config.errors import visible
-from manor.deployment.published_routes import describe_routes
 from manor.deployment.release import DeployFailed
+from manor.deployment.routes import describe_routes
 from manor.http.client import Client
 from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.names import name_nodes

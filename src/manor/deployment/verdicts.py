@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Final
-
-import msgspec
 
 from manor.client import changes
 from manor.client.conditions.rollout import LEADER_WITHIN_S
 from manor.client.conditions.verdict import Judged, NotWorse
 from manor.client.wait import now
-from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.http.client import ClientError
-from manor.model.versions import UpdateWatch
 
 _EVERY_S: Final = 1.0
 
@@ -51,11 +48,3 @@ def await_verdicts(session: Session, targets: Mapping[str, str], watch_s: Mappin
 def _fail(project: str, text: str) -> DeployFailed:
     changes.forget(project)  # the text says what runs
     return DeployFailed(text)
-
-
-def watch_seconds(releases: Iterable[BuiltRelease]) -> dict[str, float]:
-    """Return how long each role's release is watched. Roles whose watch is off are left out."""
-    watches = {
-        release.name: msgspec.convert(release.metadata.get("update_watch") or {}, UpdateWatch) for release in releases
-    }
-    return {name: watch.seconds for name, watch in watches.items() if watch.action != "off"}

@@ -8,15 +8,14 @@ Checks import their code on demand, because imports are most of a deployment wit
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Final
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from manor.client.conditions.services import SETTLES_WITHIN_S, STAYS_UP_S, ServicesSettled
 from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
 from manor.client.wait import QUIET_S, DeadlineExceeded, Outcome, Say, WaitFailed, retry, to_stderr
 from manor.config.errors import ManorError, visible
+from manor.deployment.goal import DATA_IN_PLACE, Goal
 from manor.deployment.ingress_changes import wait_for_withdrawal
 from manor.deployment.release import DeployFailed
 from manor.deployment.rollback import report_abandoned_jobs, report_rollback
@@ -25,30 +24,6 @@ from manor.deployment.services import ClusterView, ServiceStatus, schedule_of
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.shipped_notices import fetch_shipped_notices
 from manor.http.client import Client
-from manor.model.ingress.routes import Route
-
-_DATA_IN_PLACE: Final = "the data is in place"
-
-
-@dataclass(frozen=True, kw_only=True)
-class Goal:
-    """What must hold for one project after a change."""
-
-    project: str
-    version: str | None = None  # the release that must come into force
-    is_rollback: bool = False
-    shipped_since: float | None = None  # report the shipped files that nodes have skipped since this monotonic time
-    judged: str | None = None  # the release whose verdict must not be bad
-    watch_s: float | None = None  # how long to observe it, if it is the first
-    replication: bool = False  # the volumes must be replicated as declared
-    counts: Mapping[str, int | None] = field(default_factory=dict)  # set by hand; None is the file's count
-    kill: Callable[[ClusterView, str], None] | None = None  # called for a service of `counts` until it has stopped
-    ready: Collection[str] = ()  # other services that must be ready
-    done: str = _DATA_IN_PLACE  # what has succeeded, even if they are not
-    routes: Sequence[Route] | None = None  # to check and list; None: those that the schedule has for `served`
-    had_routes: bool = False  # before the change; they must be gone even if it leaves none to check
-    served: Collection[str] | None = None  # None: all services
-    must_serve: bool = True  # otherwise a route of `served` that fails only gets a warning
 
 
 def verify(session: Session, goals: Sequence[Goal], *, wait_for_verdict: bool = False) -> None:
@@ -67,7 +42,7 @@ def verify_services(
     services: Iterable[str],
     say: Callable[[str], None],
     *,
-    done: str = _DATA_IN_PLACE,
+    done: str = DATA_IN_PLACE,
     must_serve: bool = True,
 ) -> None:
     """Wait until services, named `PROJECT/SERVICE`, are ready and serve their routes. Raises ManorError.
