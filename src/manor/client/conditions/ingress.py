@@ -55,7 +55,7 @@ def maintenance_applied(role: str, daemons: Collection[str], is_on: bool, snapsh
             return True
         return services.intersection(report.ingress.in_maintenance) == wanted
 
-    return _await_nodes(snapshot, f"maintenance to be {'on' if is_on else 'off'}", has_confirmed)
+    return _await_nodes(snapshot, "the maintenance page" if is_on else "the end of maintenance", has_confirmed)
 
 
 def forbidden_routes_closed(
