@@ -139,7 +139,7 @@ def test_a_rollback_names_the_services_that_were_down():
     observe(rollout, 1, role, [instance("web-a", "v1"), *failing])
     role = {"version": "v1", "failed_versions": {"v2": {"reason": "it crashes"}}}
     trouble = observe(rollout, 2, role, [instance("web-a", "v1"), instance("db-a", "v1")])[-1]
-    assert trouble.remedy.startswith("shop is back on v1, after an outage of db.")
+    assert trouble.remedy.startswith("shop is back on v1, after a pause of db.")
 
 
 def test_a_failing_health_check_is_shown_when_it_lasts_and_explains_the_rollback():
@@ -198,6 +198,12 @@ def test_a_failure_is_explained_with_one_run_of_the_service():
 
     assert kept(start, "first", end, start, "second", end) == ["second", end]
     assert kept(start, "first", end, start, "second", end, start, "again") == ["second", end, "again"]
+    crash, later_crash, stop = (
+        f'----- Process "shop/web-b.0" exited with code {code}, uptime {uptime}s -----'
+        for code, uptime in ((3, 1), (3, 2), (143, 0))
+    )
+    assert kept(start, "cause", crash, start, "again", later_crash) == ["again", later_crash]
+    assert kept(start, "cause", crash, start, stop) == ["cause", crash, stop], "a rollback has stopped the second"
 
 
 def test_a_failure_is_not_explained_with_the_output_of_an_earlier_release():

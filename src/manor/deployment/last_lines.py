@@ -21,7 +21,7 @@ _SEARCHED_LINES: Final = 500  # a stack trace may follow the cause
 _SERVICES_MAX: Final = 3
 _PAGES_MAX: Final = 20  # a busy node returns empty pages until its search is done
 _START_MARKER: Final = re.compile(r'(\S+ )?----- Starting ".* -----')  # as lithos writes them to a log
-_END_MARKER: Final = re.compile(r'(\S+ )?----- Process ".* -----')
+_END_MARKER: Final = re.compile(r'(\S+ )?----- Process "(?P<ending>.*?)(, uptime \d+s)? -----')
 _NUMBER: Final = re.compile(r"((?<=-[ab])-[0-9]+)?\.[0-9]+$")  # of an instance
 
 _NodeLine: TypeAlias = tuple[str, OutputLine]
@@ -41,9 +41,10 @@ def last_log_lines(agent: Client, name: str, role: Mapping[str, Any], version: s
 
 
 def without_repeated_runs(lines: Sequence[OutputLine], since_ms: int = 0) -> list[OutputLine]:
-    """Keep each instance's last run; and the one before it, while the last has not ended.
+    """Keep each instance's last run; and the one before it, unless that ended in the same way.
 
-    Runs that ended before `since_ms` are left out: releases take turns at the same instance names.
+    A rollback usually stops the run after a crash. Runs that ended before `since_ms` are left out: releases take
+    turns at the same instance names.
     """
     runs: dict[str, list[list[OutputLine]]] = {}
     for line in lines:
@@ -54,14 +55,22 @@ def without_repeated_runs(lines: Sequence[OutputLine], since_ms: int = 0) -> lis
             instance_runs[-1].append(line)
     kept: list[OutputLine] = []
     for instance_runs in runs.values():
-        for run in instance_runs[-1:] if _has_ended(instance_runs[-1]) else instance_runs[-2:]:
+        last_runs = instance_runs[-2:]
+        is_repeated = _has_ended(last_runs[-1]) and _ending(last_runs[0]) in (None, _ending(last_runs[-1]))
+        for run in last_runs[-1:] if is_repeated else last_runs:
             if not _has_ended(run) or run[-1].at >= since_ms:
                 kept += run
     return kept
 
 
 def _has_ended(run: Sequence[OutputLine]) -> bool:
-    return any(_END_MARKER.fullmatch(line.text) for line in run)
+    return _ending(run) is not None
+
+
+def _ending(run: Sequence[OutputLine]) -> str | None:
+    """Return how a run has ended, if it has."""
+    markers = filter(None, (_END_MARKER.fullmatch(line.text) for line in run))
+    return next((marker["ending"] for marker in markers), None)
 
 
 def process_log_lines(

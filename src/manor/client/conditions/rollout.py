@@ -276,7 +276,7 @@ class _Project:
         if shortage:
             return f"{self.name} is on {role.version}, but {shortage}."
         if self._services.interrupted:
-            return f"{self.name} is back on {role.version}, after an outage of {', '.join(self._services.interrupted)}."
+            return f"{self.name} is back on {role.version}, after a pause of {', '.join(self._services.interrupted)}."
         return f"{self.name} stays on {role.version}."
 
     def _advise(self, services: Sequence[str] = ()) -> str:
