@@ -300,6 +300,9 @@ def test_a_one_off_container_follows_a_shipped_volume_that_was_written_to():
     data = schedule()
     pins = data["state"]["_cluster"]["volumes"]
     assert node() == "a"
+    data["roles"]["shop"]["volumes"] = {"data": "b"}
+    assert node() == "b", "its first write should be beside the other volumes"
+    del data["roles"]["shop"]["volumes"]
     pins["shop/files"] = {"host": "b", "ts": 0}
     assert node() == "b"
     pins["shop/data"]["host"] = "a"

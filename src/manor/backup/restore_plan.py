@@ -345,7 +345,8 @@ def _place(chosen: Mapping[str, Snapshot | None], request: RestoreRequest, facts
     homes = Counter(facts.hosts_of(request.target_of(request.name).partition("/")[0]))
     restored_homes: Counter[str] = Counter()
     for key, origin in sorted(homeless.items(), key=lambda item: item[1] not in usable):
-        suitable = usable - set(facts.unsuitable.get(key, ())) or usable
+        ruled_out = set(facts.unsuitable.get(key, ())) - {origin}
+        suitable = usable - ruled_out or usable
         own = [origin] if key in facts.pins else []
         candidates = [*own, *_fullest_first(homes), origin, *_fullest_first(restored_homes), min(suitable)]
         default = successors.get(origin) or next(host for host in candidates if host in suitable)
