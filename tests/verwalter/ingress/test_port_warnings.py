@@ -51,3 +51,10 @@ def test_a_port_that_passes_ufw_is_named_with_the_rule_for_its_published_number(
         "shop/web: port 8080 is open to everybody on a and b, although ufw does not allow it; to close it, "
         "publish it on 127.0.0.1, or run `ufw deny 8080/tcp`; to keep it open, run `ufw allow 8080/tcp`"
     ]
+
+
+def test_no_rule_is_suggested_that_would_close_the_domains_of_other_projects():
+    routes = declared_routes("shop/web", {"publish": ["80:80"]})
+    domains = msgspec.to_builtins(declared_routes("blog/web", {"domains": ["blog.test:80"]}))
+    assert "ufw deny 80/tcp" in "".join(port_warnings(routes, {"a": report(80)}, {}))
+    assert not list(port_warnings(routes, {"a": report(80)}, {"network": {"ingress": domains}}))

@@ -15,18 +15,20 @@ def port_warnings(
     routes: Iterable[Route], reports: Mapping[str, NodeReport | None], schedule: ScheduleData
 ) -> Iterator[str]:
     """Yield the warnings for some routes. `reports` are those of the live nodes with an ingress."""
+    has_domains = any(route.domain for route in scheduled_routes(schedule))
     for route in routes:
-        if route.domain is None and not route.loopback:
+        is_shared = route.is_http and has_domains  # port 80 then serves other projects too
+        if route.domain is None and not route.loopback and not is_shared:
             yield from _bypassed_firewalls(route, reports)
         if route.host_mode:
-            yield from _hidden_addresses(route, reports.keys(), schedule)
+            yield from _hidden_addresses(route, reports.keys(), schedule, is_shared=is_shared)
 
 
-def _hidden_addresses(route: Route, nodes: Set[str], schedule: ScheduleData) -> Iterator[str]:
+def _hidden_addresses(route: Route, nodes: Set[str], schedule: ScheduleData, *, is_shared: bool) -> Iterator[str]:
     subject = f"{route.service}: despite `mode: host`, {route}"
     backends = network_part(schedule).services.get(route.service, ServicePart()).backends
     without_instance = [node for node in nodes if not backends.get(node, ServiceBackend()).entries]
-    if route.is_http and any(other.domain for other in scheduled_routes(schedule)):
+    if is_shared:
         yield f"{subject} goes through the ingress, which serves domains; the client's address is in X-Forwarded-For"
     elif without_instance:
         cause = f"hides the client's address on {name_nodes(without_instance)}, where no instance runs"
