@@ -22,7 +22,7 @@ from pathlib import Path
 
 from benchmarks import children
 from benchmarks.measure import Row, Size, in_turn, seconds
-from manor.cli.push import main
+from manor.cli.projects.push import main
 from manor.kernel import namespaces
 from manor.kernel.file_systems import sync_file_system
 from manor.trust.keys import generate_key

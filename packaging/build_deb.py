@@ -2,6 +2,6 @@
 
 import sys
 
-from manor.cli.build_package import main
+from manor.cli.nodes.build_package import main
 
 sys.exit(main())

@@ -25,7 +25,7 @@ def _as_released(value: object) -> object:
     """Return a function or class of `deployment` in the form that takes the released types, and all else unchanged."""
     if not callable(value) or not getattr(value, "__module__", "").startswith("manor.deployment."):
         return value
-    return import_module("manor.deployment.released_types").with_released_types(value)
+    return import_module("manor.deployment.deprecated.released_types").with_released_types(value)
 
 
 def find_moved_module(name: str) -> ModuleSpec | None:

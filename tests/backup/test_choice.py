@@ -7,7 +7,7 @@ import pytest
 
 from manor.backup.daemon import RETRY_AFTER_MS, is_due
 from manor.backup.model import RECOVERY_WITHIN_MS, Snapshot, choose_snapshot
-from manor.cli.backup_restore import parse_time
+from manor.cli.data.backup_restore import parse_time
 from manor.model.backup_status import BackupFailure, VolumeBackupStatus
 
 

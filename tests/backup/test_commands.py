@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from manor.backup import on_node, stored
-from manor.cli import backup
-from manor.cli.backup_first import back_up_roles
+from manor.cli.data import backup
+from manor.cli.data.backup_first import back_up_roles
 from manor.cli.doctor.backups import check_backups
 from manor.config.errors import ManorError
 from manor.model.views.volumes import Inventory, VolumeInfo

@@ -77,7 +77,7 @@ def test_the_old_node_writes_again_only_once_the_volume_is_its_own(tmp_path):
 
         # A command that is killed after the fence.
         isolate()
-        killed = "import manor.cli.volumes as v, manor.cli; v.run_load = lambda *_: exit(9); manor.cli.main()"
+        killed = "import manor.cli.data.volumes as v, manor.cli; v.run_load = lambda *_: exit(9); manor.cli.main()"
         operator.run(f"python -c '{killed}' volumes load data saved --node {new}", status=9)
         wait_until("a refused start", is_refused, within_s=WITHIN_S)
         rejoin()

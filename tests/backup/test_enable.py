@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from manor.backup.config import BackupSettings
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Response
-from manor.cli import backup_enable
+from manor.cli.data import backup_enable
 from manor.config.errors import ManorError
 
 

@@ -16,9 +16,9 @@ from manor.backup.restore_plan import (
     describe_step,
     plan_restore,
 )
-from manor.cli import backup
-from manor.cli.backup_list import backed_up_name, selected_name
-from manor.cli.backup_restore import parse_time
+from manor.cli.data import backup
+from manor.cli.data.backup_list import backed_up_name, selected_name
+from manor.cli.data.backup_restore import parse_time
 from manor.cli.project import ProjectSelection
 from manor.config.errors import ManorError
 from manor.model.responses import NodeInfo

@@ -20,7 +20,7 @@ from manor.compose.yaml_output import Tagged, dump
 from manor.delivery import build_protocol as protocol
 from manor.delivery.manifest import parse
 from manor.demo.wait import wait_until
-from manor.deployment.build_context import BuildContext
+from manor.deployment.assemble.build_context import BuildContext
 from manor.kernel import namespaces, netlink
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from tests.vagga.oci_images import busybox_layer, write_layout

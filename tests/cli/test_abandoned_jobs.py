@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.deployment import follow
-from manor.deployment.goal import Goal
+from manor.deployment.execute import follow
+from manor.deployment.execute.verifier import verify
+from manor.deployment.plan.goal import Goal
 from manor.deployment.session import Session
-from manor.deployment.verifier import verify
 
 
 @pytest.mark.parametrize(("slot", "ended", "warns"), [("b", None, True), ("b", 5, False), ("a", None, False)])

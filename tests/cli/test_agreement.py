@@ -5,9 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import backup, exec, run, volumes
+from manor.cli.data import backup, volumes
 from manor.cli.project import ProjectSelection
+from manor.cli.projects import run
 from manor.cli.runner import Context
+from manor.cli.services import exec
 from manor.deployment.services import ClusterView
 from manor.model.views.volumes import Inventory, VolumeInfo
 from tests.cli.test_commands import nodes, schedule

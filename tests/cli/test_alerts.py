@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli.alerts import main, parse_receiver
+from manor.cli.nodes.alerts import main, parse_receiver
 from manor.http.client import Client
 from manor.provision import planning, receivers
 from manor.provision.clusters import ClusterFile, Host

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from manor.delivery.progress import QuietDisplay
-from manor.deployment.build_images import build
+from manor.deployment.assemble.build_images import build
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

@@ -11,8 +11,10 @@ import msgspec
 import pytest
 
 from manor import VERSION, cli
-from manor.cli import logs, project, status, tunnel
+from manor.cli import project
 from manor.cli.clusters import Cluster, ClusterFile, Host
+from manor.cli.nodes import status
+from manor.cli.services import logs, tunnel
 from manor.config.errors import ManorError
 from manor.http.client import Client, NoConnection
 
@@ -196,9 +198,9 @@ def test_push_prefers_the_given_token_to_that_of_the_saved_cluster(tmp_path, mon
     (tmp_path / "ci").write_text("ci.limited\n")
     (tmp_path / "image").mkdir()
     used = []
-    monkeypatch.setattr("manor.cli.push.choose_cluster", lambda _: None)
-    monkeypatch.setattr("manor.cli.push.open_upload_channel", lambda *_: (Client("a", "admin.saved"), None))
-    monkeypatch.setattr("manor.cli.push.push", lambda _options, agent, _display: used.append(agent.token))
+    monkeypatch.setattr("manor.cli.projects.push.choose_cluster", lambda _: None)
+    monkeypatch.setattr("manor.cli.projects.push.open_upload_channel", lambda *_: (Client("a", "admin.saved"), None))
+    monkeypatch.setattr("manor.cli.projects.push.push", lambda _options, agent, _display: used.append(agent.token))
     assert cli.main(["push", "image", "--sandbox=shop", "--name=app.1", *words]) == 0
     assert used == [token]
 

@@ -12,13 +12,13 @@ import pytest
 import yaml
 
 from manor import cli
-from manor.cli import cp
 from manor.cli.project import ProjectSelection
+from manor.cli.services import cp
 from manor.compose.local.background import BackgroundRun, LocalService, RunState
 from manor.config.errors import ManorError
-from manor.deployment.external_volumes import external_volumes_after
-from manor.deployment.one_off import OneOff, deployed_setup, plan_one_off
-from manor.deployment.scaling import describe_manual_counts
+from manor.deployment.assemble.external_volumes import external_volumes_after
+from manor.deployment.plan.review import describe_manual_counts
+from manor.deployment.runs.one_off import OneOff, deployed_setup, plan_one_off
 from manor.deployment.services import ClusterView
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.ingress.routes import declared_routes
@@ -211,8 +211,8 @@ def test_kill_sends_the_signal_numbers_of_linux_from_any_system(manor, monkeypat
         sent.append(arguments)
         return {"a": "shop/web-a.0"}
 
-    monkeypatch.setattr("manor.cli.kill.run_on_nodes", run_on_nodes)
-    monkeypatch.setattr("manor.cli.kill.require_root", lambda *_: None)
+    monkeypatch.setattr("manor.cli.projects.kill.run_on_nodes", run_on_nodes)
+    monkeypatch.setattr("manor.cli.projects.kill.require_root", lambda *_: None)
     with monkeypatch.context() as macos:
         macos.setattr("signal.Signals", IntEnum("Signals", {"SIGUSR1": 30, "SIGCONT": 19, "SIGSYS": 12}))
         assert manor(f"kill -s {text} web")[0] == 0
@@ -323,13 +323,13 @@ def test_a_declared_command_is_named_as_in_earlier_releases(manor, monkeypatch, 
     response = {"schedule": {"roles": {"site": {}}, "nodes": {"a": {"roles": commands}}}}
     responses, calls = {"/v1/schedule": response, "/v1/nodes": {}}, []
     monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=lambda path, *_: responses[path]))
-    monkeypatch.setattr("manor.cli.run.reachable_hosts", lambda _: {"a": None})
+    monkeypatch.setattr("manor.cli.projects.run.reachable_hosts", lambda _: {"a": None})
 
     def script_command(context, _host, _script, words, **_options):
         calls.append((context.options.cluster, words))
         return ["true"]
 
-    monkeypatch.setattr("manor.cli.run.script_command", script_command)
+    monkeypatch.setattr("manor.cli.projects.run.script_command", script_command)
     assert manor(f"run {words}") == (0, "")
     assert calls == [(cluster, ["site", "site", "migrate", *arguments])]
 

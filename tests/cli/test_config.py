@@ -1,6 +1,6 @@
 """The output of `manor config` deploys as its input does."""
 
-from manor.cli import config
+from manor.cli.develop import config
 from tests.compose.test_compiler import Compiled
 
 PROJECT = """

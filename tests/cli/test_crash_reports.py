@@ -4,8 +4,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from manor.deployment.crash_excerpt import choose_lines
-from manor.deployment.last_lines import process_log_lines
+from manor.deployment.execute.crash_excerpt import choose_lines
+from manor.deployment.execute.last_lines import process_log_lines
 from manor.model.output_page import OutputLine
 
 STARTUP = [f"loading module {number}" for number in range(40)]

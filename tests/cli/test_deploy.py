@@ -15,14 +15,18 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 import pytest
 
-from manor.cli import deploy, project
+from manor.cli import project
 from manor.cli.clusters import Cluster, ClusterFile
+from manor.cli.projects import deploy
 from manor.client.conditions.rollout_status import Progress, summarize
 from manor.config.errors import ManorError
 from manor.delivery.progress import JsonDisplay, LinesDisplay
 from manor.delivery.push import read_release
-from manor.deployment import build_images, follow, last_lines, release_diff, updates, upload
+from manor.deployment.assemble import build_images
 from manor.deployment.deprecated import start_rollbacks
+from manor.deployment.execute import follow, last_lines, updates, upload
+from manor.deployment.plan import release_diff
+from manor.deployment.plan.rollback_target import previous_version
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.http.client import Client, Refused
@@ -146,10 +150,10 @@ def test_a_rollback_returns_to_what_was_good(running: str, before: str) -> None:
     }  # fmt: skip
     if running == "v0":  # no longer listed
         role["failed_versions"] = {"v6": {}, "v5": {}, "v4": {}}
-    assert updates.previous_version("site", msgspec.convert(role, RoleInfo)) == before
+    assert previous_version("site", msgspec.convert(role, RoleInfo)) == before
     role["versions"] = ["v6", running]
     with pytest.raises(ManorError, match="there is no good version before"):
-        updates.previous_version("site", msgspec.convert(role, RoleInfo))
+        previous_version("site", msgspec.convert(role, RoleInfo))
 
 
 def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

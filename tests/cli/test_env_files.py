@@ -6,12 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import deploy
+from manor.cli.projects import deploy
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
+from manor.deployment.assemble.safeguard import Safeguard
 from manor.deployment.options import DeployOptions
+from manor.deployment.question import OnHazard
 from manor.deployment.release import DeployFailed
-from manor.deployment.safeguard import OnHazard, Safeguard
 
 
 @pytest.fixture(autouse=True)

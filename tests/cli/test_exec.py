@@ -8,9 +8,10 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.cli import exec as manor_exec
-from manor.cli import kill, top
 from manor.cli.clusters import THIS_MACHINE, Cluster
+from manor.cli.projects import kill
+from manor.cli.services import exec as manor_exec
+from manor.cli.services import top
 from manor.config.errors import ManorError
 from manor.model.responses import NodeInfo
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)

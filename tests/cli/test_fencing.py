@@ -6,8 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import backup_restore, node_removal, volumes
-from manor.cli.fencing import confirm_and_fence
+from manor.cli.data import backup_restore, volumes
+from manor.cli.data.fencing import confirm_and_fence
+from manor.cli.nodes import removal
 from manor.client import changes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
@@ -100,10 +101,10 @@ def restore(nodes, hand_over, patch):
 def forget(nodes, hand_over, patch):
     cluster = view_of(view(old="dead", new="alive", third="alive").nodes, nodes.schedule())
     patch(Cluster, "any_agent", lambda _: None)
-    patch(node_removal, "read_view", lambda _: cluster)
-    patch(node_removal, "VolumeAccess", lambda *_: nodes)
-    patch(node_removal, "forget_nodes", hand_over)
-    node_removal.NodeRemoval(Cluster("c", nodes.directory, ClusterFile()), LinesDisplay(), True).forget(["old"])
+    patch(removal, "read_view", lambda _: cluster)
+    patch(removal, "VolumeAccess", lambda *_: nodes)
+    patch(removal, "forget_nodes", hand_over)
+    removal.NodeRemoval(Cluster("c", nodes.directory, ClusterFile()), LinesDisplay(), True).forget(["old"])
 
 
 @pytest.mark.parametrize("command", [promote, load, restore, forget])

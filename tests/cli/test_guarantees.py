@@ -2,13 +2,13 @@
 
 import pytest
 
-from manor.deployment import upload
 from manor.deployment.change import apply_changes
+from manor.deployment.execute import upload
 from manor.deployment.options import ChangeOptions
+from manor.deployment.plan.requests import deployment_of
+from manor.deployment.queries import fetch_role
 from manor.deployment.release import DeployFailed
-from manor.deployment.requests import deployment_of
 from manor.deployment.session import CallbackDisplay, Session
-from manor.deployment.stored_release import fetch_role
 from manor.model.views.guarantees import STOP_FIRST, Effect
 from manor.model.views.overview import describe_project
 from manor.provision.clusters import Cluster, ClusterFile

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.cli import ps
+from manor.cli.services import ps
 from manor.client.snapshot import Snapshot
 from manor.config.errors import ManorError
-from manor.deployment import scaling
-from manor.deployment.dependencies import Dependency, plan_dependencies, start_dependencies
-from manor.deployment.exits import Exit, ExitWatch
+from manor.deployment.execute import scaling
+from manor.deployment.runs.dependencies import Dependency, plan_dependencies, start_dependencies
+from manor.deployment.runs.exits import Exit, ExitWatch
 from manor.deployment.services import ClusterView, ServiceStatus
 from manor.model.responses import InstanceInfo, JobInfo, JobRun, NodeInfo, RoleInfo
 from tests.cli.test_commands import nodes, schedule

@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 import pytest
 
-from manor.cli import logs
+from manor.cli.services import logs
 from manor.http.client import NoAnswer, Refused
 from manor.http.errors import HttpProblem
 from manor.lithos.formats.output import part, times_of

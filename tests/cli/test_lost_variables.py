@@ -7,11 +7,12 @@ import msgspec
 import pytest
 
 from manor.compose import encryption
-from manor.deployment.compose_project import ComposeDeployment
-from manor.deployment.lost_variables import record_sources
+from manor.deployment.assemble.compose_project import ComposeDeployment
+from manor.deployment.assemble.lost_variables import record_sources
+from manor.deployment.assemble.safeguard import Safeguard
 from manor.deployment.options import DeployOptions
-from manor.deployment.safeguard import OnHazard, Safeguard
-from manor.deployment.stored_release import fetch_role
+from manor.deployment.queries import fetch_role
+from manor.deployment.question import OnHazard
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from tests.cli.test_safeguard import Cluster
 from tests.compose.unbuilt_release import release_with

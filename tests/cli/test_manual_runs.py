@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import kill, run, run_containers, scale
-from manor.cli.node_removal import NodeRemoval
+from manor.cli.nodes.removal import NodeRemoval
+from manor.cli.projects import kill, run, scale
+from manor.cli.services import run_containers
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.services import ClusterView
 from manor.provision.clusters import Host

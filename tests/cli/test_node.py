@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from manor.cli.data.volumes import Volumes
 from manor.cli.doctor.cluster import check_size
-from manor.cli.node_removal import NodeRemoval
-from manor.cli.volumes import Volumes
+from manor.cli.nodes.removal import NodeRemoval
 from manor.client import wait
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
@@ -157,14 +157,14 @@ def remove_during_move(removal, monkeypatch):
         removal._leave_cluster(Host(login=name, name=name, address="192.0.2.1"), survivors, is_reachable=True)
         return drained[0]
 
-    monkeypatch.setattr("manor.cli.node_removal.read_view", lambda _: view(pins, a="alive", b="alive", c="alive"))
-    monkeypatch.setattr("manor.cli.node_removal.stores_copy", lambda _: False)
+    monkeypatch.setattr("manor.cli.nodes.removal.read_view", lambda _: view(pins, a="alive", b="alive", c="alive"))
+    monkeypatch.setattr("manor.cli.nodes.removal.stores_copy", lambda _: False)
     monkeypatch.setattr(VolumeAccess, "act", refuse)
     monkeypatch.setattr(Operations, "read", lambda _: {"1": move})
     monkeypatch.setattr(Operations, "follow", lambda *_: pins.update(pinned("b")))
     monkeypatch.setattr(NodeRemoval, "_evacuate", lambda *_: drained.append(pins["shop/data"]["host"]))
-    monkeypatch.setattr("manor.cli.node_removal.verify_operation", lambda *_: None)
-    monkeypatch.setattr("manor.cli.node_removal.wait_for_moves", lambda *_: [])
+    monkeypatch.setattr("manor.cli.nodes.removal.verify_operation", lambda *_: None)
+    monkeypatch.setattr("manor.cli.nodes.removal.wait_for_moves", lambda *_: [])
     monkeypatch.setattr(NodeRemoval, "_wait_for_runs", lambda *_: None)
     monkeypatch.setattr(NodeRemoval, "_leave_while_running", lambda *_: True)
     return remove
@@ -180,14 +180,14 @@ def test_a_node_stays_while_a_moved_service_fails_or_a_job_runs(remove_during_mo
     def fail(*_):
         raise ManorError("not yet")
 
-    monkeypatch.setattr(f"manor.cli.node_removal.{check}", fail)
+    monkeypatch.setattr(f"manor.cli.nodes.removal.{check}", fail)
     monkeypatch.setattr(NodeRemoval, "_leave_while_running", lambda *_: pytest.fail("it has left"))
     with pytest.raises(ManorError, match="not yet"):
         remove_during_move("a")
 
 
 def test_a_storage_node_that_no_report_names_is_not_removed(remove_during_move, monkeypatch):
-    monkeypatch.setattr("manor.cli.node_removal.stores_copy", lambda _: True)
+    monkeypatch.setattr("manor.cli.nodes.removal.stores_copy", lambda _: True)
     with pytest.raises(ManorError, match="c has data of Ceph"):
         remove_during_move("c")
 
@@ -202,7 +202,7 @@ def test_a_removed_leader_is_awaited_until_another_leads(removal, monkeypatch):
     leaders = [Leader(hostname="a"), None, Leader(hostname="b")]
     members = {"a": {"former_ids": []}}
     agent = SimpleNamespace(get=lambda path, *_: Status(leader=leaders.pop(0)) if path == "/v1/status" else members)
-    monkeypatch.setattr("manor.cli.node_removal.node_action", lambda *_, **__: members.clear())
+    monkeypatch.setattr("manor.cli.nodes.removal.node_action", lambda *_, **__: members.clear())
     assert removal._leave_while_running(agent, "a")
     assert not leaders
 
@@ -227,7 +227,7 @@ def test_the_last_node_needs_no_schedule_to_be_removed(removal, monkeypatch):
         requested.append(path)
         raise Refused("no schedule yet", 404, {})
 
-    monkeypatch.setattr("manor.cli.node_removal.read_view", lambda _: view({}, a="alive"))
+    monkeypatch.setattr("manor.cli.nodes.removal.read_view", lambda _: view({}, a="alive"))
     monkeypatch.setattr(Cluster, "agent", lambda *_: SimpleNamespace(get=get))
     removal._check_last_node(Host(login="a", name="a", address="192.0.2.1"))
     assert requested == ["/v1/schedule"]

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import certificate
+from manor.cli.access import certificate
 from manor.config.errors import ManorError
-from manor.deployment.shipped_notices import fetch_shipped_notices
+from manor.deployment.execute.shipped_updates import fetch_shipped_notices
 from manor.features import Feature
 from manor.http.client import Refused
 from manor.model.reports import NodeReport

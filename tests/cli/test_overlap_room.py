@@ -2,8 +2,8 @@
 
 import pytest
 
-from manor.cli import deploy
-from manor.deployment import upload
+from manor.cli.projects import deploy
+from manor.deployment.execute import upload
 from manor.deployment.options import DeployOptions
 from manor.deployment.session import CallbackDisplay, Session
 from manor.provision.clusters import Cluster, ClusterFile

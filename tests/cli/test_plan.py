@@ -8,14 +8,16 @@ from dataclasses import dataclass, replace
 import pytest
 
 from manor import cli
-from manor.cli import deploy, scale
-from manor.deployment import change, planner, upload
-from manor.deployment.from_images import release_of
-from manor.deployment.plan import Order, Wanted
-from manor.deployment.project_state import ProjectState
-from manor.deployment.requests import describe_restore
-from manor.deployment.safeguard import Safeguard
-from manor.deployment.scaling import send_counts
+from manor.cli.projects import deploy, scale
+from manor.deployment import change
+from manor.deployment.assemble.from_images import release_of
+from manor.deployment.assemble.safeguard import Safeguard
+from manor.deployment.execute import upload
+from manor.deployment.execute.scaling import send_counts
+from manor.deployment.plan import planner
+from manor.deployment.plan.requests import describe_restore
+from manor.deployment.plan.steps import Order, Wanted
+from manor.deployment.state import ProjectState
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.vagga.steps.image_config import image_volume_name
 from manor.volumes.pin import VolumePin
@@ -135,7 +137,7 @@ def project(tmp_path, monkeypatch, capsys, kind):
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: saved)
     monkeypatch.setattr(upload, "deliver_all", project.cluster.deliver_all)
     monkeypatch.setattr("manor.client.wait.clock", VirtualClock())
-    monkeypatch.setattr("manor.cli.kill.require_root", lambda *_: None)
+    monkeypatch.setattr("manor.cli.projects.kill.require_root", lambda *_: None)
     project.build()
     project.manor("deploy --no-build --no-follow")
     project.build()

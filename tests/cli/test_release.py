@@ -9,9 +9,9 @@ from manor.config.errors import ConfigError
 from manor.config.loader import load_data
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import encode_release
-from manor.deployment.from_images import release_of
+from manor.deployment.assemble.from_images import release_of
+from manor.deployment.assemble.sandbox_check import declare_role
 from manor.deployment.release import DeployFailed
-from manor.deployment.sandbox_check import declare_role
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
 from manor.model.responses import RoleInfo

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import storage
+from manor.cli.data import storage
 from manor.client import wait
 from manor.client.conditions import storage as conditions
 from manor.config.errors import ManorError
-from manor.deployment import replicated_volumes
+from manor.deployment.execute import replicated_volumes
 from manor.model.responses import Leader, Status
 from manor.model.views.storage import ReplicatedVolume
 from manor.volumes.replication import PoolHealth

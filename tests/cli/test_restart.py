@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import restart
+from manor.cli.projects import restart
 from manor.config.errors import ManorError
 from manor.deployment.services import ServiceStatus
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from manor.backup.restore_plan import RestoreRequest, plan_restore, restored_releases
-from manor.cli import volumes
+from manor.cli.data import volumes
 from manor.config.errors import ManorError
-from manor.deployment import migrations
+from manor.deployment.execute import migrations
 from manor.volume_operations.load import LoadPlan
 from tests.backup.test_restore_plan import DATA, facts, pin, taken
 from tests.cli.test_plan import kind, project

@@ -14,9 +14,10 @@ from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
 from manor.delivery.origin import origin_of
-from manor.deployment.checkout import read_origin, without_credentials
+from manor.deployment.assemble.checkout import read_origin, without_credentials
+from manor.deployment.assemble.safeguard import Safeguard
+from manor.deployment.question import OnHazard, choose_reaction
 from manor.deployment.release import DeployFailed
-from manor.deployment.safeguard import OnHazard, Safeguard, choose_reaction
 from manor.model.responses import Status
 from tests.compose.unbuilt_release import release_with
 

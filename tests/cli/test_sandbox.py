@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import sandbox
+from manor.cli.access import sandbox
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError, ManorError
 from manor.config.loader import load

@@ -5,15 +5,16 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.cli import deploy, down, restart
+from manor.cli.projects import deploy, down, restart
 from manor.client.connection import Connection
 from manor.delivery.progress import LinesDisplay
-from manor.deployment import executor, follow, ingress_changes, requests, served_routes
-from manor.deployment.goal import Goal
+from manor.deployment.execute import executor, follow, ingress_changes, served_routes
+from manor.deployment.execute.verifier import verify
 from manor.deployment.options import DeployOptions
+from manor.deployment.plan import requests
+from manor.deployment.plan.goal import Goal
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
-from manor.deployment.verifier import verify
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest, options_digest, routes_digest

@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from manor.cli import port_relay
-from manor.cli.service_tunnel import listen, main, relay
+from manor.cli.services import port_relay
+from manor.cli.services.service_tunnel import listen, main, relay
 from manor.config.errors import ManorError
 from manor.kernel.namespaces import in_network_namespace
 from tests.cantal.agent_runner import own_network_namespace

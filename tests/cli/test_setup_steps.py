@@ -16,9 +16,10 @@ import pytest
 import yaml
 from pyrage import x25519
 
-from manor.cli import clusters, membership
+from manor.cli import clusters
 from manor.cli.clusters import Cluster, ClusterFile, Host
-from manor.cli.setup import main
+from manor.cli.nodes import membership
+from manor.cli.nodes.setup import main
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import NoConnection

@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from manor.deployment import change, verifier
+from manor.deployment import change
+from manor.deployment.execute import verifier
 from manor.deployment.services import ClusterView
 from manor.model.responses import NodeInfo
 from tests.cli.test_plan import COMMANDS, kind, project  # noqa: F401

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from manor.cli import status
+from manor.cli.nodes import status
 from manor.http.client import NoConnection
 from manor.model.responses import Problem, Problems, Status
 from manor.provision.clusters import Host

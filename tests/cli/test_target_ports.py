@@ -10,8 +10,8 @@ import pytest
 from manor.client.conditions import service_routing
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Waiting
-from manor.deployment import served_routes
 from manor.deployment.deprecated import wait_until_ready
+from manor.deployment.execute import served_routes
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.state import InstanceStatus
 from manor.model.ingress.routes import declared_routes

@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from manor.cli import logs, port_relay
-from manor.cli.tunnel import tunnel
+from manor.cli.services import logs, port_relay
+from manor.cli.services.tunnel import tunnel
 from manor.config.errors import ManorError
 from manor.http.client import Client
 from manor.http.cookie_filter import CookieFilter

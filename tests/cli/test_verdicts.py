@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.deployment import verdicts
+from manor.deployment.execute import verdicts
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.http.client import NoConnection

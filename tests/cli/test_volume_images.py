@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import volumes
+from manor.cli.data import volumes
 from manor.config.errors import ManorError
 from manor.model.views.storage import ReplicatedVolume
 from manor.volume_operations import remove

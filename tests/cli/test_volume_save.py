@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.cli.volume_transfer import Transfer
+from manor.cli.deprecated.volume_transfer import Transfer
 from manor.config.errors import ManorError
-from manor.deployment import replicated_volumes
+from manor.deployment.execute import replicated_volumes
 from manor.model.reports import NodeReport
 from manor.model.views.storage import ReplicatedVolume
 from manor.volumes.disk.volume import Volume

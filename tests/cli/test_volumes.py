@@ -14,9 +14,9 @@ import msgspec
 import pytest
 
 from manor.backup.volume_mount import mount_privately
-from manor.cli import node_removal
-from manor.cli.volume_transfer import Transfer
-from manor.cli.volumes import Volumes
+from manor.cli.data.volumes import Volumes
+from manor.cli.deprecated.volume_transfer import Transfer
+from manor.cli.nodes import removal
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.model.responses import Leader, Status
@@ -362,12 +362,12 @@ def test_a_node_stays_if_a_service_fails_after_its_move(tmp_path, monkeypatch):
 
     monkeypatch.setattr(move, "verify_services", fail)
     monkeypatch.setattr(move, "working_services", lambda *_: ["site/web"])
-    monkeypatch.setattr(node_removal, "node_action", lambda *_: None)
-    monkeypatch.setattr(node_removal, "wait_until_drained", lambda *_: pytest.fail("the removal goes on"))
+    monkeypatch.setattr(removal, "node_action", lambda *_: None)
+    monkeypatch.setattr(removal, "wait_until_drained", lambda *_: pytest.fail("the removal goes on"))
     nodes = Nodes(tmp_path)
     host = Host(login="root@old", name=nodes.pins()[KEY].host, address="192.0.2.1")
     with pytest.raises(ManorError, match="site/web is not ready"):
-        node_removal.NodeRemoval(None, LinesDisplay())._evacuate(host, nodes, {KEY: "n2"})
+        removal.NodeRemoval(None, LinesDisplay())._evacuate(host, nodes, {KEY: "n2"})
 
 
 def test_a_promotion_fails_if_the_service_does_not_start_on_the_copy(tmp_path, monkeypatch):
@@ -377,7 +377,7 @@ def test_a_promotion_fails_if_the_service_does_not_start_on_the_copy(tmp_path, m
     stale = SimpleNamespace(name=KEY, copies={"n2": 1}, replicated=False, backups=[], users=["site/web"])
     nodes = Nodes(tmp_path)
     monkeypatch.setattr(nodes, "act", lambda *_, **__: "promoted")
-    monkeypatch.setattr("manor.cli.volumes.find_volume", lambda *_: stale)
+    monkeypatch.setattr("manor.cli.data.volumes.find_volume", lambda *_: stale)
     monkeypatch.setattr("manor.volume_operations.verify.verify_services", fail)
     with pytest.raises(ManorError, match="keeps crashing"):
         Volumes(nodes).promote(SimpleNamespace(name=KEY, node="n2", yes=True))

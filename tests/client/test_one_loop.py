@@ -13,7 +13,7 @@ MAY_SLEEP = {
     "wait.py": "the loop",
     "connection.py": "the loop's pause, if a node has no long polling",
     "administration.py": "gives the loop its own pauses",
-    "deprecated_rollout.py": "a released class that no command uses",
+    "rollout.py": "a released class in `deprecated/`",
     "logs.py": "follows output until Ctrl-C",
     "status.py": "refreshes the screen until Ctrl-C",
     "local.py": "follows the output of a project on this machine",

@@ -8,8 +8,8 @@ from manor.client.conditions.services import project_stopped, restarted
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Failed, Unknown
 from manor.config.errors import ManorError
-from manor.deployment.scaling import send_counts
-from manor.deployment.verifier import verify_services
+from manor.deployment.execute.scaling import send_counts
+from manor.deployment.execute.verifier import verify_services
 from manor.features import Feature
 from manor.provision.clusters import Cluster
 from tests.cli.test_commands import nodes, schedule

@@ -172,7 +172,9 @@ def cluster(tmp_path, monkeypatch, capsys):
     cluster = TroubledCluster(tmp_path, monkeypatch, capsys)
     cluster.monkeypatch = monkeypatch
     cluster.started = []  # for each container of `manor run`: the states of its dependency
-    monkeypatch.setattr("manor.cli.run._run_container", lambda *_: cluster.started.append(cluster.states("queue")) or 0)
+    monkeypatch.setattr(
+        "manor.cli.projects.run._run_container", lambda *_: cluster.started.append(cluster.states("queue")) or 0
+    )
     cluster.build()
     assert cluster.manor("deploy --no-build --no-follow") == 0, cluster.output
     cluster.advance(30)

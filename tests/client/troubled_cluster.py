@@ -16,7 +16,7 @@ from manor.client import wait
 from manor.client.snapshot import ClusterView
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release
-from manor.deployment import upload
+from manor.deployment.execute import upload
 from manor.features import Feature
 from manor.model.health import snapshot as health
 from manor.model.health.problems import find_problems

@@ -1,11 +1,12 @@
 """A released program passes and edits documents where `deployment` now has frozen structs."""
 
 import dataclasses
+from datetime import date
 from importlib import import_module
 
 import pytest
 
-from manor.deployment.from_images import release_of
+from manor.deployment.assemble.from_images import release_of
 from manor.deployment.manifest import ProjectRole
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -41,3 +42,10 @@ def test_a_step_changes_a_released_release_in_place(tmp_path, role):
 def test_documents_are_decoded():
     assert released("published_routes").is_in_roles_file({"version": "v1"})
     assert released("safeguard").volumes_of({"commands": {"job": {"named_volumes": ["data"]}}}) == {"data"}
+    assert released("upload").next_version({"shop": {"versions": ["v20260102.4"]}}, date(2026, 1, 2)) == "v20260102.5"
+
+
+def test_a_function_that_edited_a_document_still_does():
+    release = {"daemons": {"web": {"image": "i", "own": 1}}}
+    released("architectures").record_architecture(release, "arm64")
+    assert release == {"daemons": {"web": {"image": "i", "own": 1, "architecture": "arm64"}}}

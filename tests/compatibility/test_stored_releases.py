@@ -14,11 +14,12 @@ import pytest
 import yaml
 
 from manor import cli
-from manor.cli import deploy
+from manor.cli.projects import deploy
 from manor.compose import encryption
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, check_metadata
-from manor.deployment import image_volumes, upload
+from manor.deployment.assemble import image_volumes
+from manor.deployment.execute import upload
 from manor.http.client import Refused
 from manor.model.reports import CONTAINER_FORMAT
 from manor.provision.clusters import Cluster, ClusterFile

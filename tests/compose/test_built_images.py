@@ -11,18 +11,18 @@ import pytest
 
 from manor.delivery.progress import QuietDisplay
 from manor.delivery.project_section import ProjectSection
-from manor.deployment.build_images import build as build_images
-from manor.deployment.executables import require_executables
+from manor.deployment.assemble.build_images import build as build_images
+from manor.deployment.assemble.executables import require_executables
+from manor.deployment.assemble.formats import with_anonymous_volumes
+from manor.deployment.assemble.from_images import release_of
+from manor.deployment.assemble.shipped_notices import record_file_counts, review_shipped_files
+from manor.deployment.assemble.start_times import record_base_images
+from manor.deployment.assemble.unknown_accounts import require_accounts
+from manor.deployment.assemble.volume_notices import describe_volumes, record_seeds
 from manor.deployment.file_times import image_times, mounted_paths
-from manor.deployment.formats import with_anonymous_volumes
-from manor.deployment.from_images import release_of
-from manor.deployment.lacking_files import find_lacking_files
 from manor.deployment.manifest import ProjectRole
+from manor.deployment.plan.lacking_files import find_lacking_files
 from manor.deployment.release import DeployFailed
-from manor.deployment.shipped_notices import record_file_counts, review_shipped_files
-from manor.deployment.start_times import record_base_images
-from manor.deployment.unknown_accounts import require_accounts
-from manor.deployment.volume_notices import describe_volumes, record_seeds
 from manor.model.release import ReleaseSpec
 from tests.compose.test_compiler import Compiled
 from tests.vagga.conftest import project, tiny  # noqa: F401 (fixtures)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import deploy
+from manor.cli.projects import deploy
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from tests.cli.test_safeguard import Cluster

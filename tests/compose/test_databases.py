@@ -4,7 +4,7 @@ import pytest
 
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.deployment.databases import limit_databases, record_databases, review_dumps
+from manor.deployment.assemble.databases import limit_databases, record_databases, review_dumps
 from manor.deployment.release import DeployFailed
 from manor.volumes.hazards import find_hazards
 from tests.compose.unbuilt_release import release_with

@@ -7,11 +7,12 @@ import pytest
 
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release, read_release, without_mounts
-from manor.deployment.compose_project import ComposeDeployment
+from manor.deployment.assemble.compose_project import ComposeDeployment
+from manor.deployment.assemble.safeguard import Safeguard
+from manor.deployment.plan.release_diff import differs
+from manor.deployment.queries import fetch_role
+from manor.deployment.question import OnHazard
 from manor.deployment.release import DeployFailed
-from manor.deployment.release_diff import differs
-from manor.deployment.safeguard import OnHazard, Safeguard
-from manor.deployment.stored_release import fetch_role
 from manor.http.client import Refused
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.release import ImageSource, ReleaseSpec
@@ -88,7 +89,7 @@ def test_a_renamed_service_on_the_same_volume_is_refused(cluster):
 def test_remove_orphans_allows_that_rename_once_the_nodes_order_it(cluster, monkeypatch):
     running = {"daemons": {"db": {"named_volumes": ["named"]}}}
     assert "db (will be stopped" in prepare(cluster, running, remove_orphans=True)
-    monkeypatch.setattr("manor.deployment.compose_project.nodes_without", lambda *_: ["node2"])
+    monkeypatch.setattr("manor.deployment.assemble.compose_project.nodes_without", lambda *_: ["node2"])
     with pytest.raises(DeployFailed, match="manor on node2 is too old to prevent that; run `manor setup`"):
         prepare(cluster, running, remove_orphans=True)
 

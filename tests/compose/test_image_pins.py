@@ -10,9 +10,9 @@ import pytest
 from manor.config.errors import ConfigError
 from manor.delivery.progress import QuietDisplay
 from manor.delivery.source import shared_layers
-from manor.deployment.build_images import build as build_images
-from manor.deployment.build_images import build_roles
-from manor.deployment.compose_project import ComposeDeployment
+from manor.deployment.assemble.build_images import build as build_images
+from manor.deployment.assemble.build_images import build_roles
+from manor.deployment.assemble.compose_project import ComposeDeployment
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import RoleInfo

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from manor.cli import init
+from manor.cli.develop import init
 from manor.vagga.project.loader import read_project
 from tests.vagga.cli import test_scaffold as shapes
 from tests.vagga.conftest import own_network, project, users_project  # noqa: F401

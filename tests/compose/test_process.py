@@ -9,8 +9,8 @@ from manor.compose.parser.model import Diagnostics
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError
 from manor.config.loader import load
-from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, hostname_record
-from manor.deployment.start_times import extend_up_timeout, limit_patience
+from manor.deployment.assemble.hostnames import describe_kept_hostnames, find_kept_hostnames, hostname_record
+from manor.deployment.assemble.start_times import extend_up_timeout, limit_patience
 from manor.lithos.process_config import ContainerConfig
 from manor.model.release import ReleaseSpec
 from manor.model.responses import InstanceInfo, RoleInfo

@@ -11,7 +11,7 @@ from manor.compose.passwords import hash_password
 from manor.compose.service import NOT_ENCRYPTED_YET
 from manor.compose.traefik.rules import Match, parse_rule
 from manor.config.errors import ConfigError
-from manor.deployment.published_routes import route_problems
+from manor.deployment.assemble.route_check import route_problems
 from manor.deployment.routes import routes_of
 from manor.features import Feature
 from manor.lithos.formats.default_sandbox import DefaultSandbox

@@ -8,7 +8,7 @@ import pytest
 import yaml
 from jsonschema import Draft7Validator
 
-from manor.cli import config
+from manor.cli.develop import config
 from manor.compose.extension import compose_schema, keys_of
 from manor.model.declaration import Backup
 from tests.docs.pages import DOCS

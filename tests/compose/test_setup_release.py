@@ -3,8 +3,8 @@
 import yaml
 
 from manor.compose.orphans import find_orphans
-from manor.deployment.dependencies import Dependency, needed_services
-from manor.deployment.setup_release import restrict_release
+from manor.deployment.runs.dependencies import Dependency, needed_services
+from manor.deployment.runs.setup_release import restrict_release
 from manor.model.declaration import PerNode
 from manor.model.release import ReleaseSpec
 from manor.model.rules.releases import declared_role

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from manor.compose.yaml_output import dump
 from manor.delivery.origin import Origin
-from manor.deployment.from_images import release_of
-from manor.deployment.host_access import record_host_access
+from manor.deployment.assemble.from_images import release_of
+from manor.deployment.assemble.host_access import record_host_access
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import BuiltRelease
 from manor.model.allowances import Allowances

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.system
 
 KILLED_PUSH = """
 import os, sys
-from manor.cli.push import main
+from manor.cli.projects.push import main
 from manor.delivery.progress import LinesDisplay
 LinesDisplay.node = lambda self, name, state, percent=0: percent >= 50 and os.killpg(0, 9)
 main(sys.argv[1:])

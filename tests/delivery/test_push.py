@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.cli.push import main
+from manor.cli.projects.push import main
 from manor.delivery.manifest import build
 from manor.http.client import Client, NotAuthorised
 from manor.provision.clusters import Cluster as SavedCluster

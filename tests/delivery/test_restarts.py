@@ -14,8 +14,8 @@ from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.delivery.manifest import build
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import DEFAULT_TRANSPORT, Options, push
-from manor.deployment import upload
-from manor.deployment.release_diff import differs
+from manor.deployment.execute import upload
+from manor.deployment.plan.release_diff import differs
 from manor.http.client import Client, NoConnection
 from manor.model.responses import RoleInfo
 from manor.trust.keys import generate_key

@@ -7,8 +7,8 @@ import pytest
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.delivery.build_protocol import VERSION, BuildHost
-from manor.deployment.architectures import choose_architecture, project_architecture, record_if_rebuilt
-from manor.deployment.node_build import NodeBuild, choose_node
+from manor.deployment.assemble.architectures import choose_architecture, project_architecture, record_if_rebuilt
+from manor.deployment.assemble.node_build import NodeBuild, choose_node
 from manor.deployment.release import DeployFailed
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, NodeReport, RoleInfo

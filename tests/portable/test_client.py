@@ -15,7 +15,7 @@ ALL_HELP = """
 from manor.cli import SUBCOMMANDS
 from manor.packaging.manuals import help_of
 import importlib, pkgutil, manor.deployment
-for module in pkgutil.iter_modules(manor.deployment.__path__, "manor.deployment."):  # some are imported late
+for module in pkgutil.walk_packages(manor.deployment.__path__, "manor.deployment."):  # some are imported late
     importlib.import_module(module.name)
 for name in SUBCOMMANDS.keys() - {"up", "demo"}:
     assert help_of("manor.cli:main", "manor", name).startswith("usage: manor"), name

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from manor.client.connection import act
-from manor.deployment.upload import open_upload_channel
+from manor.deployment.execute.upload import open_upload_channel
 from manor.http.client import NoConnection
 from manor.provision.clusters import Cluster, ClusterFile, Host
 

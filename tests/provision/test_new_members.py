@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli.containers import reachable_hosts
+from manor.cli.services.containers import reachable_hosts
 from manor.config.errors import ManorError
 from manor.provision import members
 from manor.provision.clusters import Cluster

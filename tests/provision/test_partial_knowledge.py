@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from manor.cli.containers import reachable_hosts
-from manor.cli.node_removal import NodeRemoval
+from manor.cli.nodes.removal import NodeRemoval
+from manor.cli.services.containers import reachable_hosts
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import Client
 from manor.http.ssh import MARKER
@@ -49,7 +49,7 @@ def test_a_cluster_named_by_one_node_has_all_its_members(monkeypatch):
 def test_the_only_known_host_is_not_wiped_as_the_last_node(monkeypatch, abandon_volumes):
     scripts = []
     monkeypatch.setattr(Remote, "run", lambda _, script, **__: scripts.append(script))
-    monkeypatch.setattr("manor.cli.node_removal.record_removal", lambda *_: None)
+    monkeypatch.setattr("manor.cli.nodes.removal.record_removal", lambda *_: None)
     cluster = Cluster.of_host("root@a")
     with pytest.raises(SetupFailed, match=r"knows no login for b; run `manor setup root@a`"):
         NodeRemoval(cluster, LinesDisplay(), abandon_volumes=abandon_volumes).remove(cluster.file.hosts[0])

@@ -7,7 +7,10 @@ import sys
 from typing import NamedTuple
 
 from manor import cli
-from manor.deployment import change, compose_project, executor, planner, requests
+from manor.deployment import change
+from manor.deployment.assemble import compose_project
+from manor.deployment.execute import executor
+from manor.deployment.plan import planner, requests
 from manor.provision import administration, credentials
 from manor.volume_operations import fencing, move
 

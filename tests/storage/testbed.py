@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from manor.demo.wait import WaitTimeout, wait_until
-from manor.deployment.replicated_volumes import fetch_storage
+from manor.deployment.execute.replicated_volumes import fetch_storage
 from manor.kernel import cgroups
 from manor.ports import VERWALTER_PORT
 from manor.provision.packages import download_packages

@@ -10,7 +10,8 @@ import manor.client
 import manor.deployment
 
 UNNEEDED = {
-    "manor.cli.deploy": "asyncio manor.delivery.push manor.deployment.follow manor.vagga.image_store.store "
+    "manor.cli.projects.deploy": "asyncio manor.delivery.push manor.deployment.execute.follow "
+    "manor.vagga.image_store.store manor.deployment.plan.planner "
     "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.model.rules.role "
     "manor._aliases manor.lithos.process_config manor.model.health.problems manor.provision.record",
     "manor.lithos.network.name_server": "msgspec",
@@ -33,5 +34,5 @@ def test_no_step_of_a_deployment_imports_the_scheduler():
     steps = [
         found.name for package in packages for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
     ]
-    loaded = loaded_by("manor.cli.deploy", *steps)
+    loaded = loaded_by("manor.cli.projects.deploy", *steps)
     assert {name for name in loaded if name.startswith("manor.verwalter.")} == {"manor.verwalter.query_check"}

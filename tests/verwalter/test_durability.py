@@ -8,8 +8,8 @@ import pytest
 from manor.client.connection import act
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import LinesDisplay
-from manor.deployment.publish_release import publish_release
-from manor.deployment.release_diff import differs
+from manor.deployment.execute.publish_release import publish_release
+from manor.deployment.plan.release_diff import differs
 from manor.http.client import Client, Refused
 from manor.kernel import mounts
 from manor.model.responses import RoleInfo

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.cli import setup
+from manor.cli.nodes import setup
 from manor.delivery.releases import Releases
 from manor.http.client import Client, ClientError
 from manor.http.errors import HttpProblem

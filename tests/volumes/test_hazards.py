@@ -5,7 +5,7 @@ from msgspec import to_builtins
 
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release, without_mounts
-from manor.deployment.from_images import find_volume_mounts
+from manor.deployment.assemble.from_images import find_volume_mounts
 from manor.lithos.formats.container import DataVolume, ImagePath, Tmpfs
 from manor.volumes.hazards import find_hazards
 

@@ -23,7 +23,7 @@ from manor.delivery.build_protocol import File, Reply
 from manor.delivery.manifest import Manifest, build, hash_file
 from manor.delivery.names import check_id, check_image_name, is_relative_path
 from manor.delivery.upload import object_opener
-from manor.deployment.build_context import IMAGE_FILES, describe_file
+from manor.deployment.assemble.build_context import IMAGE_FILES, describe_file
 from manor.kernel.files import remove_tree
 from manor.kernel.holes import copy_content, write_range
 from manor.vagga.inputs.build_credentials import VARIABLE

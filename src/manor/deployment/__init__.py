@@ -1,1 +1,10 @@
-"""Deploying a project: compile, build, assemble and deliver a release, then follow its rollout or roll it back."""
+"""Change a project on a cluster. Start with `change.py`.
+
+assemble/   from source to a frozen release
+plan/       from a request to steps, hazards and one question
+execute/    carry out the steps, and verify their conditions
+runs/       one-off containers
+nodes/      drains and reboots
+
+The other modules are what these share.
+"""

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from manor.deployment.executor import deliver_releases, execute, report_unchanged
+from manor.deployment.execute.executor import deliver_releases, execute, report_unchanged
+from manor.deployment.execute.silent_nodes import require_managed_nodes, warn_of_silent_nodes
+from manor.deployment.execute.verifier import report_unverified, verify
 from manor.deployment.options import ChangeOptions
-from manor.deployment.plan import Plan
-from manor.deployment.project_state import ProjectState
+from manor.deployment.plan.requests import Change, make_plans
+from manor.deployment.plan.review import review_plans
+from manor.deployment.plan.steps import Plan
+from manor.deployment.queries import fetch_role
 from manor.deployment.release import DeployFailed
-from manor.deployment.requests import Change, make_plans
-from manor.deployment.review import review_plans
 from manor.deployment.session import Session
-from manor.deployment.silent_nodes import require_managed_nodes, warn_of_silent_nodes
-from manor.deployment.stored_release import fetch_role
-from manor.deployment.verifier import report_unverified, verify
+from manor.deployment.state import ProjectState
 from manor.http.client import Client, ClientError
 
 
@@ -70,7 +70,7 @@ def _verify(session: Session, changes: Sequence[Change], plans: Sequence[Plan], 
 
 
 def _advise_after_failure(agent: Client, state: ProjectState, plan: Plan) -> list[str]:
-    from manor.deployment.guarantees import advise_on_overlap
+    from manor.deployment.plan.guarantees import advise_on_overlap
 
     release = None if plan.release is None else plan.release.built
     if release is None or not state.declares_itself:

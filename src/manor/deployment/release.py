@@ -6,25 +6,20 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 import msgspec
 
-from manor.client.connection import Connection
 from manor.config.errors import ManorError
 from manor.config.loader import Document
 from manor.delivery.source import Source, find_source, shared_layers
 from manor.deployment.file_times import image_times
 from manor.deployment.manifest import ProjectRole
-from manor.http.client import Client, Refused
 from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.container_file import read_container
-from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.validation.results import Finding
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.versions import Version, read_versions
-
-ENABLE: Final = "manor setup --default-sandbox"
 
 
 class DeployFailed(ManorError):
@@ -123,13 +118,3 @@ class BuiltRelease:
         if versions.bad:
             raise DeployFailed(f"{self.role.release}: {versions.bad['v0']}")
         return versions.usable["v0"]
-
-
-def fetch_default_sandbox(agent: Client | Connection) -> DefaultSandbox:
-    try:
-        sandbox: DefaultSandbox = agent.get("/v1/default-sandbox", DefaultSandbox)
-    except Refused as error:
-        if error.status != 404:
-            raise
-        return DefaultSandbox()  # an older node
-    return sandbox

@@ -28,7 +28,7 @@ class ImageSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class HostnameRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a release records about a service's host name; see `deployment/hostnames.py`."""
+    """What a release records about a service's host name; see `deployment/assemble/hostnames.py`."""
 
     stated: str = ""  # in the Compose file
     kept: str | None = None

@@ -18,7 +18,7 @@ from manor.client.conditions.volumes import (
 from manor.client.connection import Connection, act
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
-from manor.deployment.replicated_volumes import require_attached
+from manor.deployment.execute.replicated_volumes import require_attached
 from manor.features import Feature
 from manor.http.client import Client
 from manor.provision.calls import Call

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from manor.client import changes
 from manor.config.errors import ManorError
-from manor.deployment.replicated_volumes import wait_for_volumes
-from manor.deployment.verifier import verify_services
+from manor.deployment.execute.replicated_volumes import wait_for_volumes
+from manor.deployment.execute.verifier import verify_services
 from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory

@@ -19,8 +19,8 @@ from manor.client.conditions.volumes import (
 from manor.client.connection import Connection
 from manor.client.wait import Done, Failed, Outcome, Waiting, poll
 from manor.config.errors import ManorError
+from manor.deployment.execute.replicated_volumes import fetch_storage, wait_until_unlisted
 from manor.deployment.node_features import require_feature
-from manor.deployment.replicated_volumes import fetch_storage, wait_until_unlisted
 from manor.features import Feature, has_feature
 from manor.http.client import NotAuthorised, Refused
 from manor.model.responses import Caller, NodeInfo

@@ -10,7 +10,7 @@ from typing import Final
 from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Failed, Outcome, Waiting
-from manor.deployment.one_off import runs_on_volumes
+from manor.deployment.runs.one_off import runs_on_volumes
 from manor.http.client import Client
 from manor.volumes.pin import read_pins
 

@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Iterator
 
 from manor.config.errors import ManorError
+from manor.deployment.execute.verifier import verify_services
 from manor.deployment.services import ClusterView
-from manor.deployment.verifier import verify_services
 from manor.model.views.migrations import describe_pending
 from manor.model.views.volumes import VolumeInfo
 from manor.volume_operations.access import VolumeAccess

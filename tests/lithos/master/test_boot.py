@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from manor.cli import node_start
+from manor.cli.nodes import start
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
 from manor.kernel.process import boot_id
@@ -51,16 +51,16 @@ def test_the_override_starts_what_waits_and_reports_what_it_sees(machine, monkey
     def call(_remote, _request):
         return override_boot_hold(machine.config, PATIENCE_S)
 
-    monkeypatch.setattr(node_start, "_OVERRIDE", call)
+    monkeypatch.setattr(start, "_OVERRIDE", call)
     boot(machine, web=ENTRY)
-    node_start.start_services(None, "node3", confirmed=True)
+    start.start_services(None, "node3", confirmed=True)
     assert machine.pid("shop/web.0")
-    node_start.start_services(None, "node3", confirmed=True)
+    start.start_services(None, "node3", confirmed=True)
     assert capsys.readouterr().out == "shop/web.0 has started\nnothing on node3 waits for a schedule\n"
 
 
 def test_the_override_fails_if_an_instance_does_not_start(machine, monkeypatch):
-    monkeypatch.setattr(node_start, "_OVERRIDE", lambda _remote, _request: override_boot_hold(machine.config, 1))
+    monkeypatch.setattr(start, "_OVERRIDE", lambda _remote, _request: override_boot_hold(machine.config, 1))
     boot(machine, web=ENTRY | {"after": ["absent"]})
     with pytest.raises(ManorError, match=r"not running on node3: shop/web\.0 \(waits for "):
-        node_start.start_services(None, "node3", confirmed=True)
+        start.start_services(None, "node3", confirmed=True)

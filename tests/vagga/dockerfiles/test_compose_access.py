@@ -12,7 +12,7 @@ from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Service
 from manor.compose.yaml_output import dump
-from manor.deployment.build_context import BuildContext, describe_file
+from manor.deployment.assemble.build_context import BuildContext, describe_file
 from manor.vagga.inputs.build_credentials import VARIABLE
 from tests.vagga.dockerfiles.private_registry import private_registry
 from tests.vagga.dockerfiles.project import write_project

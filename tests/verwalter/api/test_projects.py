@@ -8,7 +8,7 @@ import pytest
 
 from manor import cli
 from manor.client.problems import fetch_problems
-from manor.deployment.image_sources import image_source
+from manor.deployment.assemble.image_sources import image_source
 from manor.http.client import Client
 from manor.model.release import ImageSource
 from manor.model.responses import CertificateInfo

@@ -5,7 +5,8 @@ import sys
 
 import pytest
 
-from manor.cli import certificate, clusters
+from manor.cli import clusters
+from manor.cli.access import certificate
 from manor.http.client import Client
 from manor.trust.keys import generate_key
 from tests.verwalter.certificates.pebble import Pebble, self_signed

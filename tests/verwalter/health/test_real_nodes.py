@@ -6,8 +6,9 @@ import os
 import pytest
 from prometheus_client.multiprocess import MultiProcessCollector
 
-from manor.cli import clusters, status
+from manor.cli import clusters
 from manor.cli.doctor.problems import check_problems
+from manor.cli.nodes import status
 from manor.client.health_snapshot import fetch_usage
 from manor.client.problems import fetch_problems
 from manor.http.client import Client, ClientError

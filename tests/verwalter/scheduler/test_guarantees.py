@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import yaml
 
-from manor.deployment.guarantees import describe_guarantees
+from manor.deployment.plan.guarantees import describe_guarantees
 from manor.model.responses import NodeInfo
 from manor.model.schedule import found_at
 from manor.model.views.guarantees import ClusterFacts, Effect, Topic, find_guarantees

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 
 from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request, Response
-from manor.cli.alerts import NO_RECEIVERS
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
+from manor.cli.nodes.alerts import NO_RECEIVERS
 from manor.config.errors import ManorError
 from manor.model.views.volumes import VolumeInfo
 from manor.ports import CANTAL_PORT

@@ -1,0 +1,1 @@
+"""Commands for sign-in, tokens, keys, certificates, secrets and sandboxes."""

@@ -1,0 +1,1 @@
+"""Commands for volumes, backups and replicated storage."""

@@ -1,0 +1,167 @@
+"""`manor backup`: off-site backups of named volumes. The nodes' side is the package `manor.backup`."""
+
+from __future__ import annotations
+
+import math
+import sys
+from functools import partial
+
+from manor.backup.history import UnclearChoice
+from manor.backup.model import excluded_volumes
+from manor.backup.protocol import Request
+from manor.cli.data.backup_enable import disable, enable, enable_arguments
+from manor.cli.data.backup_list import backed_up_name, list_backups, remove_backups, selected_name
+from manor.cli.data.backup_restore import parse_time, restore
+from manor.cli.runner import FAILED, Command, Context, Parser
+from manor.client import changes
+from manor.client.conditions.volumes import (
+    BACKUP_LISTED_WITHIN_S,
+    backups_listed,
+)
+from manor.config.errors import ManorError, NotFound
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes, is_selected
+
+
+def _nodes(context: Context) -> BackupNodes:
+    return BackupNodes(VolumeAccess(context.cluster, context.agent, lambda text: print(text, file=sys.stderr)))
+
+
+def _now(context: Context) -> int:
+    nodes, status = _nodes(context), 0
+    name = selected_name(context, nodes.transfer.pins())
+    keys = [key for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name) and not pin.awaits_dump]
+    if not keys:
+        raise NotFound("there is no such volume to back up; deploy its project first, or see `manor volumes`")
+    local = context.project.local_services() if name is None else None
+    if local is not None and 0 < sum(is_selected(key, local[0]) for key in keys) < len(keys):
+        context.warn(f"this backs up all projects; `manor backup now {local[0]}` backs up only this one")
+    taken = {}
+    for key in keys:
+        changes.pending(key, f"{key} was not backed up; it is safe to repeat the command")
+    for key in keys:
+        try:
+            snapshot = nodes.back_up(key)
+        except ManorError as error:
+            context.warn(f"{key}: {error}")
+            status = FAILED
+        else:
+            print(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})" if snapshot else f"{key}: excluded")
+            changes.forget(key)  # that line says it
+            if snapshot is not None:
+                taken[key] = snapshot.time
+    listed = partial(backups_listed, taken)  # by `manor volumes`
+    nodes.transfer.connection.wait(listed, within_s=math.inf, quiet_s=BACKUP_LISTED_WITHIN_S, needs_leader=False)
+    return status
+
+
+def _list(context: Context) -> None:
+    list_backups(context, _nodes(context))
+
+
+def _remove(context: Context) -> None:
+    remove_backups(context, _nodes(context))
+
+
+def _drill(context: Context) -> int:
+    nodes, status = _nodes(context), 0
+    name = selected_name(context, nodes.transfer.pins())
+    pins = {key: pin for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name)}
+    if not pins:
+        raise NotFound("there is no such volume; see `manor volumes`")
+    excluded = excluded_volumes(nodes.transfer.schedule())
+    for key, pin in pins.items():
+        if key in excluded:
+            print(f"{key}: excluded")
+            continue
+        try:
+            drill = nodes.call(pin.host, Request(operation="drill", volume=key)).status.volumes[key].drill
+            assert drill is not None
+            if drill.failed:
+                raise ManorError(drill.text)
+            print(f"{key}: {drill.text}", flush=True)
+        except ManorError as error:
+            context.warn(f"{key}: {error}")
+            status = FAILED
+    return status
+
+
+def _restore(context: Context) -> None:
+    nodes = _nodes(context)
+    name = backed_up_name(context, nodes, stored_only=context.options.stored)
+    source = name.partition("/")[0]
+    if context.options.project_name is None and (selected := context.project.switched_name) not in (None, source):
+        raise UnclearChoice(
+            f"the project `{selected}` is selected here, but these backups are of `{source}`; "
+            f"add `-p {selected}` to copy them into it, or `-p {source}` to replace the data of {source}"
+        )
+    restore(nodes, name, context.options)
+
+
+def _name_argument(parser: Parser) -> None:
+    text = "PROJECT or [PROJECT/]VOLUME (default: the project that an option or variable selects, else all)"
+    parser.add_argument("name", metavar="NAME", nargs="?", help=text)
+
+
+def _stored_argument(parser: Parser) -> None:
+    parser.add_argument(
+        "--stored", action="store_true", help="use only the backups that a volume's `schedule` keeps on nodes"
+    )
+
+
+def _list_arguments(parser: Parser) -> None:
+    _name_argument(parser)
+    _stored_argument(parser)
+    parser.add_argument("--all", action="store_true", help="with --json: list all kinds, as the table does")
+
+
+def _remove_arguments(parser: Parser) -> None:
+    parser.add_argument("name", metavar="NAME", help="PROJECT or [PROJECT/]VOLUME")
+    parser.add_argument("ids", metavar="SNAPSHOT", nargs="+", help="as `manor backup list` shows it")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
+
+
+def _restore_arguments(parser: Parser) -> None:
+    parser.add_argument("name", metavar="NAME", help="PROJECT or [PROJECT/]VOLUME, as `manor backup list` shows it")
+    which = parser.add_mutually_exclusive_group()
+    text = "use the newest backup up to this time: `yesterday`, `3h ago`, `2026-12-24 18:00`"
+    which.add_argument("--at", metavar="TIME", type=parse_time, help=text)
+    which.add_argument("--snapshot", metavar="ID", help="use this snapshot")
+    parser.add_argument("--from-cluster", metavar="ID", help="use only this CLUSTER of `manor backup list`")
+    parser.add_argument("--node", help="the node for lost and new volumes; implies --lost")
+    scope = parser.add_mutually_exclusive_group()
+    text = "restore only the volumes whose node is dead or no longer has them"
+    scope.add_argument("--lost", dest="scope", action="store_const", const="lost", help=text)
+    scope.add_argument("--all", dest="scope", action="store_const", const="all", help="also replace the intact ones")
+    parser.add_argument("--allow-empty", action="store_true", help="start a lost volume empty if it has no backup")
+    parser.add_argument("--dry-run", action="store_true", help="only print the plan")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
+    _stored_argument(parser)
+
+
+main = Command(
+    "backup",
+    "Back up named volumes to a restic repository, and restore them. Needs root on the nodes.",
+    project=True,
+    interrupted="it is safe to repeat the command",
+    subcommands=[
+        Command("enable", "back up every volume to a repository, on a schedule", enable, enable_arguments),
+        Command(
+            "disable",
+            "stop taking backups, and remove the credentials from the nodes",
+            disable,
+            lambda parser: parser.add_argument("--yes", action="store_true", help="confirm that you have the key"),
+        ),
+        Command("now", "take a backup at once", _now, _name_argument),
+        Command("list", "list the backups", _list, _list_arguments, json="print the list as JSON"),
+        Command("drill", "check that the newest backups restore, and their services start", _drill, _name_argument),
+        Command(
+            "restore",
+            "restore a project or a volume; with -p, into that project",
+            _restore,
+            _restore_arguments,
+            interrupted="this command has changed no volume",
+        ),
+        Command("remove", "delete backups, such as those of a deleted volume", _remove, _remove_arguments),
+    ],
+)

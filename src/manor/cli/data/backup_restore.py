@@ -1,0 +1,69 @@
+"""`manor backup restore`: the arguments and output of `volume_operations/restore.py`."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from datetime import datetime, timedelta
+from typing import Final
+
+from manor.backup.history import format_time as format_time
+from manor.backup.restore_plan import (
+    RestoreRequest,
+)
+from manor.cli.data.fencing import confirm_and_fence
+from manor.config.units import parse_duration
+from manor.deployment.plan.requests import describe_restore
+from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.restore import Restore
+
+_END_OF_TIME_MS: Final = 2**62
+
+
+def parse_time(text: str, now: datetime | None = None) -> int:
+    """Return the last millisecond that `--at` includes. A day means its end; a time without an offset is local."""
+    now = now or datetime.now()
+    if text == "now":
+        return _END_OF_TIME_MS  # a node's clock may be ahead
+    text = str(now.date() - timedelta(days=1)) if text == "yesterday" else text
+    try:
+        if text.endswith(" ago"):
+            return int((now.timestamp() - parse_duration(text.removesuffix(" ago"))) * 1000)
+        length = timedelta(days=1) if re.fullmatch("[0-9-]+", text) else timedelta(seconds=1)
+        return int((datetime.fromisoformat(text) + length).timestamp() * 1000) - 1
+    except (ValueError, OverflowError):
+        raise argparse.ArgumentTypeError("write `yesterday`, `3h ago`, `2026-12-24` or `2026-12-24 18:00`") from None
+
+
+def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
+    request = RestoreRequest(
+        name=name,
+        into=options.project_name,
+        at=options.at,
+        snapshot=options.snapshot,
+        from_cluster=options.from_cluster,
+        node=options.node,
+        scope=getattr(options, "scope", None),
+        allow_empty=getattr(options, "allow_empty", False),
+    )
+    is_dry_run = getattr(options, "dry_run", False)
+    restoration = Restore(nodes=nodes, request=request, stored_only=options.stored)
+    operation = None if is_dry_run else restoration.resume()
+    if operation is None:
+        checked = restoration.plan()
+        print(*checked.describe(), sep="\n", flush=True)
+        for warning in checked.plan.warnings:
+            nodes.transfer.say(f"warning: {warning}")
+        checked.require_space()
+        if is_dry_run:
+            for line in describe_restore(nodes.transfer.agent, [step.volume for step in checked.plan.steps]):
+                print(line)
+            return
+        targets = {step.volume: step.node for step in checked.plan.steps}
+        confirm_and_fence(nodes.transfer, targets, is_confirmed=getattr(options, "yes", True))
+        operation = restoration.run(checked)
+    for step in operation.steps:
+        if step.volume in operation.deferred:
+            print(f"{step.volume} is a dump; {step.target} loads it when you deploy, before its service starts")
+        else:
+            print(f"{step.volume} is {'empty' if step.empty else 'restored'} on {step.target}")

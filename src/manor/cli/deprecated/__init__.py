@@ -1,0 +1,1 @@
+"""Released code that no command uses. Only `_aliases.py` refers to it."""

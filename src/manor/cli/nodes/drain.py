@@ -1,0 +1,123 @@
+"""Wait for the effects of a node's mode."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from manor.client.conditions.nodes import DRAINED_WITHIN_S as DRAINED_WITHIN_S
+from manor.client.conditions.nodes import drains_within_s
+from manor.client.conditions.reports import require_reports
+from manor.client.conditions.services import SETTLED_STATES
+from manor.client.connection import Connection
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Outcome, Say, Waiting, to_stderr
+from manor.deployment.nodes.drain import Resident, residents
+from manor.deployment.services import ClusterView
+from manor.http.client import Client
+from manor.model.role_state import STABLE_MS
+from manor.model.schedule import found_at
+from manor.model.views.storage import describe_storage
+from manor.model.views.volumes import users_of
+from manor.provision.errors import SetupFailed
+from manor.volumes.pin import read_pins
+
+_OBSTACLE_LASTS_S: Final = 15.0  # before it counts, because the move of another service may end it
+_STORED_WITHIN_S: Final = 10.0
+
+
+def wait_for_view(
+    agent: Client, within_s: float, awaited: Callable[[ClusterView], str | None], say: Say = to_stderr
+) -> ClusterView:
+    """Return the cluster once `awaited` names nothing. The agent may be down meanwhile. Raises ManorError."""
+
+    def check(snapshot: Snapshot) -> Outcome[ClusterView]:
+        missing = awaited(snapshot.view)
+        return Done(snapshot.view) if missing is None else Waiting(missing)
+
+    return Connection(agent, say).wait(check, within_s=within_s, unknown_within_s=within_s, error=SetupFailed)
+
+
+def awaited_mode(view: ClusterView, node: str, mode: str) -> str | None:
+    """Name the awaited mode until the schedule has it, then return None.
+
+    A follower stores the schedule a moment after the leader has responded to an action.
+    """
+    scheduled = found_at(view.schedule, "state", "_cluster", "modes", node, "mode") or "active"
+    return None if scheduled == mode and node in view.nodes else f"the mode of {node} to be `{mode}`"
+
+
+def wait_for_moves(agent: Client, node: str, within_s: float | None = None, say: Say = to_stderr) -> list[Resident]:
+    """Wait until all that can leave a draining node has stopped there. Return the rest.
+
+    Without `within_s`, it waits as long as the services may take to start and stop.
+    """
+    condition = Evacuated(node, within_s)
+    return Connection(agent, say).wait(condition, within_s=within_s or DRAINED_WITHIN_S, error=SetupFailed)
+
+
+@dataclass
+class Evacuated:
+    """The condition of `wait_for_moves`."""
+
+    node: str
+    within_s: float | None = None
+    _blocked_since: dict[str, float] = field(default_factory=dict, init=False)
+
+    def __call__(self, snapshot: Snapshot) -> Outcome[list[Resident]]:
+        view = snapshot.view
+        node = self.node
+        if mode := awaited_mode(view, node, "drain"):
+            return Waiting(mode)
+        snapshot.require_leader()
+        require_reports(view, [node], "it may keep its instances")
+        staying = list(residents(view, node))
+        if view.nodes[node].mode.drained:  # global services go last
+            leaving = [resident.name for resident in staying]
+        else:
+            blocked = self._blocked(staying, snapshot.now)
+            leaving = [resident.name for resident in staying if resident.tie is None and resident.name not in blocked]
+        missing = (
+            f"{', '.join(leaving)} to leave {node} (see `manor status`)" if leaving else _awaited_volume(view, node)
+        )
+        if missing is None:
+            return Done(staying)
+        return Waiting(missing, within_s=self.within_s or drains_within_s(view.projects.values()))
+
+    def _blocked(self, staying: list[Resident], now: float) -> set[str]:
+        """Return the services whose obstacle has lasted."""
+        names = [resident.name for resident in staying if resident.obstacle]
+        self._blocked_since = {name: self._blocked_since.get(name, now) for name in names}
+        return {name for name, since in self._blocked_since.items() if now - since >= _OBSTACLE_LASTS_S}
+
+
+def _awaited_volume(view: ClusterView, node: str) -> str | None:
+    """Name a replicated volume, or a service of one, that has yet to arrive on another node; or return None.
+
+    Its services stop before they start elsewhere, so their leaving proves nothing.
+    """
+    pins = read_pins(view.schedule)
+    began = found_at(view.schedule, "state", "_cluster", "modes", node, "ts")
+    for volume in describe_storage(view.schedule, view.nodes).volumes:
+        pin = pins[volume.name]
+        if pin.host == node and pin.can_fail_over:
+            return f"{volume.name} to leave {node}"
+        if not (pin.arrivals and isinstance(began, int) and pin.arrivals[-1].generation >= began):
+            continue
+        if volume.pending:
+            return f"{volume.name} to be attached on {volume.node} (see `manor storage status`)"
+        for qualified_name in users_of(view.schedule, volume.name):
+            project, _, name = qualified_name.partition("/")
+            service = view.services(project).get(name) if project in view.projects else None
+            if service is not None and service.state not in SETTLED_STATES:
+                return f"{qualified_name} to be ready on {volume.node} (see `manor status`)"
+    return None
+
+
+def rebalancing_notice(agent: Client, activated: str) -> str | None:
+    view = wait_for_view(agent, _STORED_WITHIN_S, lambda view: awaited_mode(view, activated, "active"))
+    services = found_at(view.schedule, "state", "_cluster", "rebalancing", "daemons")
+    if services and isinstance(services, list):
+        return f"replicas of {', '.join(services)} share a node; rebalancing starts in {STABLE_MS // 60_000} minutes"
+    return None

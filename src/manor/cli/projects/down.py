@@ -1,0 +1,191 @@
+"""`manor down` and `manor remove`: take a whole project off the cluster."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from manor.cli.confirmation import confirm
+from manor.cli.develop.local import add_local_option, local_run
+from manor.cli.project import ProjectSelection
+from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
+from manor.client.conditions.services import SETTLES_WITHIN_S, project_stopped, settles_within_s
+from manor.client.connection import Connection
+from manor.compose.local.background import BackgroundRun
+from manor.compose.mounts import external_volumes
+from manor.config.errors import ManorError
+from manor.delivery.errors import BadUsage
+from manor.deployment.assemble.external_volumes import fetch_external_volumes
+from manor.deployment.execute.ingress_changes import wait_for_withdrawal
+from manor.deployment.execute.silent_nodes import warn_of_silent_nodes
+from manor.deployment.execute.updates import send_action
+from manor.deployment.release import DeployFailed
+from manor.deployment.services import ClusterView, role_state
+from manor.http.client import Client
+from manor.model.responses import RoleInfo
+from manor.model.views.listings import describe_roles
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.lookup import fetch_inventory
+from manor.volume_operations.remove import RemovalPlan, RemoveRequest, check_removal, plan_removal, run_removal
+
+
+def _down_arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("names", nargs="*", help=argparse.SUPPRESS)
+    add("-v", "--volumes", action="store_true", help="also delete its volumes, except `external` ones, for good")
+    add("-y", "--yes", action="store_true", help="do not ask for confirmation; a script needs this")
+    add("--dry-run", action="store_true", help="only list what would be stopped and deleted")
+    add_local_option(parser)
+
+
+def _remove_arguments(parser: Parser) -> None:
+    parser.add_argument("name", metavar="PROJECT", help="the name of the project, or role")
+
+
+def _down(context: Context) -> None:
+    """Stop the project, and with `-v` delete its volumes.
+
+    It asks first: `manor up` is local, so someone may expect `manor down` to be local too.
+    """
+    options = context.options
+    if options.names:
+        project = context.project.narrowing_name
+        option = "" if project is None else f" -p {project}"
+        raise BadUsage(f"it removes the whole project; use `manor stop {' '.join(options.names)}{option}`")
+    run = local_run(context, is_destructive=True)
+    if run is not None:
+        _down_locally(context, run)
+        return
+    project = context.project.name
+    place = f"on the cluster `{context.cluster.name}`"
+    view = context.connection.view(needs_leader=True)
+    is_deployed = project in view.projects
+    doomed = _project_volumes(context, view) if options.volumes else []
+    effects = []
+    if is_deployed:
+        effects.append(f"stop all of {project}")
+    if doomed:
+        noun = "volumes" if len(doomed) > 1 else "volume"
+        effects.append(f"delete the {noun} {', '.join(doomed)} for good")
+    if _is_removed(view.schedule, project) and not options.dry_run:  # an earlier command may not have seen it stop
+        context.connection.wait(partial(project_stopped, project), within_s=SETTLES_WITHIN_S)
+    if not effects:
+        print(f"{project} is not deployed {place}")
+    elif _is_confirmed(context, f"{' and '.join(effects)} {place}", to_type=project if doomed else None):
+        access = _access(context)
+        for name in doomed:
+            changes.pending(name, f"the volume {name} was not deleted")
+        if is_deployed:
+            for name in doomed:
+                check_removal(access, _plan_removal(access, name))
+            remove_project(context.agent, project, keeps_volumes=not options.volumes)
+        for name in doomed:
+            run_removal(access, _plan_removal(access, name), print)
+            changes.made(name, f"the volume {name} is deleted")
+
+
+def _down_locally(context: Context, run: BackgroundRun) -> None:
+    options = context.options
+    project = run.project_name
+    effect = f"stop {project}{' and delete its volumes for good' * options.volumes} on this machine"
+    if (options.volumes or options.dry_run) and not _is_confirmed(context, effect, to_type=project):
+        return
+    was_running = run.is_running()
+    run.stop()
+    print(f"{project} is stopped on this machine" if was_running else f"{project} does not run in the background")
+    if options.volumes:
+        from manor.compose.local.project import remove_project_volumes
+
+        remove_project_volumes(project, keep=_external_volumes(context.project.local))
+        print(f"the local volumes of {project} are deleted")
+
+
+def _is_confirmed(context: Context, effect: str, *, to_type: str | None) -> bool:
+    """Return whether to go ahead, which is False in a dry run.
+
+    Raises ManorError if the user declines, or cannot be asked.
+    """
+    if context.options.dry_run:
+        print(f"would {effect}")
+        return False
+    if context.options.yes:
+        return True
+    confirm(f"This will {effect}.", refusal=f"this would {effect}; confirm it with --yes", to_type=to_type)
+    return True
+
+
+def _access(context: Context) -> VolumeAccess:
+    return VolumeAccess(context.cluster, context.agent, context.warn)
+
+
+def _plan_removal(access: VolumeAccess, name: str) -> RemovalPlan:
+    return plan_removal(fetch_inventory(access), RemoveRequest(name=name))
+
+
+def _project_volumes(context: Context, view: ClusterView) -> list[str]:
+    """Return the volumes to delete.
+
+    A role may share its sandbox with others, whose unused volumes look like its own.
+    """
+    project = context.project.name
+    roles = view.schedule.get("roles") or {}
+    sandbox = (roles.get(project) or {}).get("sandbox") or project
+    others = [name for name, role in roles.items() if name != project and role.get("sandbox") == sandbox]
+    if others:
+        raise ManorError(f"{project} shares its sandbox with {others[0]}; delete volumes with `manor volumes remove`")
+    recorded = fetch_external_volumes(context.agent, project, roles.get(project) or {})
+    kept = {f"{sandbox}/{name}" for name in (*recorded, *_external_volumes(context.project))}
+    names = sorted(fetch_inventory(_access(context)).volumes)
+    return [name for name in names if name.startswith(f"{sandbox}/") and name not in kept]
+
+
+def _external_volumes(selection: ProjectSelection) -> list[str]:
+    return [] if selection.compose is None else external_volumes(selection.compose)
+
+
+def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> None:
+    """Remove a project, and wait until nothing of it runs on a live node."""
+    connection = Connection(agent)
+    schedule = connection.view(needs_leader=True).schedule
+    before = describe_roles(schedule, {}, ()).get(role, RoleInfo())
+    try:
+        with changes.attempt(role, f"{role} is removed from the schedule until the next `manor deploy`"):
+            send_action(agent, role, action="remove")
+    except DeployFailed:
+        if not _is_removed(schedule, role):  # else this is a repetition
+            raise
+    connection.wait(partial(project_stopped, role), within_s=settles_within_s(before))
+    wait_for_withdrawal(agent, _warn)
+    print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
+    warn_of_silent_nodes(agent, [role], _warn)
+
+
+def _is_removed(schedule: Mapping[str, Any], project: str) -> bool:
+    state = role_state(schedule, project)
+    return state is not None and state.removed is not None
+
+
+def _warn(text: str) -> None:
+    print(f"warning: {text}", file=sys.stderr)
+
+
+down = Command(
+    "down",
+    "Stop all services, jobs and one-off containers of this project on the cluster. "
+    "Without -v its volumes are kept. `manor deploy` starts it again.",
+    _down,
+    _down_arguments,
+    project=True,
+)
+remove = Command(
+    "remove",
+    "Stop all services and cron jobs of a project, without asking. Its volumes are kept, and `manor deploy` starts it "
+    "again.",
+    lambda context: remove_project(context.agent, context.options.name),
+    _remove_arguments,
+    interrupted=changes.NONE_MADE,
+)

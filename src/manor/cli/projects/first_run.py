@@ -1,0 +1,71 @@
+"""Prepare a project that is not deployed for `manor run`; see `deployment/runs/setup_release.py`."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+
+from manor.cli.projects import deploy
+from manor.cli.runner import Context
+from manor.compose.parser.model import Project
+from manor.config.errors import ManorError
+from manor.delivery.progress import LinesDisplay, QuietDisplay
+from manor.deployment.options import DeployOptions
+from manor.deployment.release import BuiltRelease
+from manor.deployment.runs.dependencies import dependency_graph, needed_services, start_stopped
+from manor.deployment.runs.setup_release import restrict_release, started_services, wait_for_jobs
+from manor.deployment.services import ClusterView, manual_counts
+from manor.model.schedule_parts import role_parts
+
+
+class _DeployedMeanwhile(Exception):
+    """Someone deployed the project while this command built it, or waited for its turn."""
+
+
+def deploy_for_run(context: Context, view: ClusterView, local: Project, service: str) -> None:
+    """Deploy a release that starts only the service's dependencies.
+
+    Each run does this again, because installation steps change the project's files in between.
+    """
+    specs = local.spec.services
+    if service not in specs:
+        raise ManorError(f"`{local.name}` has no service `{service}`; it has {', '.join(specs) or 'none'}")
+    role = role_parts(view.schedule).get(local.name)
+    if role is not None and role.declared_by != "release":
+        raise ManorError(f"roles.yaml declares `{local.name}`, so it can only start as a whole; run `manor deploy`")
+    profiles = {*context.project.profiles, *specs[service].profiles}
+    profiles.update(filter(None, map(str.strip, local.variables.get("COMPOSE_PROFILES", "").split(","))))
+    needed = needed_services(dependency_graph(view, local.name, local), service, profiles)
+    earlier = [name for name in started_services(context.agent, view, local.name) if name in specs]
+    started = {*earlier, *(() if context.options.no_deps else needed)}
+    profiles.update(profile for name in (*needed, *earlier) for profile in specs[name].profiles[:1])
+    what = f"only {', '.join(sorted(started))}" if started else "no service"
+    context.warn(f"{local.name} is not deployed on `{context.cluster.name}` yet; building it, and starting {what}")
+
+    counts = manual_counts(view.schedule, local.name)
+    stopped = [name for name in earlier if name in needed and name in counts and counts[name].count == 0]
+    if not context.options.no_deps:
+        start_stopped(context.agent, local.name, stopped, context.warn)  # the release's jobs may wait for them
+
+    options = DeployOptions(
+        file=context.project.files,
+        env_file=context.project.env_files,
+        project_name=context.project.chosen_name,
+        profile=sorted(profiles),
+        no_follow=True,
+        remove_orphans=True,
+    )
+
+    def restrict(release: BuiltRelease) -> BuiltRelease:
+        latest = ClusterView.fetch(context.agent)
+        if local.name in latest.projects and not latest.is_setup_only(local.name):
+            raise _DeployedMeanwhile
+        return release.with_spec(restrict_release(release.spec, started))
+
+    with contextlib.redirect_stdout(sys.stderr), contextlib.ExitStack() as lock:  # standard output is the container's
+        display = QuietDisplay(LinesDisplay())
+        try:
+            version = deploy.deploy_project(options, context.options.cluster, display, lock, restrict)
+        except _DeployedMeanwhile:
+            return
+    wait_for_jobs(context.agent, local.name, version, context.warn)

@@ -1,0 +1,112 @@
+"""`manor kill`: stop services without a grace period, or send their main processes a signal."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping, Sequence
+
+from manor.cli.projects.changes import add_dry_run, change_services
+from manor.cli.runner import Command, Context, Parser
+from manor.cli.services.containers import require_root, run_on_nodes
+from manor.cli.services.run_containers import select_runs, stop_runs, warn_of_other_runs
+from manor.client import changes
+from manor.config.errors import ManorError
+from manor.deployment.execute.scaling import send_counts
+from manor.deployment.plan.requests import Change
+from manor.deployment.plan.steps import Wanted
+from manor.deployment.services import ClusterView, long_running
+from manor.deployment.state import read_state
+from manor.kernel.signal_numbers import LinuxSignal
+from manor.model.views.runs import RunInfo
+from manor.shell import shell_script
+
+
+def _parse_signal(text: str) -> LinuxSignal:
+    for number in LinuxSignal:
+        if text.upper().removeprefix("SIG") in (number.name.removeprefix("SIG"), str(number.value)):
+            return number
+    raise argparse.ArgumentTypeError(f"`{text}` is not a signal; use a name such as HUP, or its number")
+
+
+def _arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("names", metavar="SERVICE", nargs="*", help="services, jobs or one-off containers (default: all services)")
+    text = "the signal, by name or number (default: KILL); with another, the service is not marked as stopped"
+    add("-s", "--signal", type=_parse_signal, default=LinuxSignal.SIGKILL, help=text)
+    add_dry_run(parser)
+
+
+def _run(context: Context) -> None:
+    project, named = context.project.services(context.options.names)
+    view = context.connection.view(needs_leader=True)
+    number = context.options.signal
+    runs, others = select_runs(view, project, named)
+    names = [service.service for service in long_running(view, project, others)] if others or not named else []
+    if number == LinuxSignal.SIGKILL:
+        _kill(context, view, project, names, runs)
+        warn_of_other_runs(context, project, named, runs)
+        return
+    if context.options.dry_run:
+        for name in [*(run.name for run in runs), *names]:
+            print(f"{project}: would send {number.name} to {name}")
+        return
+    instances = {name: view.reported_instances(project, name) for name in names}
+    require_root(context, {run.node for run in runs}.union(*instances.values()))
+    stop_runs(context, project, runs, number)
+    if runs and not names:
+        return
+    counts = {}
+    for name, by_node in instances.items():
+        with changes.attempt(f"{project}/{name}", f"{project}/{name} got {number.name}"):
+            counts[name] = _send(context, number, by_node)
+        if not counts[name]:
+            changes.forget(f"{project}/{name}")
+    if not any(counts.values()):
+        raise ManorError(f"no instance of {', '.join(names) or project} is running; see `manor ps`")
+    for name, count in counts.items():
+        print(f"{project}/{name}: sent {number.name} to {count} instance{'s' * (count != 1)}")
+
+
+def _kill(context: Context, view: ClusterView, project: str, names: Sequence[str], runs: Sequence[RunInfo]) -> None:
+    """Kill the services, which then stay stopped, as in Docker. A node restarts one until it has the new count."""
+    counts = dict.fromkeys(names, 0)
+
+    def kill(latest: ClusterView, service: str) -> None:
+        _send(context, LinuxSignal.SIGKILL, _killable(latest, project, service))
+
+    def check_and_kill_runs() -> None:
+        require_root(context, {run.node for run in runs}.union(*(_killable(view, project, name) for name in names)))
+        if runs:
+            send_counts(context.agent, project, counts)  # the leader may still refuse them
+            stop_runs(context, project, runs, LinuxSignal.SIGKILL)
+
+    wanted = Wanted(counts=counts, stopped_runs=tuple(run.name for run in runs))
+    change_services(context, Change(read_state(view, project), wanted, kill=kill), check_and_kill_runs)
+
+
+def _killable(view: ClusterView, project: str, service: str) -> dict[str, list[str]]:
+    """Return the instances by node, except on nodes that get no new count: those would restart them for ever."""
+    instances = view.reported_instances(project, service)
+    return {node: names for node, names in instances.items() if view.nodes[node].state == "alive"}
+
+
+def _send(context: Context, number: int, instances: Mapping[str, Sequence[str]]) -> int:
+    """Signal the instances, which are given by node. Returns how many were running."""
+    if not instances:
+        return 0
+    outputs = run_on_nodes(
+        context, shell_script("kill"), {node: [str(int(number)), *names] for node, names in instances.items()}
+    )
+    return sum(len(output.split()) for output in outputs.values())
+
+
+main = Command(
+    "kill",
+    "Stop services at once, until `manor start`. A job keeps its schedule; `manor stop` pauses that. "
+    "With -s, send a signal to the main process of each instance.",
+    _run,
+    _arguments,
+    project=True,
+    interrupted=changes.NONE_MADE,
+    intermixed=True,
+)

@@ -1,0 +1,62 @@
+"""`manor maintenance`: respond to a project's HTTP requests with a maintenance page."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
+from manor.config.errors import ManorError
+from manor.deployment.execute.ingress_changes import wait_for_maintenance
+from manor.deployment.execute.updates import send_action
+from manor.deployment.node_features import require_feature
+from manor.deployment.services import long_running
+from manor.features import Feature
+from manor.model.ingress.maintenance import PAGE_BYTES_MAX
+
+DEFAULT_PAGE: Final = Path("maintenance.html")
+
+
+def _arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("mode", choices=("on", "off"), help="show the page, or forward requests again")
+    add("names", metavar="SERVICE", nargs="*", help="services of this project (default: all)")
+    add("--page", metavar="FILE", type=Path, help=f"the HTML to show (default: ./{DEFAULT_PAGE} if it exists)")
+
+
+def _read_page(file: Path) -> str:
+    try:
+        with file.open("rb") as stream:
+            content = stream.read(PAGE_BYTES_MAX + 1)
+        if len(content) > PAGE_BYTES_MAX:
+            raise ManorError(f"{file} exceeds {PAGE_BYTES_MAX // 1024} KiB; load its images from another site")
+        return content.decode("utf-8-sig")
+    except (OSError, UnicodeError) as error:
+        raise ManorError(f"cannot read {file}: {error}; name an HTML file in UTF-8 with --page") from error
+
+
+def _run(context: Context) -> None:
+    options = context.options
+    is_on = context.options.mode == "on"
+    project, names = context.project.services(options.names)
+    file = options.page or (DEFAULT_PAGE if DEFAULT_PAGE.is_file() else None)
+    page = _read_page(file) if is_on and file else None
+    long_running(context.connection.view(needs_leader=True), project, names)
+    if is_on:
+        require_feature(context.agent, Feature.MAINTENANCE, "for this")
+    services = ", ".join(names) or "all services"
+    with changes.attempt(project, f"{project}: maintenance is set to {options.mode} for {services}"):
+        send_action(context.agent, project, action="maintenance", on=is_on, daemons=names, page=page)
+    wait_for_maintenance(context.agent, project, names, is_on=is_on)
+    print(f"{project}: maintenance is {options.mode} for {services}")
+
+
+main = Command(
+    "maintenance",
+    "Respond to HTTP requests with a maintenance page and status 503. The services keep running.",
+    _run,
+    _arguments,
+    project=True,
+    interrupted="nothing was changed",
+)

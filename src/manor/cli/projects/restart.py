@@ -1,0 +1,66 @@
+"""`manor restart`: replace the instances of services, in a rolling update."""
+
+from __future__ import annotations
+
+from manor.cli.projects.changes import add_dry_run, change_services
+from manor.cli.runner import Command, Context, Parser
+from manor.client import changes
+from manor.config.errors import ManorError
+from manor.deployment.plan.requests import Change
+from manor.deployment.plan.steps import Wanted
+from manor.deployment.services import ClusterView, ServiceStatus, long_running
+from manor.deployment.state import read_state
+
+
+def _arguments(parser: Parser) -> None:
+    text = "services of this project, or PROJECT/SERVICE (default: all)"
+    parser.add_argument("names", metavar="SERVICE", nargs="*", help=text)
+    add_dry_run(parser)
+
+
+def _run(context: Context) -> None:
+    project, names = context.project.services(context.options.names)
+    view = context.connection.view(needs_leader=True)
+    known = view.services(project) if project in view.projects else {}
+    if len(names) != 1 or names[0] in known:  # a custom scheduler may know other names
+        services = long_running(view, project, names)
+        skipped = [_describe_skipped(service) for service in services if not _can_restart(service)]
+        running = [service.service for service in services if _can_restart(service)]
+        if skipped and (names or not running):
+            raise ManorError(f"nothing was restarted: {'; '.join(skipped)}")
+        for reason in skipped:
+            context.warn(f"not restarted: {reason}")
+        names = running
+        _require_managed(view, [service for service in services if service.service in names])
+    for name in names:
+        changes.pending(f"{project}/{name}", f"{project}/{name} was not restarted")
+    change_services(context, Change(read_state(view, project), Wanted(restarted=tuple(names))))
+
+
+def _require_managed(view: ClusterView, services: list[ServiceStatus]) -> None:
+    """Refuse a restart that could not end, and would hold up the project's deployments."""
+    hosts = {instance.node for service in services for instance in service.instances}
+    stopped = [host for host, node in view.nodes.items() if host in hosts and node.state == "unmanaged"]
+    if stopped:
+        raise ManorError(f"nothing was restarted: verwalter does not run on {', '.join(stopped)}; see `manor status`")
+
+
+def _can_restart(service: ServiceStatus) -> bool:
+    """Return whether it has instances, or had some that completed on a node which they have since left."""
+    return bool(service.instances) or service.state == "completed"
+
+
+def _describe_skipped(service: ServiceStatus) -> str:
+    if service.manual_count == 0:
+        return f"`{service.service}` is stopped (use `manor start {service.project}/{service.service}`)"
+    return f"`{service.service}` has no instances ({service.error or 'see `manor ps`'})"
+
+
+main = Command(
+    "restart",
+    "Replace the instances of services with new ones, in their usual update order.",
+    _run,
+    _arguments,
+    project=True,
+    interrupted=changes.NONE_MADE,
+)

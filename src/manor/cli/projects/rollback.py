@@ -1,0 +1,70 @@
+"""`manor rollback`: return a project to an earlier release."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from manor.cli.projects.changes import add_dry_run, add_hazard_options
+from manor.cli.runner import Command, Context, Parser
+from manor.delivery.progress import QuietDisplay
+from manor.deployment.change import apply_changes
+from manor.deployment.options import ChangeOptions
+from manor.deployment.plan.requests import rollback_of
+from manor.deployment.plan.rollback_target import failed_rollback_target
+from manor.deployment.plan.unconfirmed_rollback import UnconfirmedRollback
+from manor.deployment.queries import fetch_role
+from manor.deployment.session import Session
+
+
+def _arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("version", metavar="VERSION", nargs="?", help="one of `manor releases` (default: the one that served before)")
+    add("--no-follow", action="store_true", help="exit once the rollback has started")
+    add_dry_run(parser)
+    add_hazard_options(parser, "if a service would no longer find its data")
+    add("-v", "--verbose", action="store_true", help="show the scheduler's steps")
+
+
+def _run(context: Context) -> None:
+    options = context.options
+    project = context.project.name
+    display = context.display if options.verbose or options.json else QuietDisplay(context.display)
+    roll_back_projects(Session(context.agent, display, context.cluster), [project], ChangeOptions.of(options))
+
+
+def roll_back_projects(session: Session, projects: Sequence[str], options: ChangeOptions) -> None:
+    """Roll back. After a rollback that has failed or was interrupted, the same command has the same target."""
+    assert session.cluster is not None
+    notes = {project: UnconfirmedRollback(session.cluster, project) for project in projects}
+    changes = []
+    for project in projects:
+        version = options.version or _unfinished_target(session, project, notes[project])
+        changes.append(rollback_of(session.reads, project, version, dry_run=options.dry_run))
+
+    def record(_plans: object) -> None:
+        for change in changes if options.version is None else ():
+            notes[change.state.name].record(change.role, change.wanted.rollback_to)
+
+    apply_changes(session, changes, options, on_accepted=record)
+    for note in () if options.dry_run else notes.values():
+        note.clear()
+
+
+def _unfinished_target(session: Session, project: str, note: UnconfirmedRollback) -> str | None:
+    role = fetch_role(session.reads, project)
+    target = role.version if note.has_led_to(role) else failed_rollback_target(session.reads, project, role)
+    if target is not None:
+        advice = "to go further back, name one of `manor releases`"
+        session.note(f"{project}: repeating the rollback to {target}, which was not seen to succeed; {advice}")
+    return target
+
+
+main = Command(
+    "rollback",
+    "Return to an earlier release, or undo a running update. Data and migrations are not rolled back.",
+    _run,
+    _arguments,
+    project=True,
+    json="print progress as JSON, one object per line",
+    interrupted="nothing was rolled back",
+)

@@ -1,0 +1,243 @@
+"""`manor run`: run a one-off container of a service, or a declared command of a role, on a node."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import secrets
+import subprocess
+import sys
+from collections.abc import Sequence
+
+from manor.cli.runner import Command, Context, Parser
+from manor.cli.services.containers import (
+    REQUIRE_NEW_NODE,
+    add_process_options,
+    apply_input_option,
+    process_flags,
+    reachable_hosts,
+    require_root,
+    script_command,
+)
+from manor.cli.services.run_containers import pin_written_volumes, run_attached, tracks_runs, wait_until_listed
+from manor.compose.parser.model import Project
+from manor.config.errors import ManorError
+from manor.deployment.options import DeployOptions
+from manor.deployment.runs.dependencies import dependency_graph, plan_dependencies, start_dependencies
+from manor.deployment.runs.manual_runs import JobBusy, claim_run, wait_for_run
+from manor.deployment.runs.one_off import deployed_setup, per_node_volumes, plan_one_off
+from manor.deployment.runs.setup_release import wait_for_pins
+from manor.deployment.services import ClusterView
+from manor.model.role_state import Setup
+from manor.model.schedule import found_at
+from manor.model.schedule_parts import role_parts, sandbox_of
+from manor.model.views.runs import run_name
+from manor.shell import shell_script
+
+
+def _arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("service", metavar="SERVICE", help="a service of this project, or PROJECT/SERVICE")
+    add("words", metavar="COMMAND", nargs=argparse.REMAINDER, help="replaces the service's `command`")
+    add_process_options(parser)
+    add("--entrypoint", metavar="COMMAND", help="replace the image's entrypoint")
+    add("-d", "--detach", action="store_true", help="print the container's name and leave it running; see `manor logs`")
+    add("--build", action="store_true", help="build the service as it is here, instead of using the deployed one")
+    add("--rm", action="store_true", help="no effect: the container is always removed")
+    add("--no-deps", action="store_true", help="do not start or wait for the services that it depends on")
+
+
+def _take_late_cluster(options: argparse.Namespace) -> None:
+    """Move a `--cluster` from the container's command to the options.
+
+    `manor run ROLE --cluster NAME COMMAND` is a released form.
+    """
+    match options.words:
+        case ["--cluster", name, *rest]:
+            options.cluster = name
+            options.words = _without_separator(rest)
+        case [word, *rest] if word.startswith("--cluster="):
+            options.cluster = word.partition("=")[2]
+            options.words = _without_separator(rest)
+
+
+def _without_separator(words: list[str]) -> list[str]:
+    return words[1:] if words[:1] == ["--"] else words
+
+
+def _run(context: Context) -> int:
+    _take_late_cluster(context.options)
+    apply_input_option(context.options)
+    while True:
+        try:
+            return _plan_and_run(context)
+        except JobBusy as busy:  # plan again afterwards: the release or the node of a volume may have changed
+            context.warn(f"{busy}; waiting for that run to end")
+            wait_for_run(context.agent, busy)
+
+
+def _plan_and_run(context: Context) -> int:
+    options = context.options
+    view = ClusterView.fetch(context.agent)
+    flags = process_flags(options) + ([] if options.entrypoint is None else [f"--entrypoint={options.entrypoint}"])
+    if _names_a_role(context, view):
+        if flags:
+            context.usage_error(f"with -e, -u, -w or --entrypoint, write {options.service}/{options.words[0]}")
+        if options.build:
+            context.usage_error(f"with --build, write {options.service}/{options.words[0]}")
+        command, *arguments = options.words
+        return _run_declared_command(context, view, options.service, [command, *_without_separator(arguments)])
+    project, service = _select_service(context, view)
+    local = context.project.compose if context.project.compose_name == project else None
+    if options.build and local is None:
+        context.usage_error(f"--build needs the Compose file of `{project}`; name it with -f")
+    if local is not None and (project not in view.projects or view.is_setup_only(project)):
+        from manor.cli.projects.first_run import deploy_for_run
+
+        _require_login(context, view)
+        deploy_for_run(context, view, local, service)
+        view = ClusterView.fetch(context.agent)
+    graph = {} if options.no_deps else dependency_graph(view, project, local)
+    dependencies = plan_dependencies(graph, view.services(project), service)
+    deployed = deployed_setup(view, project, service)
+    if deployed is None or (options.build and not view.is_setup_only(project)):
+        setup = _deliver_undeployed(context, view, project, service)
+    else:
+        setup = deployed
+        if local is not None and service in local.spec.services and not view.is_setup_only(project):
+            _warn_of_local_changes(context, view, local, service, setup.image)
+    if dependencies.stopped:
+        _require_login(context, view)
+    if dependencies.awaited:
+        start_dependencies(context.agent, project, dependencies, context.warn)
+        view = ClusterView.fetch(context.agent)
+    if view.is_setup_only(project):
+        view = wait_for_pins(context.agent, project, set(setup.volumes) - per_node_volumes(view, project))
+    plan = plan_one_off(view, project, service, setup, reachable_hosts(context))
+    words = [*flags, *plan.words, *options.words]
+    if not tracks_runs(view, plan.node):
+        return _run_on_old_node(context, plan.node, f'{REQUIRE_NEW_NODE}exec lithos_cmd --one-off "$@"', ["sh", *words])
+    if not options.words and options.entrypoint is None:
+        words = [*claim_run(context.agent, view, project, service, plan.node), *words]
+    attached = [] if options.detach else ["--attached"]  # a declared command, such as a migration, outlives its reader
+    status = _run_container(context, project, service, plan.node, [*attached, "--one-off", *words])
+    if deployed is not None and status == 0:
+        pin_written_volumes(context, view, project, setup, plan.node)
+    return status
+
+
+def _require_login(context: Context, view: ClusterView) -> None:
+    """Check the login on some node before anything is started. The container's own node is chosen only later."""
+    hosts = reachable_hosts(context)
+    require_root(context, [name for name, node in view.nodes.items() if name in hosts and node.state == "alive"][:1])
+
+
+def _select_service(context: Context, view: ClusterView) -> tuple[str, str]:
+    """Return the project and service. As for `manor exec`, a name that is unique needs no project."""
+    text = context.options.service
+    if "/" not in text and len(context.project.roles) != 1:
+        candidates = [name for name in context.project.roles or view.projects if name in view.projects]
+        owners = [name for name in candidates if text in view.services(name)]
+        if len(owners) == 1:
+            return owners[0], text
+    return context.project.service(text)
+
+
+def _warn_of_local_changes(context: Context, view: ClusterView, local: Project, service: str, image: str) -> None:
+    from manor.deployment.runs.local_changes import edited_mounts, undeployed_settings
+
+    version = view.project(local.name).version
+    settings = undeployed_settings(context.agent, local.name, version, service, local.spec.services[service])
+    if changed := [*settings, *edited_mounts(local, service, image)]:
+        problem = f"`{service}` runs as deployed, without your local {', '.join(changed[:5])}"
+        context.warn(f"warning: {problem}; to use this checkout, pass --build")
+
+
+def _run_container(context: Context, project: str, service: str, node: str, words: Sequence[str]) -> int:
+    options = context.options
+    name = run_name(service, secrets.randbits(32))
+    words = ["sh", f"--name={name}", *["--detach"] * options.detach, *words]
+    terminal = not (options.no_tty or options.detach)
+    command = script_command(context, reachable_hosts(context)[node], 'exec lithos_cmd "$@"', words, terminal=terminal)
+    if not options.detach:
+        return run_attached(context, node, name, command)
+    status = subprocess.run(command, stdin=subprocess.DEVNULL).returncode
+    if status == 0:
+        print(name, flush=True)
+        wait_until_listed(context, project, [name])
+    return status
+
+
+def _run_on_old_node(context: Context, node: str, script: str, words: Sequence[str]) -> int:
+    if context.options.detach:
+        raise ManorError(f"manor on {node} is too old for --detach; upgrade it with `manor setup`")
+    host = reachable_hosts(context)[node]
+    return subprocess.run(script_command(context, host, script, words, terminal=not context.options.no_tty)).returncode
+
+
+def _names_a_role(context: Context, view: ClusterView) -> bool:
+    """Return whether this is the form `ROLE COMMAND`. A service of the selected project wins over another role."""
+    name = context.options.service
+    words = context.options.words
+    if not words or name not in role_parts(view.schedule) or context.project.chosen_name not in (None, name):
+        return False
+    project, services = context.project.local_services() or (None, [])
+    if name in services and project == name and (name not in view.projects or view.is_setup_only(name)):
+        return False
+    if project is None or not (name in services or deployed_setup(view, project, name)):
+        return True
+    return project == name and any(words[0] in _commands(view, node, name) for node in view.nodes)
+
+
+def _commands(view: ClusterView, node: str, role: str) -> list[str]:
+    commands = found_at(view.schedule, "nodes", node, "roles", role, "commands")
+    return list(commands) if isinstance(commands, dict) else []
+
+
+def _run_declared_command(context: Context, view: ClusterView, role: str, words: Sequence[str]) -> int:
+    hosts = reachable_hosts(context)
+    node = next((node for node in hosts if words[0] in _commands(view, node, role)), None)
+    if node is None and deployed_setup(view, role, words[0]) is not None:
+        raise ManorError(f"`{role}` has no command `{words[0]}` scheduled; run that service as {role}/{words[0]}")
+    if node is None:
+        known = sorted({command for node in hosts for command in _commands(view, node, role)})
+        raise ManorError(f"`{role}` has no command `{words[0]}`; it has {', '.join(known) or 'none'}")
+    sandbox = sandbox_of(view.schedule, role)
+    if not tracks_runs(view, node):
+        return _run_on_old_node(context, node, shell_script("run_declared"), [role, sandbox, *words])
+    flags = [] if context.options.detach else ["--tee"]
+    if len(words) == 1:
+        flags += claim_run(context.agent, view, role, words[0], node)
+    return _run_container(context, role, words[0], node, [*flags, sandbox, *words])
+
+
+def _deliver_undeployed(context: Context, view: ClusterView, project: str, service: str) -> Setup:
+    from manor.delivery.progress import LinesDisplay, QuietDisplay
+    from manor.deployment.assemble.compose_project import ComposeDeployment
+    from manor.deployment.runs.undeployed_service import deliver_service
+
+    selection = context.project
+    local = selection.compose if selection.compose_name == project else None
+    if local is None or service not in local.data["services"]:
+        known = dict.fromkeys([*view.services(project), *(local.data["services"] if local else ())])
+        raise ManorError(f"`{project}` has no service `{service}`; it has {', '.join(known) or 'none'}")
+    options = DeployOptions(
+        file=selection.files,
+        env_file=selection.env_files,
+        profile=[*selection.profiles, *local.data["services"][service].get("profiles", ())],
+        project_name=project,
+    )
+    with contextlib.redirect_stdout(sys.stderr):  # standard output is the container's
+        display = QuietDisplay(LinesDisplay())
+        return deliver_service(context.cluster, context.agent, ComposeDeployment(options), service, display)
+
+
+run = Command(
+    "run",
+    "Run a command in a new container with a service's image, environment and volumes, and exit with its status. "
+    "The service may be stopped, crashing, or not deployed. The services that it depends on are started first.",
+    _run,
+    _arguments,
+    project=True,
+    epilog="`manor run ROLE COMMAND [ARG...]` runs a command that a role declares, with ARG appended.",
+)

@@ -1,0 +1,136 @@
+"""`manor scale`, `stop` and `start`: override the instance counts of the file, or return to them."""
+
+from __future__ import annotations
+
+import argparse
+import re
+
+from manor.cli.projects.changes import add_dry_run, add_hazard_options, change_services
+from manor.cli.runner import Command, Context, Parser
+from manor.cli.services.containers import require_root
+from manor.cli.services.run_containers import select_runs, stop_late_runs, stop_runs, warn_of_other_runs
+from manor.client import changes
+from manor.config.errors import ManorError
+from manor.deployment.execute.scaling import send_counts
+from manor.deployment.node_features import require_feature
+from manor.deployment.plan.requests import Change
+from manor.deployment.plan.steps import Wanted
+from manor.deployment.services import ClusterView, long_running, role_state
+from manor.deployment.state import read_state
+from manor.features import Feature
+from manor.model.rules.releases import declared_role
+from manor.model.schedule import COUNT_MAX
+
+
+def _count(text: str) -> tuple[str, int | None]:
+    match = re.fullmatch(r"([^=]+)=(auto|[0-9]{1,9})", text)
+    if match is None or (match[2] != "auto" and int(match[2]) > COUNT_MAX):
+        raise argparse.ArgumentTypeError(f"`{text}` is not SERVICE=COUNT, with a count up to {COUNT_MAX} or `auto`")
+    return match[1], None if match[2] == "auto" else int(match[2])
+
+
+def _scale_arguments(parser: Parser) -> None:
+    text = "such as web=3; `web=auto` returns to the file's count"
+    parser.add_argument("counts", metavar="SERVICE=COUNT", nargs="+", type=_count, help=text)
+    add_dry_run(parser)
+    add_hazard_options(parser, "if instances would share their image's VOLUME")
+
+
+def _service_arguments(parser: Parser) -> None:
+    parser.add_argument("names", metavar="SERVICE", nargs="*", help="services of this project (default: all)")
+    add_dry_run(parser)
+
+
+def _scale(context: Context) -> None:
+    project, names = context.project.services([name for name, _ in context.options.counts])
+    view = context.connection.view(needs_leader=True)
+    long_running(view, project, names)
+    counts = {name: count for name, (_, count) in zip(names, context.options.counts, strict=True)}
+    change_services(context, Change(read_state(view, project), Wanted(counts=counts)))
+
+
+def _stop(context: Context) -> None:
+    project, names = context.project.services(context.options.names)
+    view = context.connection.view(needs_leader=True)
+    runs, others = select_runs(view, project, names)
+    jobs = _select_jobs(view, project, names)
+    daemons = [name for name in others if name not in jobs]
+    services = long_running(view, project, daemons) if daemons or not names else []
+    if view.is_setup_only(project):  # the others have not started, and the deployment must not leave them stopped
+        services = [service for service in services if service.wanted]
+        jobs = []
+    if jobs:
+        try:
+            require_feature(context.agent, Feature.PAUSED_JOBS, "to pause a schedule")
+        except ManorError as error:
+            if daemons != others:  # a job was named that has no run to stop either
+                raise
+            context.warn(f"scheduled jobs still run: {', '.join(jobs)}; {error}")
+            jobs = []
+    counts = dict.fromkeys([*jobs, *(service.service for service in services)], 0)
+    wanted = Wanted(counts=counts, stopped_runs=tuple(run.name for run in runs))
+
+    def check_and_stop_runs() -> None:
+        if runs:
+            require_root(context, {run.node for run in runs})
+            send_counts(context.agent, project, counts)  # or the end of a run would start the next
+            stop_runs(context, project, runs)
+
+    change_services(context, Change(read_state(view, project), wanted), check_and_stop_runs)
+    if jobs and names and not context.options.dry_run:
+        stop_late_runs(context, project, jobs, runs)
+    warn_of_other_runs(context, project, names, runs)
+
+
+def _select_jobs(view: ClusterView, project: str, names: list[str]) -> list[str]:
+    """Return the scheduled jobs among the names, or all without names."""
+    return [job for job in view.scheduled_jobs(project) if not names or job in names]
+
+
+def _start(context: Context) -> None:
+    project, names = context.project.services(context.options.names)
+    view = context.connection.view(needs_leader=True)
+    jobs = _select_jobs(view, project, names)
+    daemons = [name for name in names if name not in jobs]
+    services = long_running(view, project, daemons) if daemons or not names else []
+    names = [service.service for service in services]
+    state = role_state(view.schedule, project)
+    slot = state.slots[state.slot] if state else None
+    if slot is not None and slot.declaration:
+        role = declared_role(slot.declaration, slot.daemons, slot.commands)
+        names += role.with_dependencies(name for name in names if name in role.daemons)
+    names += jobs
+    stopped = [name for name, service in view.services(project).items() if name in names and service.manual_count == 0]
+    if not stopped and view.is_setup_only(project):
+        raise ManorError(f"`{project}` is not deployed yet; `manor deploy` starts it")
+    if not stopped:
+        print("nothing is stopped")
+    change = Change(read_state(view, project), Wanted(counts=dict.fromkeys(stopped)), served=names)
+    change_services(context, change)
+
+
+scale = Command(
+    "scale",
+    "Set the number of instances of services. It overrides the file, also in later deployments, until SERVICE=auto.",
+    _scale,
+    _scale_arguments,
+    project=True,
+    interrupted=changes.NONE_MADE,
+)
+stop = Command(
+    "stop",
+    "Stop services and pause scheduled jobs until `manor start`. Later deployments leave them stopped. "
+    "Also takes the name of a running job or one-off container.",
+    _stop,
+    _service_arguments,
+    project=True,
+    interrupted=changes.NONE_MADE,
+)
+start = Command(
+    "start",
+    "Start stopped services and those they depend on, with the instance counts of the file. Resume paused jobs.",
+    _start,
+    _service_arguments,
+    project=True,
+    interrupted=changes.NONE_MADE,
+)

@@ -1,0 +1,1 @@
+"""Commands that inspect running services, or reach into them."""

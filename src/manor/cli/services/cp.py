@@ -1,0 +1,200 @@
+"""`manor cp`: copy files to or from a service, as a tar stream through an instance or a one-off container."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import posixpath
+import subprocess
+import tarfile
+import tempfile
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from manor.cli.runner import Command, Context, Parser
+from manor.cli.services.containers import add_instance_options, reachable_hosts, script_command
+from manor.cli.services.exec import instance_command
+from manor.cli.services.run_containers import pin_written_volumes, tracks_runs
+from manor.config.errors import ManorError
+from manor.config.programs import require_programs
+from manor.deployment.runs.one_off import deployed_setup, plan_one_off
+from manor.deployment.services import ClusterView
+from manor.model.role_state import Setup
+
+Inside = Callable[[Sequence[str]], list[str]]  # a command in the container -> the local command that runs it
+
+
+class CopyFailed(ManorError):
+    """The command in the container has failed, and has printed why."""
+
+
+@dataclass(frozen=True)
+class _StoppedService:
+    view: ClusterView
+    project: str
+    name: str
+    setup: Setup
+
+
+def _arguments(parser: Parser) -> None:
+    parser.add_argument("source", metavar="SOURCE", help="SERVICE:PATH, or a local file or directory")
+    parser.add_argument("target", metavar="TARGET", help="a local path, or SERVICE:PATH")
+    parser.add_argument("-u", "--user", metavar="USER[:GROUP]", help="read or write as this user of the container")
+    add_instance_options(parser)
+
+
+def _user_flags(context: Context) -> list[str]:
+    return [f"--user={context.options.user}"] if context.options.user else []
+
+
+def _split(text: str) -> tuple[str | None, str]:
+    """Split `SERVICE:PATH` into its parts; the service is None for a local path.
+
+    As in Docker, a local path with a colon starts with `/` or `.`, and a container's path is relative to `/`.
+    """
+    service, colon, path = text.partition(":")
+    return (service, posixpath.join("/", path)) if colon and service and text[0] not in "/." else (None, text)
+
+
+def _run(context: Context) -> None:
+    from_service, source = _split(context.options.source)
+    to_service, target = _split(context.options.target)
+    if (from_service is None) == (to_service is None):
+        context.usage_error("exactly one of SOURCE and TARGET is SERVICE:PATH")
+    if "-" in (source, target):
+        context.usage_error("for a tar stream, use `manor exec SERVICE tar ...`")
+    service = from_service or to_service or ""
+    stopped = _find_stopped(context, service)
+    if stopped is None:
+        inside = instance_command(context, service, _user_flags(context), terminal=False)
+        copy = download if from_service else upload
+        copy(inside, source, target)
+    elif from_service:
+        download(_one_off(context, stopped, f"--copy-from={source}")[1], source, target)
+    else:
+        _upload_to_stopped(context, stopped, source, target)
+
+
+def _find_stopped(context: Context, text: str) -> _StoppedService | None:
+    """Return the service, if it is deployed but has no container to copy through."""
+    view = ClusterView.fetch(context.agent)
+    is_qualified = "/" in text or len(context.project.roles) == 1
+    project, name = context.project.service(text, None if is_qualified else view.schedule)
+    setup = deployed_setup(view, project, name)
+    if setup is None:
+        return None
+    instances = view.services(project)[name].instances
+    if any(not instance.exited and (instance.is_up or instance.state != "failing") for instance in instances):
+        return None
+    return _StoppedService(view, project, name, setup)
+
+
+def _one_off(context: Context, service: _StoppedService, flag: str) -> tuple[str, Inside]:
+    """Choose the node, and return how to run a command in a new container there."""
+    hosts = reachable_hosts(context)
+    allowed = [name for name in hosts if context.options.node in (None, name)]
+    plan = plan_one_off(service.view, service.project, service.name, service.setup, allowed)
+    if not tracks_runs(service.view, plan.node):
+        raise ManorError(f"`{service.name}` does not run; start it, or upgrade {plan.node} with `manor setup`")
+    script = 'exec lithos_cmd --one-off --entrypoint= "$@"'
+    start = ["sh", flag, *_user_flags(context), *plan.words]
+    return plan.node, lambda words: script_command(context, hosts[plan.node], script, [*start, *words], terminal=False)
+
+
+def _upload_to_stopped(context: Context, service: _StoppedService, source: str, target: str) -> None:
+    view = service.view
+    project = service.project
+    setup = service.setup
+    node, inside = _one_off(context, service, f"--copy-to={target}")
+    try:
+        upload(inside, source, target)
+    except CopyFailed as error:
+        rule = f"`{service.name}` does not run, so only its volumes can be written to"
+        raise CopyFailed(f"{error}. {rule}; mount one at the target, or start the service") from None
+    pins = [view.volume_pin(project, volume) for volume in (*setup.volumes, *setup.shipped_volumes)]
+    is_tied = pin_written_volumes(context, view, project, setup, node) or any(pins)
+    if not is_tied and len(view.nodes) > 1 and context.options.node is None:
+        problem = f"the files are only on {node}, and `{service.name}` may start elsewhere"
+        raise ManorError(f"{problem}; copy them to each of its nodes with --node")
+
+
+def upload(inside: Inside, source: str, target: str) -> None:
+    """Copy into the directory `target` if it exists, else to that name. `DIR/.` stands for a directory's contents."""
+    os.lstat(source)
+    directory = target
+    name = posixpath.basename(source.rstrip("/"))
+    if subprocess.run(inside(["sh", "-c", 'test -d "$0"', target]), stdin=subprocess.DEVNULL).returncode != 0:
+        if target.endswith("/") and not os.path.isdir(source):
+            raise ManorError(f"the container has no directory {target}")
+        directory, name = posixpath.split(target.rstrip("/"))
+    with (
+        subprocess.Popen(inside(["tar", "-xof", "-", "-C", directory]), stdin=subprocess.PIPE, bufsize=0) as remote,
+        contextlib.suppress(BrokenPipeError),  # its exit status tells
+        tarfile.open(fileobj=remote.stdin, mode="w|") as archive,
+    ):
+        if name in (".", ".."):
+            for entry in sorted(os.listdir(source)):
+                archive.add(os.path.join(source, entry), entry)
+        else:
+            archive.add(source, name)
+    _check(remote.returncode)
+
+
+def download(inside: Inside, source: str, target: str) -> None:
+    """Copy a file or directory out of a container, with the naming rules of `upload`.
+
+    Nothing is written to `target` until everything has arrived.
+    """
+    require_programs("tar")
+    directory, name = posixpath.split(source.rstrip("/") or "/.")
+    if name == "..":
+        directory = source
+        name = "."
+    destination = Path(target, name) if os.path.isdir(target) else Path(target)
+    staging_parent = Path(target) if os.path.isdir(target) else destination.parent
+    if not staging_parent.is_dir():
+        raise ManorError(f"there is no directory {staging_parent}")
+    with tempfile.TemporaryDirectory(prefix=".manor-cp.", dir=staging_parent) as staging:
+        command = inside(["tar", "-cf", "-", "-C", directory, f"./{name}"])
+        with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as remote:
+            unpack = ["tar", "-xf", "-", "--no-same-owner", "--no-same-permissions", "-C", staging]
+            local = subprocess.run(unpack, stdin=remote.stdout, capture_output=True, text=True)
+        _check(remote.returncode)
+        if local.returncode != 0:
+            raise ManorError(f"cannot unpack the files: {local.stderr.strip()}")
+        arrived = Path(staging, name)
+        if target.endswith("/") and not os.path.isdir(target) and not arrived.is_dir():
+            raise ManorError(f"there is no directory {target}")
+        _merge(arrived, destination)
+
+
+def _merge(source: Path, target: Path) -> None:
+    """Move files into place. A symbolic link, which the container may have chosen, is never followed."""
+    if source.is_dir() and not source.is_symlink():
+        if target.is_symlink():
+            target.unlink()
+        target.mkdir(exist_ok=True)
+        source.chmod(0o700)
+        for entry in sorted(source.iterdir()):
+            _merge(entry, target / entry.name)
+    elif target.is_dir() and not target.is_symlink():
+        raise ManorError(f"{target} is a directory, and cannot be replaced by a file")
+    else:
+        os.replace(source, target)
+
+
+def _check(status: int) -> None:
+    if status != 0:
+        needs = "`sh` and `tar` in the image, and access for the service's user or that of -u"
+        raise CopyFailed(f"the copy failed; it needs {needs}")
+
+
+main = Command(
+    "cp",
+    "Copy files or directories between this machine and one instance of a service, or a stopped service.",
+    _run,
+    _arguments,
+    project=True,
+    epilog="Files copied outside a volume are lost when the instance is replaced.",
+)

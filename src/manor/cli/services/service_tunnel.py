@@ -1,0 +1,141 @@
+"""`manor tunnel`: reach a service's private TCP port from this computer. Each connection is an SSH session as root."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import inspect
+import socket
+import subprocess
+import threading
+from collections.abc import Sequence
+from typing import Final
+
+from manor.cli.runner import Command, Context, Parser
+from manor.cli.services import port_relay
+from manor.cli.services.containers import add_instance_options, reachable_hosts, script_command
+from manor.cli.services.exec import choose_instances
+from manor.config.errors import ManorError
+from manor.deployment.services import schedule_of
+from manor.provision.clusters import Host
+from manor.provision.remote import RemoteFailed, RootRefused
+from manor.shell import shell_script
+
+LOOPBACK: Final = "127.0.0.1"
+
+
+def _port(text: str) -> int:
+    if not (text.isdecimal() and 1 <= int(text) <= 65_535):
+        raise argparse.ArgumentTypeError(f"`{text}` is not a TCP port; write a number from 1 to 65535")
+    return int(text)
+
+
+def _target(text: str) -> tuple[str, int]:
+    service, _, port = text.rpartition(":")
+    if not service or ":" in service:
+        raise argparse.ArgumentTypeError("write a service and its port, such as `db:5432`; --port sets the local one")
+    return service, _port(port)
+
+
+def _arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("target", metavar="SERVICE:PORT", type=_target, help="a service of this project, or PROJECT/SERVICE; its port")
+    add("--port", type=_port, metavar="N", help="listen on this local port (default: PORT, or any if that is taken)")
+    add_instance_options(parser)
+
+
+class _Target:
+    """Chooses an instance for each connection, so that the tunnel outlasts deployments and failed nodes."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._agent = context.agent
+        self._hosts = reachable_hosts(context)
+        name, self.port = context.options.target
+        self.project, self.service = context.project.service(name, schedule_of(self._agent.get("/v1/schedule")))
+
+    def __str__(self) -> str:
+        return f"{self.project}/{self.service}:{self.port}"
+
+    def check(self) -> None:
+        host, words = self._choose()
+        try:
+            self._context.cluster.remote(host).run(shell_script("tunnel"), *words, "check")
+        except RootRefused as error:
+            raise ManorError(f"a tunnel to {self} needs root on its node: {error}") from error
+        except RemoteFailed as error:
+            raise ManorError(f"cannot reach {self}: {error}") from error
+
+    def relay_command(self) -> list[str]:
+        host, words = self._choose()
+        return script_command(self._context, host, shell_script("tunnel"), ["sh", *words, "relay"], terminal=False)
+
+    def _choose(self) -> tuple[Host, list[str]]:
+        """Return a node, and the script's arguments there."""
+        envelope = self._agent.get("/v1/schedule")
+        options = self._context.options
+        nodes = [name for name in self._hosts if options.node in (None, name)]
+        node, instances = choose_instances(schedule_of(envelope), self.project, self.service, nodes, options.index)
+        return self._hosts[node], [" ".join(instances), inspect.getsource(port_relay), str(self.port)]
+
+
+def listen(chosen: int | None, default: int) -> socket.socket:
+    """Listen on the chosen local port, or else on `default` or any free one.
+
+    Raises ManorError if the port that the user chose cannot be used.
+    """
+    try:
+        return socket.create_server((LOOPBACK, chosen or default))
+    except OSError as error:
+        if chosen is not None:
+            raise ManorError(f"local port {chosen} is taken or needs root; choose another --port") from error
+        return socket.create_server((LOOPBACK, 0))
+
+
+def relay(client: socket.socket, command: Sequence[str]) -> None:
+    """Connect a client to a command's standard input and output, until that output ends."""
+    client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as session:
+        requests = session.stdin
+        responses = session.stdout
+        assert requests is not None and responses is not None
+
+        def send() -> None:
+            with requests:
+                port_relay.copy(client.fileno(), requests.fileno())
+
+        sender = threading.Thread(target=send, daemon=True)
+        sender.start()
+        port_relay.copy(responses.fileno(), client.fileno())
+        with contextlib.suppress(OSError):  # the client has gone
+            client.shutdown(socket.SHUT_RDWR)
+        responses.close()
+        session.terminate()
+        sender.join()
+
+
+def _run(context: Context) -> None:
+    target = _Target(context)
+    target.check()
+
+    def serve(client: socket.socket) -> None:
+        with client:
+            try:
+                relay(client, target.relay_command())
+            except (ManorError, OSError) as error:
+                context.warn(str(error))
+
+    with listen(context.options.port, target.port) as listener:
+        print(f"{LOOPBACK}:{listener.getsockname()[1]} leads to {target}; Ctrl-C closes the tunnel", flush=True)
+        while True:
+            client, _ = listener.accept()
+            threading.Thread(target=serve, args=[client], daemon=True).start()
+
+
+main = Command(
+    "tunnel",
+    "Forward a port of this computer to a service's TCP port, which need not be published. Needs root on the nodes.",
+    _run,
+    _arguments,
+    project=True,
+)

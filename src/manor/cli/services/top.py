@@ -1,0 +1,66 @@
+"""`manor top`: list the processes in a project's running instances."""
+
+from __future__ import annotations
+
+import msgspec
+
+from manor.cli.listing import warn_of_unknown
+from manor.cli.runner import Command, Context, Parser
+from manor.cli.services.containers import run_on_nodes
+from manor.client.conditions.reports import silent_nodes
+from manor.deployment.services import ClusterView, pick_services
+from manor.lithos.commands.process_list import ContainerProcess
+from manor.lithos.commands.ps import size
+from manor.shell import shell_script
+
+
+class ServiceProcess(ContainerProcess, kw_only=True):
+    service: str
+    node: str
+
+
+def _arguments(parser: Parser) -> None:
+    parser.add_argument("names", metavar="SERVICE", nargs="*", help="services of this project (default: all)")
+
+
+def _run(context: Context) -> None:
+    project, names = context.project.services(context.options.names)
+    view = ClusterView.fetch(context.agent)
+    warn_of_unknown("the processes", silent_nodes(view), context.warn)
+    by_node: dict[str, list[str]] = {}
+    service_of: dict[str, str] = {}
+    for service in pick_services(view.services(project), names, project):
+        for node, instances in view.reported_instances(project, service.service).items():
+            by_node.setdefault(node, []).extend(instances)
+            service_of |= dict.fromkeys(instances, service.service)
+    processes = [
+        ServiceProcess(service=service_of[process.instance], node=node, **msgspec.structs.asdict(process))
+        for node, output in run_on_nodes(context, shell_script("top"), by_node).items()
+        for process in msgspec.json.decode(output, type=list[ContainerProcess])
+    ]
+    processes.sort(key=lambda process: (process.service, process.node, process.instance, process.pid))
+    header = ("INSTANCE", "NODE", "PID", "UID", "MEMORY", "CPU TIME", "COMMAND")
+    context.print_listing(processes, header, list(map(_row, processes)))
+
+
+def _row(process: ServiceProcess) -> tuple[str, ...]:
+    minutes, seconds = divmod(int(process.cpu_s), 60)
+    return (
+        process.instance.partition("/")[2],
+        process.node,
+        str(process.pid),
+        "-" if process.uid is None else str(process.uid),
+        size(process.memory),
+        f"{minutes}:{seconds:02}",
+        " ".join(process.command),
+    )
+
+
+main = Command(
+    "top",
+    "List the processes of running services, with the PID and UID that they have in their container.",
+    _run,
+    _arguments,
+    project=True,
+    json="print JSON instead of a table",
+)

@@ -1,0 +1,28 @@
+"""Record in a release which volumes are `external`, so that `manor down -v` keeps them without the Compose file."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from manor.compose.mounts import external_volumes, volume_name
+from manor.compose.parser.model import Project
+from manor.deployment.queries import fetch_release
+from manor.http.client import Client
+from manor.model.release import ReleaseSpec
+
+
+def external_volumes_after(project: Project, earlier: ReleaseSpec) -> list[str]:
+    """Return the project's external volumes, with those of its `earlier` release that no active service mounts."""
+    mounted = {volume_name(project, key) for key in project.spec.volumes}
+    unmounted = set(earlier.external_volumes) - mounted
+    return sorted(str(name) for name in unmounted.union(external_volumes(project)))
+
+
+def fetch_external_volumes(agent: Client, name: str, role: Mapping[str, Any]) -> list[str]:
+    """Return the external volumes of the serving release, or of a removed project's newest.
+
+    Releases of older clients record none.
+    """
+    version = role.get("version") or next(iter(role.get("versions") or ()), None)
+    return fetch_release(agent, name, version).external_volumes

@@ -1,0 +1,235 @@
+"""`--builder node`: build a Compose project's images on a node, and pass them on from there."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import hashlib
+import os
+import shutil
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote
+
+import msgspec
+import pyrage
+
+from manor.compose.secret_files import secret_files
+from manor.compose.yaml_output import Tagged, dump
+from manor.delivery import build_protocol as protocol
+from manor.delivery.batches import BatchQueue, read_batch
+from manor.delivery.names import check_image_name
+from manor.delivery.progress import Display, say_detail, show_row
+from manor.delivery.source import shared_layers
+from manor.delivery.spread import Spread
+from manor.deployment.assemble.build_context import IMAGE_FILES, BuildContext
+from manor.deployment.assemble.build_images import LAST_LINES, show_progress
+from manor.deployment.assemble.compose_project import ARCHITECTURES, ComposeDeployment
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.missing_images import images_to_send
+from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.http.client import Client, ClientError, Refused
+from manor.vagga.inputs.build_credentials import VARIABLE
+from manor.vagga.inputs.registry_logins import auth_file_text, find_login
+
+NODES_ASKED: Final = 16
+SPREAD_WITHIN_S: Final = 1800.0
+REPLY_WITHIN_S: Final = 140.0
+
+
+def choose_node(agent: Client, project: str, architecture: str) -> str:
+    """Return the node to build on.
+
+    Prefer the node with the project's newest cache, then one with the tools. Every client ranks the rest alike.
+    """
+
+    def ask(node: str) -> protocol.BuildHost | None:
+        with contextlib.suppress(Refused):  # it is too old, or has just gone down
+            host: protocol.BuildHost = agent.get(f"/v1/builds/{project}?node={quote(node)}", protocol.BuildHost)
+            return host if host.enabled and ARCHITECTURES.get(host.machine, host.machine) == architecture else None
+        return None
+
+    remedy = "an administrator runs `manor setup --node-builds`"
+    alive: list[str] = [name for name, node in agent.get("/v1/nodes?brief=1").items() if node.get("state") != "dead"]
+    alive.sort(key=lambda node: hashlib.sha256(f"{project} {node}".encode()).digest())
+    for start in range(0, len(alive), NODES_ASKED):
+        group = alive[start : start + NODES_ASKED]
+        with ThreadPoolExecutor(4) as pool:
+            hosts = {node: host for node, host in zip(group, pool.map(ask, group), strict=True) if host}
+        usable = [node for node, host in hosts.items() if host.version == protocol.VERSION]
+        if usable:
+            return max(usable, key=lambda node: (hosts[node].last_used, hosts[node].has_tools))
+        if hosts:
+            remedy = "they have another version of manor, so install that one here, or run `manor setup`"
+    raise DeployFailed(f"no {architecture} node builds images; {remedy}")
+
+
+@contextlib.contextmanager
+def open_node_build(agent: Client, compose: ComposeDeployment, display: Display) -> Iterator[NodeBuild]:
+    """Hold the project's cache on a node. The node ends the build if this process disappears."""
+    build = NodeBuild(replace(agent, answer_within_s=REPLY_WITHIN_S), compose, display)
+    threading.Thread(target=build.keep_alive, daemon=True).start()
+    try:
+        yield build
+    finally:
+        build.close()
+
+
+class NodeBuild:
+    def __init__(self, agent: Client, compose: ComposeDeployment, display: Display) -> None:
+        self._agent = agent
+        self._compose = compose
+        self._display = display
+        machine = agent.get(f"/v1/delivery/base/{compose.name}")["machine"]
+        self._architecture = compose.restricted_to or ARCHITECTURES.get(machine, machine)
+        self._node = choose_node(agent, compose.name, self._architecture)
+        self._query = f"?node={quote(self._node)}"
+        self._closed = threading.Event()
+        path = f"/v1/builds/{compose.name}"
+        self._path = f"{path}/{agent.send('POST', path + self._query, {})['id']}"
+
+    def keep_alive(self) -> None:
+        while not self._closed.wait(protocol.LEASE_S / 6):
+            with contextlib.suppress(ClientError):
+                self._agent.ask("POST", self._path + self._query, b"")
+
+    def close(self) -> None:
+        if not self._closed.is_set():
+            self._closed.set()
+            with contextlib.suppress(ClientError):  # the lease ends it
+                replace(self._agent, answer_within_s=5.0).send("POST", f"{self._path}/close{self._query}", {})
+
+    def build(self, role: ProjectRole, *, refresh: bool) -> ProjectRole:
+        """Build the images, and return the role with the paths of their descriptions, which stand in for them."""
+        compose = self._compose
+        assert compose.native is not None
+        self._display.say(f"building on {self._node}")
+        private = frozenset({compose.project.directory / ".env", *secret_files(compose.project)})
+        context = BuildContext(compose.root, compose.native.containers, private)
+        with tempfile.TemporaryDirectory(dir=compose.vagga_file.parent) as copies:
+            synced = self._upload(context, Path(copies))
+        if compose.pinned_names and not synced.takes_pins:
+            problem = f"manor on {self._node} is too old to keep the cluster's {compose.pinned_names[0]}"
+            raise DeployFailed(f"{problem}; run `manor setup`, or take the newest images with --pull")
+        recipient = pyrage.x25519.Recipient.from_str(synced.public_key)
+        logins = {registry: login for registry in context.registries if (login := find_login(registry))}
+        credentials = protocol.Credentials(auth_file_text(logins), os.environ.get(VARIABLE, ""))
+        containers = {
+            name: {**container, "setup": list(map(self._native_step, container["setup"]))}
+            for name, container in compose.native.containers.items()
+        }
+        sealed = pyrage.encrypt(msgspec.msgpack.encode(credentials), [recipient])
+        self._ask(protocol.Build(dump({"containers": containers}), sorted({*role.images.values()}), refresh, sealed))
+        paths = self._describe_all(self._follow())
+        show_row(self._display, "build", "ready")
+        images = {process: paths[container] for process, container in role.images.items()}
+        return msgspec.structs.replace(role, image=paths[role.image], images=images)
+
+    def deliver(self, release: BuiltRelease) -> None:
+        """Have the node store the images that some node lacks, and the others fetch them. Ends the build."""
+        ids = {}
+        for name in chain.from_iterable(images_to_send(self._agent, release)):
+            times: dict[bytes, int] = release.times_of(name) or {}
+            path = f"{self._path}/import{self._query}"
+            while not (id := self._agent.send("POST", path, msgspec.msgpack.encode((name, times)))["id"]):
+                times = {}
+            ids[name] = id
+        self.close()
+        nodes = self._agent.get("/v1/nodes")
+        others = [name for name, node in nodes.items() if name != self._node and _accepts(node, release.sandbox)]
+        for name, id in ids.items():
+            image = {"sandbox": release.sandbox, "name": name, "id": id}
+            if Spread(self._agent, self._display, image, others, self._node).run("all", SPREAD_WITHIN_S):
+                raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
+
+    def _native_step(self, step: Tagged) -> Tagged:
+        """Return a build step without its `architecture`, if that is the node's.
+
+        Only a client of another architecture names the node's. All clients must get the same cache keys.
+        """
+        if step.tag in ("Image", "Dockerfile") and step.value.get("architecture") == self._architecture:
+            return Tagged(step.tag, {key: value for key, value in step.value.items() if key != "architecture"})
+        return step
+
+    def _upload(self, context: BuildContext, copies: Path) -> protocol.Reply:
+        """Send the files that the node lacks, and return its reply to their listing."""
+        while waiting := self._ask(protocol.Poll()).waiting:
+            show_row(self._display, "build", waiting)
+        listed = dict(context.files)
+        reply = self._ask(protocol.Sync(listed))
+        paths = context.snapshot(reply.wanted, copies)
+        if context.files != listed:
+            reply = self._ask(protocol.Sync(context.files))
+        batches = BatchQueue((name, 0, paths[name].stat().st_size) for name in reply.wanted)
+        say_detail(self._display, f"sending {len(reply.wanted)} changed files, {batches.total_bytes} bytes")
+        while batch := batches.take():
+            started = time.monotonic()
+            self._ask(protocol.Upload(read_batch(batch, lambda name: os.open(paths[name], os.O_RDONLY))))
+            batches.record(batch, time.monotonic() - started)
+        return reply
+
+    def _follow(self) -> list[str]:
+        last_lines: collections.deque[str] = collections.deque(maxlen=2 * LAST_LINES)
+        while True:
+            reply = self._exchange(protocol.Poll())
+            for line in reply.lines:
+                last_lines.append(line)
+                if "vagga: warning: " in line:
+                    self._display.say(line)
+                else:
+                    show_progress(self._display, line)
+            if reply.error:
+                raise DeployFailed("\n    ".join([f"{self._node}: {reply.error}:", *last_lines]))
+            if reply.images is not None:
+                return reply.images
+
+    def _describe_all(self, names: list[str]) -> dict[str, str]:
+        """Describe the images and their layers in place of earlier versions. Return their roots by container."""
+        directory = self._compose.vagga_file.parent / "on-node"
+        if directory.is_symlink():
+            directory.unlink()
+        roots = {name: self._describe(name, directory) for name in names}
+        layers = {layer for root in roots.values() for layer in shared_layers(root)}
+        for layer in layers:
+            if not (directory / layer / IMAGE_FILES[-1]).exists():  # the file list of a base has megabytes
+                self._describe(layer, directory)
+        current = {*roots, *layers}
+        for earlier in directory.glob("*"):
+            if earlier.name not in current and earlier.stem in {Path(name).stem for name in current}:
+                shutil.rmtree(earlier, ignore_errors=True)
+        return {Path(name).stem: str(root) for name, root in roots.items()}
+
+    def _describe(self, name: str, directory: Path) -> Path:
+        """Store an image's configs and file list, and return its root."""
+        check_image_name(name, 1)
+        for file, content in self._ask(protocol.Describe(name)).files.items():
+            if file in IMAGE_FILES:
+                path = directory / name / file
+                if path.resolve() != directory.resolve() / name / file:
+                    raise DeployFailed(f"{directory} has a symbolic link; remove it")
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(content)
+        return directory / name / "root"
+
+    def _ask(self, message: protocol.Message) -> protocol.Reply:
+        reply = self._exchange(message)
+        if reply.error:
+            raise DeployFailed(f"{self._node}: {reply.error}")
+        return reply
+
+    def _exchange(self, message: protocol.Message) -> protocol.Reply:
+        response = self._agent.ask("POST", self._path + self._query, msgspec.msgpack.encode(message))
+        self._agent.check("POST", self._path, response)
+        return msgspec.msgpack.decode(response.body, type=protocol.Reply)
+
+
+def _accepts(node: dict[str, Any], sandbox: str) -> bool:
+    report = node["report"] or {}
+    return node.get("state") != "dead" and bool(report.get("default_sandbox") or sandbox in report.get("sandboxes", ()))

@@ -1,0 +1,127 @@
+"""Check the domains and published ports of releases before `manor deploy` changes anything."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Final
+
+from manor.client.connection import Connection
+from manor.deployment.node_features import nodes_without
+from manor.deployment.queries import fetch_default_sandbox
+from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.routes import role_routes, routes_of
+from manor.deployment.services import schedule_of
+from manor.features import Feature
+from manor.http.client import Client, Refused
+from manor.model.allowances import Allowances
+from manor.model.allowed_domains import read_allowed_domains
+from manor.model.ingress.routes import Route, grant, sandbox_problem, scheduled_routes
+from manor.model.network.allocation import PORTS_PER_ROLE_MAX
+from manor.model.network.service_map import NODE_PORTS
+from manor.model.release import ServiceRecord
+from manor.model.responses import NodeInfo, RoleInfo
+from manor.model.schedule_parts import network_part
+
+LONG_ROUTES_FORMAT: Final = 2
+COMPRESS_FORMAT: Final = 3
+PORTS_PER_CLUSTER_MAX: Final = len(NODE_PORTS) - 1  # the overlay network's tunnel takes one
+
+
+def check_routes(
+    agent: Client | Connection, releases: Sequence[BuiltRelease], roles: Mapping[str, RoleInfo]
+) -> list[str]:
+    """Return the releases' domains. Raises DeployFailed with every conflict and everything the sandbox forbids."""
+    declaring = [release for release in releases if not roles.get(release.name, RoleInfo()).is_in_roles_file]
+    wanted = [route for release in declaring for route in routes_of(release)]
+    _check_cluster_ports(agent, {release.name: _count_ports(release) for release in declaring})
+    problems = route_problems(agent, {release.name for release in declaring}, wanted)
+    if problems:
+        raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
+    return list(dict.fromkeys(route.domain for route in wanted if route.domain and "*" not in route.domain))
+
+
+def _check_cluster_ports(agent: Client | Connection, counts: Mapping[str, int]) -> None:
+    """Raise DeployFailed unless the other roles leave enough node ports for these roles' port counts."""
+    needed = sum(counts.values())
+    if not needed:
+        return
+    try:
+        services = network_part(schedule_of(agent.get("/v1/schedule"))).services
+    except Refused as error:
+        if error.status != 404:  # a new cluster has no schedule yet
+            raise
+        return
+    others = [service for name, service in services.items() if name.partition("/")[0] not in counts]
+    free = PORTS_PER_CLUSTER_MAX - sum(len(service.ports) for service in others)
+    if needed > free:
+        problem = f"the services have {needed} ports, and {free} of the cluster's {PORTS_PER_CLUSTER_MAX} are free"
+        raise DeployFailed(f"{', '.join(counts)}: {problem}; list fewer, here or in another project")
+
+
+def _count_ports(release: BuiltRelease) -> int:
+    """Return the number of a role's ports, with those that images expose. Raises DeployFailed if it has too many."""
+    ports = {(route.service, route.target_port.removesuffix("/tcp")) for route in routes_of(release)}
+    for name, daemon in release.spec.declared("daemons").items():
+        listen = daemon.get("listen")
+        if listen is None:
+            listen = release.spec.daemons.get(name, ServiceRecord()).exposed_ports
+        ports.update((f"{release.name}/{name}", str(port).removesuffix("/tcp")) for port in listen)
+    if len(ports) > PORTS_PER_ROLE_MAX:
+        problem = f"its services and their images have {len(ports)} ports, and a project can have {PORTS_PER_ROLE_MAX}"
+        raise DeployFailed(f"{release.name}: {problem}; list fewer, or build the images with a smaller EXPOSE")
+    return len(ports)
+
+
+def route_problems(agent: Client | Connection, names: Collection[str], wanted: Sequence[Route]) -> dict[Route, str]:
+    """Return why the cluster would refuse routes, if they replaced those of the roles in `names`."""
+    if not wanted:
+        return {}
+    schedule = schedule_of(agent.get("/v1/schedule"))
+    held = [route for route in scheduled_routes(schedule) if route.role not in names]
+    problems = grant([*held, *wanted], held, read_allowed_domains(schedule))[1]
+    default = fetch_default_sandbox(agent)
+    allowances = {role: default.allowances_of(role) for role in {route.role for route in wanted}}
+    for route in wanted:
+        allowed = allowances[route.role]
+        if allowed and (problem := sandbox_problem(route, allowed)):
+            problems[route] = problem
+        elif allowed and route.host_mode and not allowed.direct_ports:
+            command = Allowances(direct_ports=True).command(route.role)
+            problems[route] = (
+                f"the sandbox does not allow `mode: host`; remove it, or have an administrator run `{command}`"
+            )
+    sticky = [route for route in wanted if route.sticky]
+    in_host_mode = [route for route in wanted if route.host_mode]
+    for routes, key, feature in (
+        (sticky, "sticky", Feature.STICKY_SESSIONS),
+        (in_host_mode, "mode: host", Feature.HOST_MODE),
+    ):
+        if routes and (outdated := nodes_without(agent, feature)):
+            problems[routes[0]] = _too_old(outdated, key)
+    extended = [route for route in wanted if route.options]
+    compressed = [route for route in wanted if route.options and route.options.compress]
+    for routes, key, needed in ((compressed, "compress", COMPRESS_FORMAT), (extended, "routes", LONG_ROUTES_FORMAT)):
+        if routes and (outdated := old_ingress_nodes(agent, needed)):
+            problems[routes[0]] = _too_old(outdated, key)
+    return problems
+
+
+def _too_old(nodes: Sequence[str], key: str) -> str:
+    return f"manor on {', '.join(nodes[:5])} is too old for `{key}`; upgrade with `manor setup`"
+
+
+def old_ingress_nodes(agent: Client | Connection, needed: int = LONG_ROUTES_FORMAT) -> list[str]:
+    """Return the live nodes below an ingress format: by default, that of long routes and maintenance pages."""
+    nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+    reports = {name: node.report for name, node in nodes.items() if node.state != "dead" and node.report}
+    return sorted(name for name, report in reports.items() if report.ingress_format < needed)
+
+
+def refuse_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Collection[str]) -> None:
+    """Raise DeployFailed if a service, perhaps a renamed one, needs a domain or port that a kept orphan still has."""
+    routes = [(str(route), route.service.partition("/")[2]) for route in role_routes(project, role)]
+    held = {route: service for route, service in routes if service in orphans}
+    for route, service in routes:
+        if route in held and service not in orphans:
+            problem = f"`{service}` needs {route}, which the removed service `{held[route]}` still has"
+            raise DeployFailed(f"{problem}; deploy with --remove-orphans to move it")

@@ -1,0 +1,34 @@
+"""Trace a failed build to a `user` or `group_add` of the Compose file. vagga knows only the generated containers."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+from manor.compose.compiler import NativeProject
+from manor.compose.parser.model import Project
+from manor.config.errors import visible
+from manor.container.accounts import UnknownAccount, find_account
+from manor.delivery.layers import locate
+from manor.delivery.source import shared_layers
+from manor.deployment.assemble.build_images import is_up_to_date
+from manor.deployment.release import DeployFailed
+
+
+def require_accounts(project: Project, native: NativeProject, vagga_file: Path) -> None:
+    """Raise DeployFailed if a service names an account that its base image, as built here, lacks."""
+    for name, service in project.spec.services.items():
+        if name not in native.images:
+            continue
+        base = native.containers[native.images[name]]["setup"][0].value
+        root = (native.root / ".vagga" / base).resolve()
+        if not root.is_dir():
+            continue
+        in_layers = partial(locate, lower=list(reversed(shared_layers(root).values())))
+        accounts = [("user", service.user), *(("group_add", f":{group}") for group in service.group_add)]
+        for key, account in accounts:
+            try:
+                find_account(root, account, in_layers)
+            except UnknownAccount as error:
+                if is_up_to_date(native.root, vagga_file, base):  # or else the step that adds it may have failed
+                    raise DeployFailed(f"{project.at('services', name, key)}: {name}: {visible(str(error))}") from None

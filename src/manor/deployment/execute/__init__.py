@@ -1,0 +1,1 @@
+"""Carry out a plan (`executor.py`), and wait for its conditions (`verifier.py`)."""

@@ -1,0 +1,105 @@
+"""Follow a rollout to its end: give the cluster's snapshots to `Rollout`, and show its events."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from manor.client import changes
+from manor.client.conditions.managed_nodes import unmanaged_nodes
+from manor.client.conditions.progress_rows import Row
+from manor.client.conditions.rollout import LEADER_WITHIN_S, Observation, Rollout, Trouble
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Failed, Outcome, Waiting, now
+from manor.config.errors import visible
+from manor.delivery.progress import JsonDisplay, end_rows, show_results, show_row, show_transient
+from manor.deployment.execute.last_lines import process_log_lines
+from manor.deployment.release import DeployFailed
+from manor.deployment.session import Session
+from manor.http.client import Refused
+from manor.model.responses import InstanceInfo, Kind, RoleInfo
+
+STARTED_WITHIN_S: Final = 5.0  # before it is followed, a rollout may have run its first processes
+INSTANCES_EVERY_S: Final = 2.0  # the list covers the whole cluster, so it is fetched sooner only after a change
+POLL_S: Final = 0.25
+
+
+def follow_releases(session: Session, targets: Mapping[str, str]) -> None:
+    """Wait until every project runs its version. Raises DeployFailed if one is rolled back or does not come up."""
+    results = session.connection.wait(
+        _Follower(session, targets),
+        within_s=math.inf,
+        every_s=POLL_S,
+        unknown_within_s=LEADER_WITHIN_S,
+        error=DeployFailed,
+        wake_on_schedule=True,
+    )
+    show_results(session.display, {name: results[name] for name in targets})
+    session.display.done({"roles": dict(targets)})
+
+
+class _Follower:
+    """The condition of `follow_releases`. It is done with a line for each project."""
+
+    def __init__(self, session: Session, targets: Mapping[str, str]) -> None:
+        self._session = session
+        self._targets = targets
+        self._rollout = Rollout(targets, now())
+        self._is_json = isinstance(session.display, JsonDisplay)  # its rows are projects
+        self._listed = Observation(-math.inf, {})  # the last one with instances
+        self._since_ms = int(1000 * (time.time() - STARTED_WITHIN_S))
+
+    def __call__(self, snapshot: Snapshot) -> Outcome[dict[str, str]]:
+        seen = self._observe(snapshot)
+        events = self._rollout.observe(seen)
+        for name in self._rollout.results:
+            changes.made(name, f"{name} runs {self._targets[name]}")
+        for event in events:
+            if isinstance(event, Row):
+                self._show(event)
+                continue
+            text = self._explain(event, seen.roles.get(event.role) or RoleInfo())
+            if event.is_final:
+                changes.forget(event.role)  # the text says what runs
+                end_rows(self._session.display, {event.role: "failed"})
+                return Failed(text)
+            self._session.display.say(text)
+        if self._rollout.left:
+            return Waiting(f"the rollout of {', '.join(self._rollout.left)}", is_shown=True)
+        return Done(self._rollout.results)
+
+    def _observe(self, snapshot: Snapshot) -> Observation:
+        roles = {name: role for name, role in snapshot.roles.items() if name in self._targets}
+        problems = snapshot.problems
+        snapshot.require_leader()
+        has_unmanaged = any(problem.kind == Kind.NODE_UNMANAGED for problem in problems)
+        unmanaged = unmanaged_nodes(snapshot.brief_nodes) if has_unmanaged else set()
+        if self._is_json or (roles == self._listed.roles and snapshot.now - self._listed.now <= INSTANCES_EVERY_S):
+            return Observation(snapshot.now, roles, problems, None, unmanaged)
+        self._listed = Observation(snapshot.now, roles, problems, _list_instances(snapshot), unmanaged)
+        return self._listed
+
+    def _show(self, row: Row) -> None:
+        display = self._session.display
+        if row.is_detail:
+            display.node(row.name, visible(row.text), row.percent)
+        elif row.is_transient:
+            show_transient(display, row.name, visible(row.text))
+        elif not self._is_json or row.name in self._targets:
+            show_row(display, row.name, visible(row.text))
+
+    def _explain(self, trouble: Trouble, role: RoleInfo) -> str:
+        cause = "\n".join(map(visible, trouble.cause.splitlines()))
+        lines = process_log_lines(self._session.agent, trouble.role, role.nodes, trouble.processes, self._since_ms)
+        return f"{trouble.role}: {cause}{lines}" + (f"\n{trouble.remedy}" if trouble.remedy else "")
+
+
+def _list_instances(snapshot: Snapshot) -> list[InstanceInfo]:
+    try:
+        return snapshot.instances
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return []  # an older node; the rollout is followed without rows for its services

@@ -1,0 +1,70 @@
+"""Run the migrations of the running release again, on data that was restored, loaded or promoted since they ran."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from manor.client import changes
+from manor.client.conditions.updates import UPDATE_WITHIN_S, MigrationsOver
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Failed, Outcome, Waiting
+from manor.config.errors import visible
+from manor.delivery.progress import end_rows, show_row
+from manor.deployment.execute.last_lines import process_log_lines
+from manor.deployment.execute.updates import restart_service, send_action
+from manor.deployment.release import DeployFailed
+from manor.deployment.session import Session
+from manor.model.responses import RoleInfo
+
+_CLOCK_SKEW_MS: Final = 5_000
+_RETRY_EVERY_S: Final = 1.0
+
+
+def start_migrations(session: Session, project: str, version: str) -> None:
+    """Have the leader run them, once no update is under way. Raises DeployFailed."""
+
+    def try_to_start(snapshot: Snapshot) -> Outcome[None]:
+        update = snapshot.roles.get(project, RoleInfo()).update
+        try:
+            with changes.attempt(project, f"the migrations of {project} continue; deploy again to follow them"):
+                send_action(session.agent, project, action="migrate", version=version)
+        except DeployFailed as refusal:
+            if update is None:
+                return Failed(str(refusal))
+            if update.paused or update.overdue:
+                return Failed(f"{project}: its jobs wait for a stuck update; see `manor status`")
+            return Waiting("the running update to finish", remedy="see `manor status`")
+        return Done(None)
+
+    session.connection.wait(
+        try_to_start, within_s=UPDATE_WITHIN_S, every_s=_RETRY_EVERY_S, error=DeployFailed, needs_leader=False
+    )
+
+
+def finish_migrations(session: Session, project: str, jobs: Sequence[str]) -> None:
+    """Wait for the migrations, then restart the services that have failed without them. Raises DeployFailed."""
+    since_ms = int(time.time() * 1000) - _CLOCK_SKEW_MS
+    ended = session.connection.wait(MigrationsOver(project, jobs), within_s=UPDATE_WITHIN_S, error=DeployFailed)
+    if ended is None:
+        return
+    role, is_pending = ended
+    if is_pending:
+        changes.forget(project)
+        raise _failure(session, project, role, jobs, since_ms)
+    changes.made(project, f"the data of {project} is migrated")
+    for job in jobs:
+        show_row(session.display, job, "done")
+    for service in sorted({*role.crash_loops, *role.given_up}):
+        show_row(session.display, service, "restarting")
+        restart_service(session.agent, project, service, session.note)
+
+
+def _failure(session: Session, project: str, role: RoleInfo, jobs: Sequence[str], since_ms: int) -> DeployFailed:
+    end_rows(session.display, {project: "failed"})
+    if role.restart_error is None:
+        return DeployFailed(f"{project}: a volume's content was replaced while its jobs ran; deploy again")
+    lines = process_log_lines(session.agent, project, role.nodes, jobs, since_ms)
+    remedy = f"Fix the cause and deploy again; `manor logs {project}` shows more."
+    return DeployFailed(f"{project}: the restored data is not migrated: {visible(role.restart_error)}{lines}\n{remedy}")

@@ -1,0 +1,93 @@
+"""Start a rollback, and report what it has left behind."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from msgspec import UNSET
+
+from manor.client import changes
+from manor.client.conditions.updates import slot_in_force
+from manor.client.connection import Connection
+from manor.client.snapshot import schedule_of
+from manor.delivery.progress import Display, show_row
+from manor.deployment.execute.shipped_updates import fetch_shipped_notices
+from manor.deployment.execute.updates import SEEN_POLL_S, roll_back, send_action, send_checked_action
+from manor.deployment.release import DeployFailed
+from manor.http.client import Client, ClientError
+from manor.model.responses import Kind, NodeInfo, RoleInfo
+from manor.model.views.services import role_state
+
+
+def start_rollback(
+    agent: Client,
+    name: str,
+    role: RoleInfo,
+    target: str,
+    display: Display,
+    *,
+    is_named: bool,
+    accepted: Sequence[str] = (),
+    confirm: Callable[[list[str]], None] = lambda _: None,
+) -> None:
+    """Start the rollback. Raises DeployFailed.
+
+    `is_named`: the user has chosen the target. `accepted` and `confirm` are those of `send_checked_action`.
+    """
+    change = f"the rollback of {name} to {target} continues; `manor rollback -p {name} {target}` follows it"
+    if role.rollback_to is UNSET:
+        with changes.attempt(name, change):
+            roll_back(agent, name, target, role.update, display)
+    else:
+        # A scheduler that does not know `exact` refuses any version but its own choice.
+        exact = {"exact": True} if is_named or target != role.rollback_to else {}
+        send_checked_action(agent, name, accepted, confirm, change, action="rollback", version=target, **exact)
+    show_row(display, name, f"rolling back to {target}")
+
+
+def report_rollback(agent: Client, name: str, version: str, began_at: float, display: Display) -> None:
+    """Name the shipped files that a finished rollback has skipped, and the jobs that it has left running."""
+    condition = partial(slot_in_force, name, version)
+    slot = Connection(agent, display.say).wait(condition, within_s=math.inf, every_s=SEEN_POLL_S, needs_leader=False)
+    if slot and any(setup.shipped_volumes for setup in (*slot.daemons.values(), *slot.commands.values())):
+        for notice in fetch_shipped_notices(agent, name, began_at):
+            display.say(notice)
+    report_abandoned_jobs(agent, name, version, display)
+
+
+def report_abandoned_jobs(agent: Client, name: str, version: str, display: Display) -> None:
+    """Warn of the jobs of another release than `version` that still run. A rollback does not interrupt a migration."""
+    with contextlib.suppress(ClientError):  # the rollback is not affected
+        state = role_state(schedule_of(agent.get("/v1/schedule")), name)
+        if state is None or not state.runs:
+            return
+        kept_slots = {key for key, slot in state.slots.items() if slot.version == version}
+        nodes = agent.get("/v1/nodes", dict[str, NodeInfo])
+        for id, run in state.runs.items():
+            report = nodes[run.host].report if run.host in nodes else None
+            job = report.jobs.get(id) if report is not None else None
+            is_running = not run.abandoned if job is None else job.ended is None
+            if is_running and run.backup is None and run.slot not in kept_slots:
+                text = f"`{run.command}` of the abandoned release is still running on {run.host}, and may change data"
+                if any(run.command in state.slots[key].commands for key in kept_slots):
+                    text += f"; `manor wait -p {name} {run.command}` waits for it"
+                display.say(f"warning: {name}: {text}")
+
+
+def dismiss_rollback(agent: Client, name: str, role: RoleInfo, display: Display) -> None:
+    """Remove an automatic rollback from the list of problems.
+
+    Whoever deploys the running release has taken the bad change back.
+    """
+    if all(failure.manual for failure in role.failed_versions.values()):
+        return
+    from manor.client.problems import fetch_problems
+
+    for problem in fetch_problems(agent).problems:
+        if (problem.kind, problem.role) == (Kind.UPDATE_ROLLED_BACK, name) and problem.subject:
+            with contextlib.suppress(DeployFailed):  # an older or custom scheduler
+                send_action(agent, name, action="dismiss")
+                display.say(f"{name}: the rollback of {problem.subject} is no longer listed as a problem")

@@ -1,0 +1,97 @@
+"""Set the instance counts of services by hand."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
+
+from manor.client import changes
+from manor.client.connection import Connection
+from manor.client.snapshot import Snapshot, schedule_of
+from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
+from manor.deployment.execute.updates import send_action
+from manor.deployment.node_features import nodes_without
+from manor.deployment.services import ClusterView, ServiceStatus, role_state
+from manor.features import Feature
+from manor.http.client import Client
+from manor.model.reports import NodeReport
+
+IMAGES_WITHIN_S: Final = 120.0  # as long as an update waits for them
+
+
+def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None], say: Callable[[str], None]) -> None:
+    """Wait until new nodes have fetched the images.
+
+    The scheduler would skip them, and never moves an instance later.
+    """
+
+    def images_fetched(snapshot: Snapshot) -> Outcome[None]:
+        lacking = nodes_without_images(snapshot.view, project, counts)
+        return Waiting("the image", lacking) if lacking else Done(None)
+
+    try:
+        Connection(agent, say).wait(images_fetched, within_s=IMAGES_WITHIN_S, quiet_s=0)
+    except DeadlineExceeded as error:
+        lacking = ", ".join(error.waiting.nodes)
+        say(f"warning: the image has not reached {lacking}, which gets no new instance; see `manor status`")
+
+
+def nodes_without_images(view: ClusterView, project: str, counts: Mapping[str, int | None]) -> list[str]:
+    """Return the nodes that would get some of the additional instances, if they had the image."""
+    state = role_state(view.schedule, project)
+    sandbox = view.project(project).sandbox
+    if state is None or not state.slots or sandbox is None:
+        return []
+    services = view.services(project)
+    setups = state.slots[state.slot].daemons
+    growing = [name for name, count in counts.items() if name in setups and _may_grow(services[name], count)]
+    images = {setups[name].image for name in growing if not setups[name].volumes}  # a volume decides the node
+    active = {name: node for name, node in view.nodes.items() if node.state == "alive" and node.mode.mode == "active"}
+    return sorted(name for name, node in active.items() if images and _lacks_images(node.report, sandbox, images))
+
+
+def _may_grow(service: ServiceStatus, count: int | None) -> bool:
+    return service.manual_count is not None if count is None else count > len(service.instances)
+
+
+def _lacks_images(report: NodeReport | None, sandbox: str, images: set[str]) -> bool:
+    if report is None:  # it has just joined
+        return True
+    if sandbox not in report.sandboxes:
+        return report.default_sandbox  # otherwise it cannot run the project at all
+    return not images <= report.sandboxes[sandbox].images.keys()
+
+
+def send_counts(agent: Client, project: str, counts: Mapping[str, int | None]) -> None:
+    """Override counts, or with None return to the file's: all or none, if the scheduler can do that."""
+    wanted = {name: "auto" if count is None else count for name, count in counts.items()}
+    for name in counts:
+        changes.pending(f"{project}/{name}", f"{project}/{name} was not changed")
+    if len(counts) > 1 and _scales_atomically(agent, project):
+        with _recorded(project, counts):
+            send_action(agent, project, action="scale", counts=wanted)
+        return
+    for name, count in counts.items():
+        with _recorded(project, {name: count}):
+            send_action(agent, project, action="scale", daemon=name, count=wanted[name])
+
+
+def _scales_atomically(agent: Client, project: str) -> bool:
+    connection = Connection(agent)
+    is_built_in = role_state(schedule_of(connection.get("/v1/schedule")), project) is not None
+    return is_built_in and not nodes_without(connection, Feature.ATOMIC_SCALE)
+
+
+@contextlib.contextmanager
+def _recorded(project: str, counts: Mapping[str, int | None]) -> Iterator[None]:
+    with contextlib.ExitStack() as attempts:
+        for name, count in reversed(list(counts.items())):
+            attempts.enter_context(changes.attempt(f"{project}/{name}", f"{project}/{name} {_describe_count(count)}"))
+        yield
+
+
+def _describe_count(count: int | None) -> str:
+    if count == 0:
+        return "is marked as stopped until `manor start`"
+    return "is set to the file's count" if count is None else f"is set to {count} instance{'s' * (count != 1)}"

@@ -1,0 +1,56 @@
+"""Report the files of shipped directories that the nodes have skipped or set aside in a rollout."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from typing import Final
+from urllib.parse import urlencode
+
+from manor.config.errors import visible
+from manor.deployment.node_features import nodes_without
+from manor.deployment.queries import fetch_role
+from manor.features import Feature
+from manor.http.client import Client, ClientError, Refused
+from manor.kernel.threads import preload_msgspec_types
+from manor.lithos.formats.shipped_updates import ShippedUpdate
+
+_NODES_AT_ONCE: Final = 16
+
+
+def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
+    """Describe what a role's nodes have skipped or set aside since a time on the monotonic clock."""
+
+    def fetch(node: str) -> list[str]:
+        query = urlencode({"node": node, "within_ms": math.ceil(1000 * (time.monotonic() - since))})
+        try:
+            updates = agent.get(f"/v1/logs/shipped/{name}?{query}", list[ShippedUpdate])
+        except ClientError as error:
+            if isinstance(error, Refused) and error.status == 404 and _is_too_old(agent, node):
+                return [f"warning: manor on {node} may replace a database in a shipped directory; run `manor setup`"]
+            return [f"warning: cannot tell whether {node} has skipped shipped files ({error}); see `manor logs`"]
+        return [line for update in updates for line in _describe(update, node)]
+
+    try:
+        nodes = fetch_role(agent, name).nodes
+    except ClientError as error:  # the deployment itself has succeeded
+        return [f"{name}: warning: cannot tell whether shipped files were skipped ({error}); see `manor logs`"]
+    from concurrent.futures import ThreadPoolExecutor  # an unchanged deployment does without it
+
+    preload_msgspec_types()
+    with ThreadPoolExecutor(_NODES_AT_ONCE) as pool:
+        notices = [f"{name}: {visible(line)}" for lines in pool.map(fetch, nodes) for line in lines]
+    return list(dict.fromkeys(notices))
+
+
+def _is_too_old(agent: Client, node: str) -> bool:
+    try:
+        return node in nodes_without(agent, Feature.SHIPPED_LOG)
+    except ClientError:
+        return False
+
+
+def _describe(update: ShippedUpdate, node: str) -> Iterator[str]:
+    yield from (f"warning: volume `{update.volume}`: {text}" for text in update.describe_skipped())
+    yield from (f"volume `{update.volume}`: {text} on {node}" for text in update.describe_replaced())

@@ -1,0 +1,143 @@
+"""Start a role's update, rollback or restart."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from manor.client import changes
+from manor.client.conditions.services import SETTLES_WITHIN_S, restarted
+from manor.client.conditions.updates import other_update_over, release_listed
+from manor.client.connection import Connection, act
+from manor.client.snapshot import Snapshot
+from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFailed, Waiting
+from manor.delivery.progress import Display
+from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.http.client import Client, Refused
+from manor.model.responses import RoleInfo, Update
+
+SEEN_POLL_S: Final = 0.1
+UPDATE_POLL_S: Final = 1.0
+ROLLBACK_WITHIN_S: Final = 180.0
+
+
+def begin(agent: Client, release: BuiltRelease, display: Display) -> None:
+    """Start the update, unless it starts by itself. An update or rollback that is still running is waited for."""
+    connection = Connection(agent, display.say)
+    role = _wait_until_listed(connection, release)
+    start = _UpdateStart(agent, release, display, role.version)
+    if not isinstance(start.attempt(role), Done):
+        connection.wait(start, within_s=ROLLBACK_WITHIN_S, every_s=UPDATE_POLL_S, error=DeployFailed)
+
+
+@dataclass
+class _UpdateStart:
+    """Requests an update until the leader accepts it. It may do so during a rollback that serves nothing."""
+
+    agent: Client
+    release: BuiltRelease
+    display: Display
+    source: str | None  # the version that ran at first
+    _idle_refusal: str | None = None  # the last one, unless an update explains it
+
+    def __call__(self, snapshot: Snapshot) -> Outcome[None]:
+        turn = other_update_over(self.release.name, self.release.version, self.source, snapshot)
+        if not isinstance(turn, Done):
+            self._idle_refusal = None
+            return turn
+        return self.attempt(turn.value)
+
+    def attempt(self, role: RoleInfo) -> Outcome[None]:
+        name = self.release.name
+        version = self.release.version
+        change = f"the rollout of {name} {version} continues; run the same command to follow it"
+        if version in (role.update_target, role.version) or role.version is None:
+            changes.made(name, change)
+            return Done(None)
+        if self._idle_refusal is not None and role.update is None:
+            return Failed(self._idle_refusal)
+        self._idle_refusal = None
+        try:
+            with changes.attempt(name, change):
+                start_update(self.agent, name, version, self.display)
+        except DeployFailed as refusal:
+            self._idle_refusal = str(refusal) if role.update is None else None
+            return Waiting("the running rollback to finish", remedy=str(refusal))
+        except Refused as error:
+            if error.status != 504:
+                raise
+            return Waiting("the leader to start the update", remedy=str(error))  # it may have done so nonetheless
+        return Done(None)
+
+
+def seen_release(agent: Client, release: BuiltRelease) -> Mapping[str, Any]:
+    """Wait until the scheduler lists the release, and return the role."""
+    role: dict[str, Any] = msgspec.to_builtins(_wait_until_listed(Connection(agent), release))
+    return role
+
+
+def _wait_until_listed(connection: Connection, release: BuiltRelease) -> RoleInfo:
+    listed = partial(release_listed, release.name, release.version)
+    return connection.wait(listed, within_s=math.inf, every_s=SEEN_POLL_S, needs_leader=False, wake_on_schedule=True)
+
+
+def start_update(agent: Client, role: str, version: str, display: Display) -> None:
+    send_action(agent, role, action="start_update", version=version)
+    display.node(role, f"starting the update to {version}")
+
+
+def roll_back(agent: Client, role: str, version: str, update: Update | None, display: Display) -> None:
+    """Roll back with an older or custom scheduler, which has no `rollback` action."""
+    if update is None:
+        start_update(agent, role, version, display)
+    elif update.direction == "forward":
+        send_action(agent, role, action="revert")
+
+
+def restart_service(agent: Client, project: str, service: str, say: Callable[[str], None]) -> None:
+    """Replace a service's instances, and wait for the end: a role has one update at a time. Raises DeployFailed."""
+    name = f"{project}/{service}"
+    with changes.attempt(name, f"the restart of {name} continues"):
+        send_action(agent, project, action="restart", daemon=service)
+    try:
+        Connection(agent, say).wait(partial(restarted, project, service), within_s=SETTLES_WITHIN_S)
+    except WaitFailed as error:
+        if not isinstance(error, DeadlineExceeded):
+            changes.pending(name, f"{name} was not restarted")
+        raise DeployFailed(str(error)) from error
+    changes.made(name, f"{name} is restarted")
+
+
+def send_action(agent: Client, role: str, **action: object) -> None:
+    _require_ok(role, act(agent, role=role, **action))
+
+
+def send_checked_action(
+    agent: Client,
+    role: str,
+    accepted: Sequence[str],
+    confirm: Callable[[list[str]], None],
+    change: str,
+    **action: object,
+) -> None:
+    """Send a change of version. `confirm` gets the leader's hazards beyond `accepted`, and raises to refuse them."""
+    try:
+        with changes.attempt(role, change):
+            response = act(agent, role=role, accepted_hazards=accepted, **action)
+            _require_ok(role, response)
+    except DeployFailed:
+        unseen = [hazard for hazard in response.get("hazards") or () if hazard not in accepted]
+        if not unseen:
+            raise
+        confirm(unseen)
+        send_checked_action(agent, role, [*accepted, *unseen], confirm, change, **action)
+
+
+def _require_ok(role: str, response: Mapping[str, Any]) -> None:
+    if not response.get("ok", True):
+        raise DeployFailed(f"{role}: {response.get('error')}")

@@ -1,0 +1,121 @@
+"""Deliver releases and their images to the nodes."""
+
+from __future__ import annotations
+
+import graphlib
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Final
+
+from manor.client import changes
+from manor.client.wait import retry
+from manor.delivery.batches import BATCH_BYTES_MAX
+from manor.delivery.manifest import read_cached_hashes
+from manor.delivery.progress import Display
+from manor.delivery.push import Options, push
+from manor.delivery.rsync import RsyncTransport
+from manor.delivery.source import shared_layers
+from manor.deployment.execute.publish_release import publish_release
+from manor.deployment.execute.updates import seen_release
+from manor.deployment.missing_images import images_to_send
+from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.http.client import Client
+from manor.model.responses import RoleInfo
+from manor.provision.clusters import Cluster
+
+COMMIT_WITHIN_S: Final = 900.0  # a node verifies the whole image
+PARALLEL: Final = 4
+
+
+def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, RsyncTransport]:
+    """Return an API client and the rsync settings for the first node that responds."""
+    agent = replace(cluster.any_agent().pinned(), answer_within_s=COMMIT_WITHIN_S)
+    logins = tuple((host.name, host.login) for host in cluster.file.hosts)
+    return agent, RsyncTransport(
+        host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second, logins=logins
+    )
+
+
+def next_version(present: Mapping[str, RoleInfo], now: datetime) -> str:
+    """Return the next `vDATE.N` that none of these roles has used."""
+    prefix = f"v{now:%Y%m%d}."
+    known: list[str] = []
+    for role in present.values():
+        known += [role.version or "", *role.versions, *role.failed_versions, *role.bad_versions]
+    suffixes = [version.removeprefix(prefix) for version in known if version.startswith(prefix)]
+    numbers = [int(suffix) for suffix in suffixes if suffix.isdecimal()]
+    return f"{prefix}{max(numbers, default=0) + 1}"
+
+
+def deliver_all(
+    cluster: Cluster,
+    agent: Client,
+    releases: Sequence[BuiltRelease],
+    present: Mapping[str, RoleInfo],
+    display: Display,
+    *,
+    renumber: bool = False,
+) -> list[BuiltRelease]:
+    """Deliver the releases' images, then publish the releases. Return them with the versions that they got.
+
+    Releases of roles linked by `with` arrive in quick succession, the one with the migrations first.
+    """
+    graph = {release.name: present.get(release.name, RoleInfo()).with_ for release in releases}
+    order = list(graphlib.TopologicalSorter(graph).static_order())
+    are_linked = any(graph.values())
+    groups = [releases] if are_linked else [[release] for release in releases]
+    published = []
+    for group in groups:
+        for release in group:
+            deliver(cluster, release, display, publish=False)
+        for release in sorted(group, key=lambda release: order.index(release.name)):
+            with changes.attempt(release.name, _describe_upload(release.name, present)):
+                published.append(publish_release(agent, release, display, renumber=renumber and not are_linked))
+    if are_linked:
+        for release in published:
+            seen_release(agent, release)
+    return published
+
+
+def _describe_upload(name: str, present: Mapping[str, RoleInfo]) -> str:
+    if present.get(name, RoleInfo()).version is None:  # a first release starts by itself
+        return f"the first deployment of {name} continues; run the same command to follow it"
+    return f"the new release of {name} is uploaded, but no update was requested; run the same command to deploy it"
+
+
+def deliver(cluster: Cluster, release: BuiltRelease, display: Display, *, publish: bool = True) -> None:
+    """Send the images, then the release: no scheduler sees a version before its images have arrived."""
+    if release.deliver_images is not None:
+        assert not publish, "`deliver_all` publishes it"
+        return release.deliver_images(release)
+    agent, transport = retry(lambda: open_upload_channel(cluster))
+
+    def send(name: str, path: Path, metadata: Mapping[str, Any] | None = None) -> None:
+        options = Options(
+            image=path, sandbox=release.sandbox, name=name, way=transport, has_responded=True,
+            role=release.name, version=release.version, metadata=metadata, times=release.times_of(name),
+        )  # fmt: skip
+        if push(options, agent, display):
+            raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
+
+    has_several = release.other_images or release.layers()
+    for missing in images_to_send(agent, release) if has_several else [{release.image_name: release.image}]:
+        if publish:
+            missing.pop(release.image_name, None)
+        small = {name: path for name, path in missing.items() if _is_small_top_layer(release.source_of(path).root)}
+        for name, path in missing.items():
+            if name not in small:
+                send(name, path)
+        with ThreadPoolExecutor(PARALLEL) as pool:  # these cost only round trips
+            list(pool.map(send, small, small.values()))
+    if publish:
+        send(release.image_name, release.image, release.metadata)
+
+
+def _is_small_top_layer(root: Path) -> bool:
+    if not shared_layers(root):
+        return False
+    return sum(size for size, _, _ in read_cached_hashes(root.parent / "files").values()) <= BATCH_BYTES_MAX

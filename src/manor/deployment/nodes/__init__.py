@@ -1,0 +1,1 @@
+"""What a drain or a reboot means for the deployed services."""

@@ -1,0 +1,47 @@
+"""Compare a release with the cluster: whether it runs already, and what would be uploaded."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from manor.client.wait import retry
+from manor.delivery.project_section import without_project_section
+from manor.delivery.releases import encode_release, without_mounts
+from manor.deployment.missing_images import undelivered_images
+from manor.deployment.release import BuiltRelease
+from manor.http.client import Client, Refused
+from manor.model.responses import RoleInfo
+
+
+def differs(agent: Client, release: BuiltRelease, present: RoleInfo) -> bool:
+    """Return whether the release differs from the one that is running or being rolled out.
+
+    The node compares: it accepts the same content under an existing version, and responds 409 to anything else.
+    """
+    current = present.destination
+    if not current:
+        return True
+    path = f"/v1/delivery/runtime/{release.name}/{current}?compare=1"
+    forms: list[Mapping[str, Any]] = [release.metadata]
+    for strip in (without_mounts, without_project_section):  # an older node counts these parts as a change
+        older_form = strip(forms[-1])
+        if older_form != forms[-1]:
+            forms.append(older_form)
+    return not any(_is_stored(agent, path, form) for form in forms)
+
+
+def _is_stored(agent: Client, path: str, metadata: Mapping[str, Any]) -> bool:
+    try:
+        retry(lambda: agent.send("PUT", path, encode_release(metadata)))
+    except Refused as error:
+        if error.status == 409:
+            return False
+        raise
+    return True
+
+
+def describe_uploads(agent: Client, release: BuiltRelease) -> list[str]:
+    """Return a line of `--dry-run` for each image that a node lacks."""
+    layers = release.layers()
+    return [f"would send {name}" for name in undelivered_images(agent, release) if name not in layers]

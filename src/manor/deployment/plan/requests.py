@@ -1,0 +1,153 @@
+"""Compare what a command asks for with the cluster, and make its plans.
+
+The planner is imported on demand, because imports are most of a deployment without a change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from msgspec import structs
+
+from manor.client.connection import Connection
+from manor.deployment.options import ChangeOptions
+from manor.deployment.plan.release_diff import differs
+from manor.deployment.plan.rollback_target import is_current, leader_checks_volumes, rollback_target
+from manor.deployment.plan.steps import Action, Plan, ReleaseStep, ServiceStep, Wanted
+from manor.deployment.queries import fetch_role
+from manor.deployment.release import BuiltRelease
+from manor.deployment.routes import has_routes
+from manor.deployment.services import ClusterView, schedule_of
+from manor.deployment.state import ProjectState, fetch_metadata, fetch_state, read_state
+from manor.http.client import Client
+from manor.model.documents import convert_leniently
+from manor.model.release import ReleaseSpec
+from manor.model.responses import RoleInfo
+from manor.model.views.migrations import pending_jobs
+
+
+@dataclass(frozen=True)
+class Change:
+    """A project's present and wanted state."""
+
+    state: ProjectState
+    wanted: Wanted
+    role: RoleInfo = field(default_factory=RoleInfo)  # for a deployment or rollback
+    built: BuiltRelease | None = None  # of a deployment, even if it runs already
+    served: Collection[str] = ()  # services that must be ready and serve afterwards, even if no step changes them
+    kill: Callable[[ClusterView, str], None] | None = None  # see `Goal`
+
+    def __post_init__(self) -> None:
+        if isinstance(self.role, Mapping):  # released callers pass a document
+            object.__setattr__(self, "role", convert_leniently(self.role, RoleInfo))
+
+
+def deployment_of(
+    reads: Connection, release: BuiltRelease, role: RoleInfo, orphans: Collection[str], *, dry_run: bool = False
+) -> Change:
+    """Return the change that deploys a built release."""
+    if release.has_new_needs or differs(reads.agent, release, role):
+        wanted = Wanted(release=release.spec, orphans=tuple(orphans), hazards=release.hazards)
+    else:
+        wanted = Wanted(migrations=pending_jobs(schedule_of(reads.get("/v1/schedule")), release.name))
+        if not (dry_run and release.spec.project):
+            return Change(ProjectState(name=release.name), wanted, role, release)
+        wanted = structs.replace(wanted, same_release=release.spec)
+    state = fetch_state(reads, release.name, role, release.spec)
+    return Change(state, wanted, role, release)
+
+
+def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run: bool = False) -> Change:
+    """Return the change that rolls back to a version, by default the one that served before. Raises DeployFailed."""
+    role = fetch_role(reads, project)
+    target = rollback_target(project, role, version)
+    if is_current(role, target):
+        return Change(ProjectState(name=project), Wanted(rollback_to=target), role)
+    spec = ReleaseSpec.read(fetch_metadata(reads, project, target))
+    state = fetch_state(reads, project, role, spec)
+    is_unchecked = bool(state.volumes) and not (spec and state.release)
+    leader_checks = is_unchecked and not dry_run and leader_checks_volumes(reads, role)
+    return Change(state, Wanted(release=spec, rollback_to=target, leader_checks=leader_checks), role)
+
+
+def make_plans(reads: Connection, changes: Sequence[Change], options: ChangeOptions) -> list[Plan]:
+    """Return a plan for each change, with all that executing and verifying it need. Raises DeployFailed."""
+    if options.dry_run:
+        changes = [_with_restarted_release(reads, change) for change in changes]
+    plans = [_plan(change) for change in changes]
+    is_repeated = all(plan.is_empty for plan in plans)
+    completed = []
+    for change, plan in zip(changes, plans, strict=True):
+        if plan.release is not None:
+            completed.append(structs.replace(plan, release=_release_step(change, plan, plan.release)))
+        elif change.wanted.rollback_to is not None:
+            step = _release_step(change, plan, ReleaseStep(rollback_to=change.wanted.rollback_to))
+            completed.append(structs.replace(plan, done_release=step))
+        elif change.built is not None:
+            completed.append(
+                structs.replace(plan, done_release=_running_step(change, options, is_repeated=is_repeated))
+            )
+        else:
+            completed.append(_with_served(plan, change.served))
+    return completed
+
+
+def _release_step(change: Change, plan: Plan, step: ReleaseStep) -> ReleaseStep:
+    running = change.state.release
+    step = structs.replace(step, role=change.role, had_routes=has_routes(running))
+    if change.built is None:  # a release that the node does not show may have routes
+        return structs.replace(step, version=step.rollback_to, had_routes=step.had_routes or not running)
+    from manor.deployment.plan.guarantees import record_shown
+
+    spec = record_shown(change.state, change.built.spec, plan.guarantees)
+    return structs.replace(step, built=change.built.with_spec(spec))
+
+
+def _running_step(change: Change, options: ChangeOptions, *, is_repeated: bool) -> ReleaseStep:
+    """Return the step of a built release that runs already. `is_repeated`: the command changes nothing else either."""
+    role = change.role
+    step = ReleaseStep(built=change.built, role=role, had_routes=has_routes(change.state.release))
+    if change.wanted.migrations:
+        return structs.replace(step, version=role.destination)
+    if not is_repeated:
+        return step
+    is_worse = role.verdict is not None and role.verdict.outcome == "worse"
+    judged = role.version if is_worse or options.wait_for_verdict else None
+    return structs.replace(step, version=role.unsettled_version, judged=judged)
+
+
+def _with_served(plan: Plan, served: Collection[str]) -> Plan:
+    planned = {step.service for step in (*plan.services, *plan.done_services)}
+    started = [ServiceStep(Action.START, service) for service in served if service not in planned]
+    return structs.replace(plan, done_services=(*plan.done_services, *started))
+
+
+def describe_restore(agent: Client, keys: Collection[str]) -> list[str]:
+    """Return the plan's lines for the services that stop while volumes, named `SANDBOX/NAME`, get other content."""
+    view = ClusterView.fetch(agent)
+    lines = []
+    for project, role in view.projects.items():
+        prefix = f"{role.sandbox}/"
+        volumes = tuple(key.removeprefix(prefix) for key in keys if key.startswith(prefix))
+        if volumes:
+            plan = _plan(Change(read_state(view, project), Wanted(restored=volumes)))
+            lines += [f"{project}: would {step.describe()}" for step in plan.services]
+    return lines
+
+
+def _with_restarted_release(reads: Connection, change: Change) -> Change:
+    """Add the running release to a restart, whose order depends on which mounts are read-only."""
+    state = change.state
+    if not change.wanted.restarted or state.slot is None:
+        return change
+    release = ReleaseSpec.read(fetch_metadata(reads, state.name, state.slot.version))
+    return replace(change, state=structs.replace(state, release=release))
+
+
+def _plan(change: Change) -> Plan:
+    if change.wanted == Wanted():
+        return Plan(change.state.name)
+    from manor.deployment.plan.planner import make_plan
+
+    return make_plan(change.state, change.wanted)

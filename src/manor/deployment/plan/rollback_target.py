@@ -1,0 +1,68 @@
+"""Choose the version that a rollback leads to."""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+
+from manor.client.connection import Connection
+from manor.client.snapshot import schedule_of
+from manor.deployment.node_features import nodes_without
+from manor.deployment.release import DeployFailed
+from manor.features import Feature
+from manor.model.responses import RoleInfo
+from manor.model.views.services import role_state
+
+
+def previous_version(name: str, role: RoleInfo) -> str:
+    """Return the rollback target.
+
+    If the scheduler names none: the source of the update, or the newest older good version.
+    """
+    if role.rollback_to is None:
+        raise DeployFailed(f"{name}: no good version served before {role.version}; nothing was rolled back")
+    if isinstance(role.rollback_to, str):
+        return role.rollback_to
+    if role.update is not None:
+        return role.update.from_
+    versions = role.versions  # the newest first
+    older = versions[versions.index(role.version) + 1 :] if role.version in versions else versions
+    unfit = {*role.failed_versions, *role.bad_versions}
+    good = next((version for version in older if version not in unfit), None)
+    if good is None:
+        raise DeployFailed(f"{name}: there is no good version before {role.version}")
+    return good
+
+
+def is_current(role: RoleInfo, version: str) -> bool:
+    """Return whether a role runs a version, with no update under way."""
+    return version == role.version and role.update is None
+
+
+def leader_checks_volumes(reads: Connection, role: RoleInfo) -> bool:
+    """Return whether the leader will name the hazards of a rollback. That came with ONE_WRITER."""
+    return role.rollback_to is not UNSET and not nodes_without(reads, Feature.ONE_WRITER)
+
+
+def failed_rollback_target(reads: Connection, name: str, role: RoleInfo) -> str | None:
+    """Return the version that served before, if a rollback to it has failed. The scheduler would skip it."""
+    failed = [version for version, failure in role.failed_versions.items() if not failure.manual]
+    if role.update is not None or not set(failed).intersection(role.versions):
+        return None
+    state = role_state(schedule_of(reads.get("/v1/schedule")), name)
+    previous = None if state is None else state.previous
+    return previous if previous in failed and previous in role.versions else None
+
+
+def rollback_target(name: str, role: RoleInfo, version: str | None) -> str:
+    """Return the named version, or the one that served before. Raises DeployFailed if it cannot be reached."""
+    if not role.version:
+        raise DeployFailed(f"`{name}` is not deployed; run `manor deploy`")
+    if version is None or version == role.rollback_to:
+        return previous_version(name, role)
+    if version not in role.versions:
+        raise DeployFailed(f"{name}: the nodes do not keep a release {version}; they keep {', '.join(role.versions)}")
+    if role.update is not None and version != role.update.from_:
+        running = f"an update to {role.update_target}" if role.update_target else "a rollback"
+        remedy = f"wait for its end, or undo it with `manor rollback -p {name}`"
+        raise DeployFailed(f"{name}: {running} is running; {remedy}")
+    return version

@@ -1,0 +1,63 @@
+"""Fetch what a cluster knows of its projects: roles, stored releases and the default sandbox."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from manor.client.connection import Connection
+from manor.delivery.origin import Origin
+from manor.http.client import Client, Refused
+from manor.lithos.formats.default_sandbox import DefaultSandbox
+from manor.model.documents import convert_leniently
+from manor.model.release import ReleaseSpec
+from manor.model.responses import RoleInfo
+
+
+def fetch_roles(agent: Client | Connection) -> dict[str, RoleInfo]:
+    return {name: convert_leniently(role or {}, RoleInfo) for name, role in agent.get("/v1/roles").items()}
+
+
+def fetch_role(agent: Client | Connection, name: str) -> RoleInfo:
+    """Return a role, or an empty one if the cluster does not list it."""
+    return convert_leniently(agent.get("/v1/roles").get(name) or {}, RoleInfo)
+
+
+def fetch_release(agent: Client | Connection, project: str, version: str | None) -> ReleaseSpec:
+    """Return a stored release, or an empty one if the node does not have it."""
+    return ReleaseSpec.read(fetch_release_file(agent, project, version))
+
+
+def fetch_release_file(agent: Client | Connection, project: str, version: str | None) -> dict[str, Any]:
+    """Return the document of a stored release, which is empty if the node does not have it."""
+    if version is None:
+        return {}
+    try:
+        return dict(agent.get(f"/v1/delivery/base/{project}/{version}")["release"])
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return {}
+
+
+def fetch_origins(agent: Client | Connection, role: str) -> dict[str, Origin | None] | None:
+    """Version -> where it came from. None if the node is too old to record origins."""
+    try:
+        origins: dict[str, Origin | None] = agent.get(f"/v1/releases/{role}", dict[str, Origin | None])
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return None
+    return origins
+
+
+ENABLE: Final = "manor setup --default-sandbox"
+
+
+def fetch_default_sandbox(agent: Client | Connection) -> DefaultSandbox:
+    try:
+        sandbox: DefaultSandbox = agent.get("/v1/default-sandbox", DefaultSandbox)
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return DefaultSandbox()  # an older node
+    return sandbox

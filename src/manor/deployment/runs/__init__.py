@@ -1,0 +1,1 @@
+"""One-off containers and manual runs of jobs, for `manor run` and `manor wait`."""

@@ -1,0 +1,57 @@
+"""Build and deliver the image of a service that is not deployed, such as one in a profile, for `manor run`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from manor.delivery.progress import Display
+from manor.delivery.source import find_source
+from manor.deployment.assemble.build_images import build, needs_node
+from manor.deployment.assemble.compose_project import ComposeDeployment
+from manor.deployment.assemble.directory_lock import lock_generated_files
+from manor.deployment.assemble.node_build import open_node_build
+from manor.deployment.execute.upload import deliver
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.queries import fetch_role
+from manor.deployment.release import BuiltRelease
+from manor.http.client import Client
+from manor.lithos.formats.container_file import read_container
+from manor.model.release import ReleaseSpec
+from manor.model.role_state import Setup
+from manor.provision.clusters import Cluster
+
+CONFIG = "/config/service.yaml"
+
+
+def deliver_service(
+    cluster: Cluster, agent: Client, compose: ComposeDeployment, service: str, display: Display
+) -> Setup:
+    """Send the service's image to the nodes. No release is published, so nothing that runs changes."""
+    with lock_generated_files(compose.root, display):
+        return _build_and_deliver(cluster, agent, compose, service, display)
+
+
+def _build_and_deliver(
+    cluster: Cluster, agent: Client, compose: ComposeDeployment, service: str, display: Display
+) -> Setup:
+    role = fetch_role(agent, compose.name)
+    container = compose.prepare(agent, role, role.destination, display).images[service]
+    assert compose.native is not None
+    if needs_node(compose.native.containers):
+        with open_node_build(agent, compose, display) as on_node:
+            built = on_node.build(ProjectRole(image=container, images={service: container}), refresh=False)
+            release = _release(compose, container, Path(built.image))
+            on_node.deliver(release)
+    else:
+        build(compose.root, [container], display, ["--file", str(compose.vagga_file), "_build", "--layered"])
+        release = _release(compose, container, compose.root / ".vagga" / container)
+        deliver(cluster, release, display, publish=False)
+    config = read_container(find_source(release.image).root, CONFIG).value
+    volumes = list(config.named_volumes)
+    shipped = list(config.shipped_volumes)
+    return Setup(image=release.image_name, config=CONFIG, volumes=volumes, shipped_volumes=shipped)
+
+
+def _release(compose: ComposeDeployment, container: str, image: Path) -> BuiltRelease:
+    image_name = find_source(image).name or image.name
+    return BuiltRelease(compose.name, ProjectRole(image=container), image, image_name, ReleaseSpec())

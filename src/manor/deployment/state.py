@@ -1,0 +1,122 @@
+"""Read from the cluster what a project's plan is made from."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
+from msgspec.structs import force_setattr
+
+from manor.client.connection import Connection
+from manor.deployment.queries import fetch_release_file
+from manor.deployment.services import ClusterView, role_state, schedule_of
+from manor.http.client import NotAuthorised, Refused
+from manor.model.release import ReleaseSpec
+from manor.model.responses import NodeInfo, RoleInfo
+from manor.model.role_state import Slot
+from manor.model.schedule_parts import role_parts, sandbox_of
+from manor.volumes.pin import VolumePin, read_pins
+
+if TYPE_CHECKING:
+    from manor.model.views.guarantees import ClusterFacts
+
+
+class ProjectState(Struct, frozen=True, kw_only=True):
+    """One project on the cluster, at one moment."""
+
+    name: str
+    sandbox: str = ""
+    version: str | None = None  # that runs, or is being rolled out
+    release: ReleaseSpec = ReleaseSpec()  # its content, or the last one's if the project is down; empty if not read
+    history: tuple[str, ...] = ()  # the versions that served before
+    slot: Slot | None = None  # what the instances were started with; None with a custom scheduler
+    declares_itself: bool = True  # otherwise roles.yaml or a custom scheduler decides the update order
+    instances: Mapping[str, int] = {}
+    manual_counts: Mapping[str, int | None] = {}
+    databases: Mapping[str, str] = {}  # service -> the volume on which a node has seen it run a database
+    volumes: frozenset[str] = frozenset()  # those that exist
+    pins: Mapping[str, VolumePin] = {}  # of the whole cluster
+    nodes: Mapping[str, NodeInfo] = {}  # empty if the plan does not need them
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "release", ReleaseSpec.read(self.release))  # released callers pass a document
+
+
+def read_state(
+    view: ClusterView, project: str, version: str | None = None, release: ReleaseSpec | None = None
+) -> ProjectState:
+    """Return a project's state. A change of release needs the present `version` and its content."""
+    role = role_parts(view.schedule).get(project)
+    sandbox = sandbox_of(view.schedule, project)
+    scheduled = role_state(view.schedule, project)
+    services = view.services(project) if project in view.projects else {}
+    return ProjectState(
+        name=project,
+        sandbox=sandbox,
+        version=version,
+        release=release or ReleaseSpec(),
+        history=(*scheduled.earlier, scheduled.previous) if scheduled and scheduled.previous else (),
+        slot=scheduled.slots.get(scheduled.slot) if scheduled else None,
+        declares_itself=role is None or role.declared_by == "release",
+        instances={name: service.wanted for name, service in services.items()},
+        manual_counts={name: service.manual_count for name, service in services.items()},
+        databases=scheduled.databases if scheduled else {},
+        volumes=_existing_volumes(view, sandbox),
+        pins=read_pins(view.schedule),
+        nodes=view.nodes,
+    )
+
+
+def fetch_state(reads: Connection, project: str, role: RoleInfo, wanted: ReleaseSpec) -> ProjectState:
+    """Return the state to compare the release `wanted` with."""
+    try:
+        schedule = schedule_of(reads.get("/v1/schedule"))
+    except Refused as error:
+        if error.status != 404 or role != RoleInfo():  # a new cluster has no schedule yet
+            raise
+        schedule = {}
+    version = role.destination
+    release = ReleaseSpec.read(fetch_metadata(reads, project, version or _last_version(schedule, project, role)))
+    nodes = {}
+    if any(spec.named_volumes or spec.shipped_volumes for spec in (release, wanted)):
+        nodes = reads.get("/v1/nodes", dict[str, NodeInfo])  # a large response
+    elif wanted.project is not None:
+        nodes = reads.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+    return read_state(ClusterView(schedule, nodes), project, version, release)
+
+
+def fetch_metadata(reads: Connection, project: str, version: str | None) -> Mapping[str, Any]:
+    """Return a stored release, or an empty one if the node does not show it, as to a token that may not deploy."""
+    try:
+        return fetch_release_file(reads, project, version)
+    except NotAuthorised:
+        return {}
+    except Refused as error:
+        if error.document.get("code") != "no-key":
+            raise
+        return {}
+
+
+def _last_version(schedule: Mapping[str, Any], project: str, role: RoleInfo) -> str | None:
+    """Return the version that a removed project ran last. After a rollback, that is not its newest."""
+    scheduled = role_state(schedule, project)
+    return role.newest_version if scheduled is None else scheduled.version
+
+
+def _existing_volumes(view: ClusterView, sandbox: str) -> frozenset[str]:
+    prefix = f"{sandbox}/"
+    pins = read_pins(view.schedule)
+    names = {key.removeprefix(prefix) for key, pin in pins.items() if key.startswith(prefix) and pin.has_existed}
+    for node in view.nodes.values():
+        if node.report is not None and sandbox in node.report.sandboxes:
+            names.update(node.report.sandboxes[sandbox].volumes or ())
+    return frozenset(names)
+
+
+def facts_of(state: ProjectState) -> ClusterFacts:
+    from manor.model.views.guarantees import ClusterFacts  # a deployment without a change does without it
+
+    return ClusterFacts(
+        nodes=state.nodes, pins=state.pins, databases=state.databases, manual_counts=state.manual_counts
+    )
