@@ -12,8 +12,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Hashable, Iterator
-from dataclasses import dataclass
 from typing import Final, Generic, TypeAlias, TypeVar
+
+import msgspec
 
 from manor.config.errors import ManorError, visible
 from manor.delivery.retry import RESTART_WITHIN_S, is_temporary
@@ -31,13 +32,11 @@ T_co = TypeVar("T_co", covariant=True)
 Say: TypeAlias = Callable[[str], None]
 
 
-@dataclass(frozen=True)
-class Done(Generic[T_co]):
+class Done(msgspec.Struct, Generic[T_co], frozen=True):
     value: T_co
 
 
-@dataclass(frozen=True)
-class Waiting:
+class Waiting(msgspec.Struct, frozen=True):
     """What is still missing. It is shown as "waiting for WHAT on NODES"."""
 
     what: str
@@ -54,8 +53,7 @@ class Waiting:
         return visible(f"{self.what} on {', '.join(names)}" if names else self.what)
 
 
-@dataclass(frozen=True)
-class Failed:
+class Failed(msgspec.Struct, frozen=True):
     why: str
 
 
@@ -196,8 +194,7 @@ def _waiting_after(failure: Exception) -> Waiting:
     return _A_RESPONSE
 
 
-@dataclass
-class _Announcer:
+class _Announcer(msgspec.Struct):
     """Says what is awaited, whenever that has changed."""
 
     say: Say

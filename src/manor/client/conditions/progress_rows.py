@@ -6,8 +6,9 @@ A terminal rewrites a row whenever its state changes. A log gets its result, and
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, RoleInfo
@@ -17,8 +18,7 @@ _LOGGED_EVERY_S: Final = 60.0  # the interval between the lines of one row doubl
 _LONG_PAUSE_S: Final = 30.0  # the default `max-wait`
 
 
-@dataclass(frozen=True, slots=True)
-class Row:
+class Row(msgspec.Struct, frozen=True):
     """The new state of a project, service or job."""
 
     name: str
@@ -28,14 +28,13 @@ class Row:
     is_transient: bool = False  # only for a display that rewrites its rows
 
 
-@dataclass
-class RowLog:
+class RowLog(msgspec.Struct):
     """Turns the states of one row into events. A text is logged only once, so flapping is silent."""
 
     name: str
     is_waiting: bool = False
     _text: str = ""
-    _logged: list[str] = field(default_factory=list)
+    _logged: list[str] = []
     _due_at: float = 0.0
 
     def show(self, text: str) -> Iterator[Row]:
@@ -65,11 +64,10 @@ class RowLog:
             yield Row(self.name, text, is_transient=not is_logged)
 
 
-@dataclass
-class _Service:
+class _Service(msgspec.Struct):
     row: RowLog
     old_count: int | None = None
-    old_processes: set[str] = field(default_factory=set)  # an unchanged service keeps them, under the new version
+    old_processes: set[str] = set()  # an unchanged service keeps them, under the new version
     has_new: bool = False
     error: str | None = None  # why a new instance was last not ready
     error_since: float | None = None
@@ -77,15 +75,14 @@ class _Service:
     down_since: float | None = None
 
 
-@dataclass
-class ServiceRows:
+class ServiceRows(msgspec.Struct):
     """The rows of one project on its way to `version`, and what they have shown of its services."""
 
     project: str
     version: str
     prefix: str = ""  # of the rows' names
-    _services: dict[str, _Service] = field(default_factory=dict)
-    _jobs: dict[str, RowLog] = field(default_factory=dict)
+    _services: dict[str, _Service] = {}
+    _jobs: dict[str, RowLog] = {}
     _earlier_runs: set[str] | None = None  # of jobs, which had ended before the rollout was followed
 
     @property

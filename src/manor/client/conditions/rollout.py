@@ -6,8 +6,9 @@ The scheduler has the deadlines of an update. Those here are for what it would a
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 from manor.client.conditions.managed_nodes import describe_unmanaged, unmanaged_remedy
 from manor.client.conditions.progress_rows import WAIT_SHOWN_AFTER_S, Row, RowLog, ServiceRows
@@ -24,8 +25,7 @@ _EXPLAINED_AFTER_S: Final = 15.0  # a new volume or image often holds up a place
 _BESIDE_SERVICES_AFTER_S: Final = 30.0  # the project's wait is then shown although a service's row shows one
 
 
-@dataclass(frozen=True, slots=True)
-class Observation:
+class Observation(msgspec.Struct, frozen=True):
     now: float  # seconds, monotonic
     roles: Mapping[str, RoleInfo]
     problems: Sequence[Problem] = ()
@@ -33,8 +33,7 @@ class Observation:
     unmanaged: Collection[str] = ()  # nodes
 
 
-@dataclass(frozen=True, slots=True)
-class Trouble:
+class Trouble(msgspec.Struct, frozen=True):
     """Something that holds up a rollout, or ends it. The output of `processes` explains it; `""` stands for all."""
 
     role: str
@@ -285,13 +284,12 @@ class _Project:
         return f"Fix the cause and {action}; `manor logs {logs}` shows more."
 
 
-@dataclass
-class _Obstacles:
+class _Obstacles(msgspec.Struct):
     """Explains each obstacle of a project once. A failure during an update is left to the rollback that it causes."""
 
     project: str
-    _since: dict[tuple[str, str | None], float] = field(default_factory=dict)
-    _explained: set[tuple[str, str | None]] = field(default_factory=set)
+    _since: dict[tuple[str, str | None], float] = {}
+    _explained: set[tuple[str, str | None]] = set()
 
     def find_new(
         self, role: RoleInfo, problems: Sequence[Problem], failed_jobs: Sequence[str], now: float, *, is_retried: bool

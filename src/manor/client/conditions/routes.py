@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+
+import msgspec
 
 from manor.client.conditions.ingress import CONFIRMED_WITHIN_S, has_routes_applied, is_stuck
 from manor.client.conditions.service_routing import RoutingApplied
@@ -23,36 +24,33 @@ from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.names import name_nodes
 from manor.model.reports import NodeReport
 from manor.model.responses import CertificateInfo, NodeInfo
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import ScheduleData, network_part
 
 
-@dataclass(slots=True)
-class RouteReport:
-    served: list[Route] = field(default_factory=list)
-    urls: list[str] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
-    failures: list[str] = field(default_factory=list)
-    too_old: set[str] = field(default_factory=set)  # nodes that cannot tell, and count as serving
+class RouteReport(msgspec.Struct):
+    served: list[Route] = []
+    urls: list[str] = []
+    warnings: list[str] = []
+    failures: list[str] = []
+    too_old: set[str] = set()  # nodes that cannot tell, and count as serving
 
 
-@dataclass(frozen=True, slots=True)
-class _Obstacle:
+class _Obstacle(msgspec.Struct, frozen=True):
     text: str
     is_firewall: bool = False
 
 
-@dataclass(slots=True)
-class _Survey:
+class _Survey(msgspec.Struct):
     """What the nodes report about some routes."""
 
-    ports: dict[tuple[int, str], dict[str, _Obstacle | None]] = field(default_factory=dict)  # route's index, port
-    unscheduled: dict[int, str] = field(default_factory=dict)  # why no node is even asked to serve a route
-    restrictions: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
-    unprotected: set[str] = field(default_factory=set)  # nodes that may still serve a route without its protection
-    unconfirmed: set[str] = field(default_factory=set)
-    too_old: set[str] = field(default_factory=set)
-    with_listeners: set[str] = field(default_factory=set)  # the nodes that can list their instances' ports
-    warnings: list[str] = field(default_factory=list)
+    ports: dict[tuple[int, str], dict[str, _Obstacle | None]] = {}  # route's index, port
+    unscheduled: dict[int, str] = {}  # why no node is even asked to serve a route
+    restrictions: dict[str, set[str]] = msgspec.field(default_factory=lambda: defaultdict(set))
+    unprotected: set[str] = set()  # nodes that may still serve a route without its protection
+    unconfirmed: set[str] = set()
+    too_old: set[str] = set()
+    with_listeners: set[str] = set()  # the nodes that can list their instances' ports
+    warnings: list[str] = []
     is_schedule_behind: bool = False
 
 
@@ -93,7 +91,7 @@ class RoutesServed:
         return Done(_report(self._routes, self._survey, closed.value, {each.domain: each for each in certificates}))
 
 
-def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeInfo]) -> _Survey:
+def _survey(routes: Sequence[Route], schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> _Survey:
     survey = _Survey()
     scheduled = scheduled_routes(schedule)
     granted = {(route.service, str(route)): route for route in scheduled}
@@ -107,7 +105,7 @@ def _survey(routes: Sequence[Route], schedule: object, nodes: Mapping[str, NodeI
         if own is None or (own.options or RouteOptions()) != (route.options or RouteOptions()):
             survey.is_schedule_behind = True
         if own is None:  # another project may have taken it since the check before the deployment
-            reason = found_at(schedule, "network", "errors", route.service) or "the schedule does not have it"
+            reason = network_part(schedule).errors.get(route.service) or "the schedule does not have it"
             survey.unscheduled[index] = f"{reason}; see `manor status`"
         elif not reports:
             survey.unscheduled[index] = "no live node has the label that `ingress` in verwalter.yaml names"

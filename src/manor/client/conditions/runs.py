@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
 
 from manor.client.conditions.reports import StateAges, require_reports
 from manor.client.conditions.services import awaited_start, changing_nodes, combine, is_stuck, settles_within_s

@@ -12,7 +12,7 @@ from typing import Final
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Outcome, Waiting
 from manor.model.responses import NodeInfo
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import NetworkPart, ServicePart, network_part
 
 _LISTED_WITHIN_S: Final = 3.0  # a service that is unhealthy or complete is never listed as ready
 _APPLIED_WITHIN_S: Final = 20.0
@@ -31,26 +31,23 @@ class RoutingApplied:
             self._began_at = snapshot.now
         waited_s = snapshot.now - self._began_at
         if self._generation is None:
-            network = found_at(snapshot.schedule, "network")
+            network = network_part(snapshot.schedule)
             starting = sorted(service for service in self.services if _is_starting(network, service))
             if starting and waited_s < _LISTED_WITHIN_S:
                 return Waiting(f"the routes to {', '.join(starting)}")
-            generation = found_at(network, "generation")
-            if not isinstance(generation, int) or found_at(network, "confirmed_generation") == generation:
+            if network.generation is None or network.generation == network.confirmed_generation:
                 return Done([])
-            self._generation = generation
+            self._generation = network.generation
         behind = [name for name, node in snapshot.brief_nodes.items() if _is_behind(node, self._generation)]
         if behind and waited_s < _APPLIED_WITHIN_S:
             return Waiting("the new routes", behind)
         return Done(behind)
 
 
-def _is_starting(network: object, service: str) -> bool:
-    backends = found_at(network, "services", service, "backends")
-    if not isinstance(backends, dict):
-        return False
-    has_instances = any(found_at(backend, "entries") for backend in backends.values())
-    return has_instances and not any(found_at(backend, "ready") for backend in backends.values())
+def _is_starting(network: NetworkPart, service: str) -> bool:
+    backends = network.services.get(service, ServicePart()).backends
+    has_instances = any(backend.entries for backend in backends.values())
+    return has_instances and not any(backend.ready for backend in backends.values())
 
 
 def _is_behind(node: NodeInfo, generation: int) -> bool:

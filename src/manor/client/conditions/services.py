@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec.structs import replace
 
 from manor.client.conditions.reports import StateAges, require_reports, unreported_nodes
 from manor.client.snapshot import ClusterView, Snapshot

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import quote
 
+import msgspec
+
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Outcome, Waiting
 from manor.model.ingress.routes import Route, required_ports
@@ -25,8 +27,7 @@ _OPTIONAL_WITHIN_S: Final = 3.0
 _SAMPLE_SIZE: Final = 3  # instances of a service; each further node would cost a request
 
 
-@dataclass(frozen=True, slots=True)
-class ClosedTarget:
+class ClosedTarget(msgspec.Struct, frozen=True):
     """A route whose target port is closed in `instances`. `is_essential`: the service is of no use without it."""
 
     route: Route

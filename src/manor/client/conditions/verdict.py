@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from manor.client.conditions.rollout import ROLLED_BACK_WITHIN_S
 from manor.client.conditions.rollout_status import is_rolling_back
@@ -30,8 +31,7 @@ def fetch_releases(agent: Client | Snapshot, role: str) -> list[ReleaseInfo] | N
     return releases
 
 
-@dataclass(frozen=True)
-class NotWorse:
+class NotWorse(msgspec.Struct, frozen=True):
     """The cluster has found nothing against a release so far. Done with the lines to show."""
 
     project: str
@@ -51,8 +51,7 @@ class NotWorse:
         return _conclude(self.project, verdict, [])
 
 
-@dataclass(frozen=True)
-class Judged:
+class Judged(msgspec.Struct, frozen=True):
     """A release has its verdict, which is not bad. Done with the lines to show."""
 
     project: str

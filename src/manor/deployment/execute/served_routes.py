@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
 from manor.client.conditions.routes import RouteReport, RoutesServed
@@ -15,7 +15,7 @@ from manor.deployment.routes import describe_routes
 from manor.http.client import Client
 from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.names import name_nodes
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import network_part
 
 POLL_S: Final = 0.1
 
@@ -42,10 +42,9 @@ def check_served(agent: Client, role: str, warn: Callable[[str], None], daemons:
 
     connection = Connection(agent, warn)
     schedule = schedule_of(connection.get("/v1/schedule"))
-    errors = found_at(schedule, "network", "errors")  # such as a port that another project has taken since
-    if isinstance(errors, Mapping):
-        for service in filter(is_wanted, errors):
-            warn(visible(f"{service}: {errors[service]}"))
+    errors = network_part(schedule).errors  # such as a port that another project has taken since
+    for service in filter(is_wanted, errors):
+        warn(visible(f"{service}: {errors[service]}"))
     report = _observe(connection, [route for route in scheduled_routes(schedule) if is_wanted(route.service)])
     for text in report.warnings:
         warn(visible(text))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -35,8 +34,7 @@ def begin(agent: Client, release: BuiltRelease, display: Display) -> None:
         connection.wait(start, within_s=ROLLBACK_WITHIN_S, every_s=UPDATE_POLL_S, error=DeployFailed)
 
 
-@dataclass
-class _UpdateStart:
+class _UpdateStart(msgspec.Struct):
     """Requests an update until the leader accepts it. It may do so during a rollback that serves nothing."""
 
     agent: Client

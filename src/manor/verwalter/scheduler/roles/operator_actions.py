@@ -67,25 +67,25 @@ def _require_accepted(hazards: list[str], accepted: object) -> None:
         raise HazardsNotAccepted(hazards)
 
 
-def _start_update(this: RoleRound, action: Action) -> str:
-    version, state = _usable(this, action.get("version")), this.state
+def _start_update(role: RoleRound, action: Action) -> str:
+    version, state = _usable(role, action.get("version")), role.state
     if state.update is not None and state.update.switched_ts is not None:
-        slots.finish(this, state.update.target)  # the old side of a blue-green update has had its time
-    if state.update is not None and state.update.backward and slots.is_lost(this):
-        slots.finish(this, state.update.source)
-    if version not in (state.version, this.incoming_version) and _can_only_go_forward(this):
-        _force_version(this, {"version": this.incoming_version})
-    if state.update is not None and slots.has_served(this):
+        slots.finish(role, state.update.target)  # the old side of a blue-green update has had its time
+    if state.update is not None and state.update.backward and slots.is_lost(role):
+        slots.finish(role, state.update.source)
+    if version not in (state.version, role.incoming_version) and _can_only_go_forward(role):
+        _force_version(role, {"version": role.incoming_version})
+    if state.update is not None and slots.has_served(role):
         source, target = (state.slots[slot].version for slot in (state.update.source, state.update.target))
         if state.update.backward:
             raise ActionRefused(f"a rollback to {source} is running; wait until it ends, or see `manor status`")
-        remedy = f"revert it with `manor rollback -p {this.name}`, or wait for its end"
+        remedy = f"revert it with `manor rollback -p {role.name}`, or wait for its end"
         raise ActionRefused(f"an update to {target} is running; {remedy}")
     if version == state.version:
         raise ActionRefused(f"{version} is the current version already; `restart` replaces its instances")
     state.failed = {name: one for name, one in state.failed.items() if name != version}
     text = f"update {state.version} -> {version}"
-    slots.begin(this, version)
+    slots.begin(role, version)
     return text
 
 
@@ -97,121 +97,124 @@ def _can_only_go_forward(role: RoleRound) -> bool:
     return rollback.volume_obstacle(role, role.state.version) is not None
 
 
-def _force_version(this: RoleRound, action: Action) -> str:
-    version, state = _usable(this, action.get("version")), this.state
+def _force_version(role: RoleRound, action: Action) -> str:
+    version, state = _usable(role, action.get("version")), role.state
     slot = "b" if state.slot == "a" else "a"
     if state.update is not None and state.slots[state.update.target].version == version:
         slot = state.update.target
-    if state.update is not None and this.incoming_version not in (None, version, state.version):
-        abandoned = Failure(ts=this.now, reason=f"replaced by {version}", manual=True)
-        slots.reject(this, state.slots[state.update.target].version, abandoned)
+    if state.update is not None and role.incoming_version not in (None, version, state.version):
+        abandoned = Failure(ts=role.now, reason=f"replaced by {version}", manual=True)
+        slots.reject(role, state.slots[state.update.target].version, abandoned)
     state.preparing_ts, state.preparing_run = None, None
     slots.replace(
-        this, slot, version, restart=this.role.daemons if version == state.version and state.update is None else ()
+        role,
+        slot,
+        version,
+        restart=role.declaration.daemons if version == state.version and state.update is None else (),
     )
     return f"version set to {version} at once"
 
 
-def _running(this: RoleRound) -> Update:
-    if this.state.update is None:
+def _running(role: RoleRound) -> Update:
+    if role.state.update is None:
         raise ActionRefused("no update is running")
-    return this.state.update
+    return role.state.update
 
 
-def _pause(this: RoleRound, _action: Action) -> str:
-    update = _running(this)
+def _pause(role: RoleRound, _action: Action) -> str:
+    update = _running(role)
     if update.paused_ts is not None or update.switched_ts is not None:
         raise ActionRefused(
             "the update is paused already" if update.paused_ts is not None else "the update has switched over"
         )
-    update.paused_ts, update.reason = this.now, None
+    update.paused_ts, update.reason = role.now, None
     return "update paused"
 
 
-def _resume(this: RoleRound, _action: Action) -> str:
-    update = _running(this)
+def _resume(role: RoleRound, _action: Action) -> str:
+    update = _running(role)
     if update.paused_ts is None:
         raise ActionRefused("the update is not paused")
-    update.paused_ts, update.reason, update.run, update.goal_ts = None, None, None, this.now
+    update.paused_ts, update.reason, update.run, update.goal_ts = None, None, None, role.now
     return "update resumed"
 
 
-def _revert(this: RoleRound, _action: Action) -> str:
-    update = _running(this)
+def _revert(role: RoleRound, _action: Action) -> str:
+    update = _running(role)
     if update.backward:
         raise ActionRefused("the update is being rolled back already")
-    source = this.state.slots[update.source].version
-    rollback.revert_update(this, None)
+    source = role.state.slots[update.source].version
+    rollback.revert_update(role, None)
     return f"back to {source}"
 
 
-def _rollback(this: RoleRound, action: Action) -> str:
+def _rollback(role: RoleRound, action: Action) -> str:
     """Roll the role back.
 
     `version`, if given, is where the caller expects it to lead: a repeated request then does not go further.
 
     With `exact`, it leads to `version` even if that is not the previous one.
     """
-    state, target, expected = this.state, rollback.rollback_target(this), action.get("version")
-    if expected == state.version and expected != target and this.incoming_version in (None, expected):
+    state, target, expected = role.state, rollback.rollback_target(role), action.get("version")
+    if expected == state.version and expected != target and role.incoming_version in (None, expected):
         return f"{expected} is the current version already"
     if action.get("exact") is True and expected != target:
-        return _rollback_to(this, _usable(this, expected))
+        return _rollback_to(role, _usable(role, expected))
     if target is None:
         raise ActionRefused(f"no good version served before {state.version}; start an update to a version by its name")
     if expected not in (None, target):
         raise ActionRefused(f"a rollback would lead to {target} now, not to {expected}")
     if state.update is None:
-        _require_images(this, target)
-    rollback.roll_back(this)
+        _require_images(role, target)
+    rollback.roll_back(role)
     return f"rollback to {target}"
 
 
-def _dismiss(this: RoleRound, _action: Action) -> str:
-    this.state.dismissed_ts = this.now
-    return f"stays on {this.state.version}; earlier rollbacks are dismissed"
+def _dismiss(role: RoleRound, _action: Action) -> str:
+    role.state.dismissed_ts = role.now
+    return f"stays on {role.state.version}; earlier rollbacks are dismissed"
 
 
-def _rollback_to(this: RoleRound, version: str) -> str:
-    if this.state.update is not None and this.state.update.rollback and version == this.state.version:
-        return _revert(this, {})
-    if this.state.update is not None:
+def _rollback_to(role: RoleRound, version: str) -> str:
+    if role.state.update is not None and role.state.update.rollback and version == role.state.version:
+        return _revert(role, {})
+    if role.state.update is not None:
         raise ActionRefused("an update is running; wait until it ends")
-    _require_images(this, version)
-    if version not in slots.history(this):
-        is_older = version_key(version) < version_key(this.state.version)
-        text = _start_update(this, {"version": version})
+    _require_images(role, version)
+    if version not in slots.history(role):
+        is_older = version_key(version) < version_key(role.state.version)
+        text = _start_update(role, {"version": version})
         if is_older:  # its migrations may not know the schema; those of a newer one may not have run yet
-            _skip_steps(this)
+            _skip_steps(role)
         return text
-    rollback.roll_back_to(this, version)
+    rollback.roll_back_to(role, version)
     return f"rollback to {version}"
 
 
-def _skip_steps(this: RoleRound) -> None:
-    if this.state.update is not None:
-        this.state.update.step = len(this.role.steps)
+def _skip_steps(role: RoleRound) -> None:
+    if role.state.update is not None:
+        role.state.update.step = len(role.declaration.steps)
 
 
-def _require_images(this: RoleRound, version: str) -> None:
-    for setup in this.new_slot(version).daemons.values():
-        if not any(not node.reported or node.has_image(this.sandbox, setup.image) for node in this.nodes.values()):
+def _require_images(role: RoleRound, version: str) -> None:
+    for setup in role.new_slot(version).daemons.values():
+        if not any(not node.reported or node.has_image(role.sandbox, setup.image) for node in role.nodes.values()):
             raise ActionRefused(f"no node has the image {setup.image} of {version} any more; deploy that code again")
 
 
-def _proceed(this: RoleRound, _action: Action) -> str:
-    update = _running(this)
+def _proceed(role: RoleRound, _action: Action) -> str:
+    update = _running(role)
     if not update.is_holding:
         raise ActionRefused("the update is not waiting at a `hold`")
     update.proceed = True
     return "update proceeds"
 
 
-def _auto_update(this: RoleRound, action: Action) -> str:
+def _auto_update(role: RoleRound, action: Action) -> str:
     on = action.get("on")
     if not isinstance(on, bool):
         raise ActionRefused("`on` has to be true or false")
-    this.state.auto_update = (on, this.now)
+    role.state.auto_update = (on, role.now)
     return f"automatic updates {'on' if on else 'off'}"
 
 
@@ -230,25 +233,25 @@ def _scale(role_round: RoleRound, action: Action) -> str:
         raise
 
 
-def _set_count(this: RoleRound, action: Action) -> str:
+def _set_count(role: RoleRound, action: Action) -> str:
     name, count = action.get("daemon"), action.get("count")
-    if name not in this.role.daemons and name in this.role.commands:
-        return _switch_schedule(this, name, action)
-    if name not in this.role.daemons:
-        raise ActionRefused(f"unknown daemon `{name}`; known are {', '.join(this.role.daemons) or 'none'}")
+    if name not in role.declaration.daemons and name in role.declaration.commands:
+        return _switch_schedule(role, name, action)
+    if name not in role.declaration.daemons:
+        raise ActionRefused(f"unknown daemon `{name}`; known are {', '.join(role.declaration.daemons) or 'none'}")
     if count != "auto" and (isinstance(count, bool) or not isinstance(count, int) or not 0 <= count <= COUNT_MAX):
         raise ActionRefused(f"count `{count}` is not a number from 0 to {COUNT_MAX}, nor `auto`")
-    database = one_writer.pinned_database(this, name)
+    database = one_writer.pinned_database(role, name)
     if database is not None and isinstance(count, int) and count > 1:
         raise ActionRefused(one_writer.scaling_refusal(name, database))
-    override = Override(count=None if count == "auto" else count, ts=this.now, by=str(action.get("by") or ""))
-    this.state.overrides = {**this.state.overrides, name: override}
+    override = Override(count=None if count == "auto" else count, ts=role.now, by=str(action.get("by") or ""))
+    role.state.overrides = {**role.state.overrides, name: override}
     return f"{name} as declared" if count == "auto" else f"{name} scaled to {count}"
 
 
 def _switch_schedule(role_round: RoleRound, command: str, action: Action) -> str:
     """Pause a scheduled job with the count 0, or resume it with `auto`."""
-    if role_round.role.commands[command].schedule is None:
+    if role_round.declaration.commands[command].schedule is None:
         raise ActionRefused(f"`{command}` is a job without a schedule, so it has nothing to scale or pause")
     if action.get("count") not in (0, "auto"):
         raise ActionRefused(f"`{command}` is a scheduled job; the count 0 pauses it, and `auto` resumes it")
@@ -258,78 +261,80 @@ def _switch_schedule(role_round: RoleRound, command: str, action: Action) -> str
     return f"{command} {'paused' if pauses else 'resumed'}"
 
 
-def _maintenance(this: RoleRound, action: Action) -> str:
+def _maintenance(role: RoleRound, action: Action) -> str:
     """Switch maintenance mode on or off. Without `daemons` it concerns all, also those of later versions."""
     on, names, page = action.get("on"), action.get("daemons") or [], action.get("page")
     if not isinstance(on, bool):
         raise ActionRefused("`on` has to be true or false")
-    if not isinstance(names, list) or not all(isinstance(name, str) and name in this.role.daemons for name in names):
-        raise ActionRefused(f"`daemons` has to be a list of these: {', '.join(this.role.daemons) or 'none'}")
+    if not isinstance(names, list) or not all(
+        isinstance(name, str) and name in role.declaration.daemons for name in names
+    ):
+        raise ActionRefused(f"`daemons` has to be a list of these: {', '.join(role.declaration.daemons) or 'none'}")
     if page is not None and (not isinstance(page, str) or len(page.encode()) > PAGE_BYTES_MAX):
         raise ActionRefused(f"`page` has to be a text of at most {PAGE_BYTES_MAX} bytes")
-    before = this.state.maintenance
+    before = role.state.maintenance
     if on:
         services = {*before.services, *names} if names else {EVERY_SERVICE}
     else:
-        services = set(filter(before.covers, this.role.daemons)) - set(names or this.role.daemons)
+        services = set(filter(before.covers, role.declaration.daemons)) - set(names or role.declaration.daemons)
     page = (page or before.page) if services else None
-    this.state.maintenance = Maintenance(ts=this.now, services=tuple(sorted(services)), page=page)
+    role.state.maintenance = Maintenance(ts=role.now, services=tuple(sorted(services)), page=page)
     return f"maintenance {'on' if on else 'off'} for {', '.join(names) or 'all daemons'}"
 
 
-def _restart(this: RoleRound, action: Action) -> str:
-    state, daemon = this.state, action.get("daemon")
-    if daemon is not None and daemon not in this.role.daemons:
-        raise ActionRefused(f"unknown daemon `{daemon}`; known are {', '.join(this.role.daemons) or 'none'}")
+def _restart(role: RoleRound, action: Action) -> str:
+    state, daemon = role.state, action.get("daemon")
+    if daemon is not None and daemon not in role.declaration.daemons:
+        raise ActionRefused(f"unknown daemon `{daemon}`; known are {', '.join(role.declaration.daemons) or 'none'}")
     if state.update is not None:
         raise ActionRefused("an update is running; wait until it ends")
-    slots.begin(this, state.version, restart=this.role.daemons if daemon is None else (daemon,))
-    if daemon is not None and (update := this.state.update) is not None:
-        update.step = len(this.role.steps)  # the same code needs no migration and no canary
+    slots.begin(role, state.version, restart=role.declaration.daemons if daemon is None else (daemon,))
+    if daemon is not None and (update := role.state.update) is not None:
+        update.step = len(role.declaration.steps)  # the same code needs no migration and no canary
     return f"restart of {daemon or state.version}"
 
 
-def _migrate(this: RoleRound, action: Action) -> str:
+def _migrate(role: RoleRound, action: Action) -> str:
     """Run the migrations of the current `version` again, if a volume's content was replaced since they ran."""
-    state = this.state
+    state = role.state
     if action.get("version") != state.version:
         raise ActionRefused(f"the current version is {state.version}; deploy again")
-    if not unmigrated_volumes(this):
+    if not unmigrated_volumes(role):
         return "the migrations have run already"
     if state.update is not None and state.update.switched_ts is not None:
-        slots.finish(this, state.update.target)  # the old side of a blue-green update has had its time
-    if state.update is not None and state.update.backward and slots.is_lost(this):
-        slots.finish(this, state.update.source)  # it may be down for lack of these migrations
+        slots.finish(role, state.update.target)  # the old side of a blue-green update has had its time
+    if state.update is not None and state.update.backward and slots.is_lost(role):
+        slots.finish(role, state.update.source)  # it may be down for lack of these migrations
     if state.preparing_ts is not None or (state.update is not None and state.update.only_migrations):
         return "the migrations are running already"
     if state.update is not None:
         raise ActionRefused("an update is running; wait until it ends")
-    slots.begin(this, state.version)
-    if (update := this.state.update) is not None:
+    slots.begin(role, state.version)
+    if (update := role.state.update) is not None:
         update.only_migrations = True
     return f"migrations of {state.version}"
 
 
-def _remove(this: RoleRound, _action: Action) -> str:
-    state = this.state
+def _remove(role: RoleRound, _action: Action) -> str:
+    state = role.state
     for volume in state.backups:
-        backups.unlock(this, f"{this.sandbox}/{volume}")
-    versions = list(dict.fromkeys([*this.versions.newest_first, *(slot.version for slot in state.slots.values())]))
-    this.state = RoleState(version=state.version, version_ts=this.now, slots={}, hosts=state.hosts, removed=versions)
+        backups.unlock(role, f"{role.sandbox}/{volume}")
+    versions = list(dict.fromkeys([*role.versions.newest_first, *(slot.version for slot in state.slots.values())]))
+    role.state = RoleState(version=state.version, version_ts=role.now, slots={}, hosts=state.hosts, removed=versions)
     return "removed"
 
 
-def _run(this: RoleRound, action: Action) -> str:
+def _run(role: RoleRound, action: Action) -> str:
     command, args, host = action.get("command"), action.get("args") or [], action.get("node")
-    if command not in this.role.commands:
-        raise ActionRefused(f"unknown command `{command}`; known are {', '.join(this.role.commands) or 'none'}")
+    if command not in role.declaration.commands:
+        raise ActionRefused(f"unknown command `{command}`; known are {', '.join(role.declaration.commands) or 'none'}")
     if not isinstance(args, list) or not all(isinstance(word, str) for word in args):
         raise ActionRefused("`args` has to be a list of strings")
-    if host is not None and host not in this.nodes:
+    if host is not None and host not in role.nodes:
         raise ActionRefused(f"unknown node `{host}`")
-    id = jobs.start(this, command, this.state.slot, args=args, host=host)
+    id = jobs.start(role, command, role.state.slot, args=args, host=host)
     if id is None:
-        raise ActionRefused(f"cannot run {command}: {jobs.why_not_startable(this, command, this.state.slot)}")
+        raise ActionRefused(f"cannot run {command}: {jobs.why_not_startable(role, command, role.state.slot)}")
     return id
 
 
@@ -337,8 +342,8 @@ def _claim_run(role: RoleRound, action: Action) -> str:
     """Reserve a job for a run that the client starts with `lithos_cmd --job=ID --keep-result`. Return that id."""
     command = action.get("command")
     host = action.get("node")
-    if command not in role.role.commands:
-        raise ActionRefused(f"unknown command `{command}`; known are {', '.join(role.role.commands) or 'none'}")
+    if command not in role.declaration.commands:
+        raise ActionRefused(f"unknown command `{command}`; known are {', '.join(role.declaration.commands) or 'none'}")
     if host is None or host not in role.nodes:
         raise ActionRefused(f"unknown node `{host}`")
     blocker = jobs.blocking_run(role, command)
@@ -351,14 +356,14 @@ def _claim_run(role: RoleRound, action: Action) -> str:
     raise JobIsRunning(text, blocker)
 
 
-def _usable(this: RoleRound, version: object) -> str:
-    if isinstance(version, str) and version in this.versions.usable:
-        if this.is_setup_release(version) and not this.is_setup_release(this.state.version):
+def _usable(role: RoleRound, version: object) -> str:
+    if isinstance(version, str) and version in role.versions.usable:
+        if role.is_setup_release(version) and not role.is_setup_release(role.state.version):
             raise ActionRefused(f"{version} was made for `manor run`, and would stop the services that are deployed")
         return version
-    if version in this.versions.bad:
-        raise ActionRefused(f"version {version} cannot be used: {this.versions.bad[str(version)]}")
-    raise ActionRefused(f"unknown version `{version}`; known are {', '.join(this.versions.newest_first) or 'none'}")
+    if version in role.versions.bad:
+        raise ActionRefused(f"version {version} cannot be used: {role.versions.bad[str(version)]}")
+    raise ActionRefused(f"unknown version `{version}`; known are {', '.join(role.versions.newest_first) or 'none'}")
 
 
 _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {

@@ -55,20 +55,22 @@ def roll_back_to(this: RoleRound, version: str, failure: Failure | None = None) 
         _return_to(role, version, failure)
 
 
-def _returning_roles(this: RoleRound, version: str) -> list[RoleRound]:
-    linked = [role for role in this.partners if role.state.version == this.state.version and role.state.update is None]
-    return [role for role in [this, *linked] if can_return_to(role, version)]
+def _returning_roles(role: RoleRound, version: str) -> list[RoleRound]:
+    linked = [
+        other for other in role.partners if other.state.version == role.state.version and other.state.update is None
+    ]
+    return [other for other in [role, *linked] if can_return_to(other, version)]
 
 
-def _return_to(this: RoleRound, version: str, failure: Failure | None = None) -> None:
-    this.state.failed.pop(version, None)  # an earlier attempt says nothing about this one
-    slots.begin(this, version)
-    if (update := this.state.update) is not None:
+def _return_to(role: RoleRound, version: str, failure: Failure | None = None) -> None:
+    role.state.failed.pop(version, None)  # an earlier attempt says nothing about this one
+    slots.begin(role, version)
+    if (update := role.state.update) is not None:
         # No steps: this version has passed its canaries, and its migrations may not know the newer schema.
-        update.rollback, update.step = True, len(this.role.steps)
-        by_operator = Failure(ts=this.now, reason="rolled back by an operator", manual=True)
+        update.rollback, update.step = True, len(role.declaration.steps)
+        by_operator = Failure(ts=role.now, reason="rolled back by an operator", manual=True)
         # Now rather than at the end, which an outdated leader may reach.
-        slots.reject(this, this.state.version, failure or by_operator)
+        slots.reject(role, role.state.version, failure or by_operator)
 
 
 def fail_update(this: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
@@ -78,7 +80,7 @@ def fail_update(this: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
     if update.only_migrations:  # there is nothing to undo
         this.state.restart_error = why
         slots.finish(this, update.source)
-    elif this.role.update.on_failure == "pause":
+    elif this.declaration.update.on_failure == "pause":
         pause_update(this, why)
     else:
         revert_update(this, why, entries or this.failing_entries(update.target))
@@ -106,11 +108,11 @@ def revert_update(this: RoleRound, why: str | None, entries: Sequence[str] = ())
         _revert(partner, None if why is None else f"{this.name} failed: {why}", ())
 
 
-def _describe_choices(this: RoleRound) -> str:
-    update = this.state.update
+def _describe_choices(role: RoleRound) -> str:
+    update = role.state.update
     assert update is not None
-    version = f" {this.state.slots[update.source].version}" if update.rollback else ""
-    return f"`manor rollback -p {this.name}{version}` rolls back anyway; or deploy a fix, which keeps the new data"
+    version = f" {role.state.slots[update.source].version}" if update.rollback else ""
+    return f"`manor rollback -p {role.name}{version}` rolls back anyway; or deploy a fix, which keeps the new data"
 
 
 def volume_obstacle(this: RoleRound, version: str) -> str | None:
@@ -122,18 +124,18 @@ def volume_obstacle(this: RoleRound, version: str) -> str | None:
     return hazards[0].consequence if hazards else None
 
 
-def _updating_partners(this: RoleRound) -> list[RoleRound]:
-    version = this.incoming_version
+def _updating_partners(role: RoleRound) -> list[RoleRound]:
+    version = role.incoming_version
     partners = []
-    for partner in this.partners if version is not None else ():
+    for partner in role.partners if version is not None else ():
         theirs = partner.incoming_version
         if theirs is not None and (theirs == version or theirs != partner.state.version):
             partners.append(partner)
     return partners
 
 
-def _revert(this: RoleRound, why: str | None, entries: Sequence[str]) -> None:
-    state, update = this.state, this.state.update
+def _revert(role: RoleRound, why: str | None, entries: Sequence[str]) -> None:
+    state, update = role.state, role.state.update
     assert update is not None
     source, target = state.slots[update.source], state.slots[update.target]
     state.failed.pop(source.version, None)  # if this was a rollback, the version stays after all
@@ -141,16 +143,16 @@ def _revert(this: RoleRound, why: str | None, entries: Sequence[str]) -> None:
         state.rejected_setups, state.restart_error = target.daemons, why or "by an operator"
     elif why is not None or not update.rollback:
         reason = why or "rolled back by an operator"
-        cannot_start = any_cannot_start(this, update.target)
-        failure = Failure(ts=this.now, reason=reason, entries=list(entries), manual=not why, cannot_start=cannot_start)
-        slots.reject(this, target.version, failure)
+        cannot_start = any_cannot_start(role, update.target)
+        failure = Failure(ts=role.now, reason=reason, entries=list(entries), manual=not why, cannot_start=cannot_start)
+        slots.reject(role, target.version, failure)
     if update.switched_ts is not None:  # blue-green: the old instances still run
-        slots.finish(this, update.source)
+        slots.finish(role, update.source)
         return
     if update.run is not None:
-        jobs.cancel_unless_started(this, update.run)
+        jobs.cancel_unless_started(role, update.run)
     update.backward, update.paused_ts, update.reason = True, None, why
-    update.goals, update.goal_ts, update.run, update.hold_ts = {}, this.now, None, None
-    this.complete, this.waits_for = False, None
-    this.refresh_role()
-    this.say(f"rolling back to {source.version}{f': {why}' if why else ''}")
+    update.goals, update.goal_ts, update.run, update.hold_ts = {}, role.now, None, None
+    role.complete, role.waits_for = False, None
+    role.refresh_role()
+    role.say(f"rolling back to {source.version}{f': {why}' if why else ''}")
