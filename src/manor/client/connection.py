@@ -46,11 +46,6 @@ class Connection:
             return self.wait(lambda snapshot: Done(snapshot.view), within_s=0)
         return ClusterView.fetch(self.agent)
 
-    def send(self, method: str, path: str, body: Any = None) -> Any:
-        """Send an idempotent request."""
-        self._responses.clear()
-        return self._retry(lambda: self.agent.send(method, path, body))
-
     def act(self, **action: Any) -> dict[str, Any]:
         """Send an action to the scheduler, and return its response once a majority of the nodes has stored it.
 
