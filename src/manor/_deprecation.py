@@ -56,6 +56,7 @@ class _ForwardingLoader:
 
     def exec_module(self, module: ModuleType) -> None:
         target = import_module(self._target)
+        replaced: dict[str, object] = {}  # a patch takes a forwarded name for inherited, and deletes it when it ends
 
         class Forwarded(ModuleType):
             def __getattr__(self, name: str) -> object:
@@ -67,10 +68,16 @@ class _ForwardingLoader:
 
             def __setattr__(self, name: str, value: object) -> None:
                 is_submodule = isinstance(value, ModuleType) and value.__name__ == f"{self.__name__}.{name}"
-                vars(self if is_submodule or name.startswith("__") else target)[name] = value
+                holder = self if is_submodule or name.startswith("__") else target
+                if holder is target and name in vars(target):
+                    replaced.setdefault(name, vars(target)[name])
+                vars(holder)[name] = value
 
             def __delattr__(self, name: str) -> None:
-                delattr(target, name)
+                if name in replaced:
+                    setattr(target, name, replaced.pop(name))
+                else:
+                    delattr(target, name)
 
             def __dir__(self) -> list[str]:
                 return dir(target)

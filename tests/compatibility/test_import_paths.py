@@ -45,6 +45,16 @@ def test_a_module_that_moved_twice_is_found():
     assert import_module("manor.verwalter.deciding.reports").NodeReport.__module__ == "manor.model.reports"
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_patch_through_an_old_path_is_undone(monkeypatch):
+    current = import_module("manor.deployment.execute.upload")
+    original = current.deliver_all
+    with monkeypatch.context() as patch:
+        patch.setattr(import_module("manor.deployment.upload"), "deliver_all", print)
+        assert current.deliver_all is print
+    assert current.deliver_all is original
+
+
 def test_an_old_path_runs_as_a_program():
     assert python("-m", "manor.cluster.demo", "--help").stdout.startswith("usage: manor demo")
 
