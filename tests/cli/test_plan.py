@@ -274,6 +274,9 @@ def test_a_deployment_asks_once_about_all_hazards(project, monkeypatch, reply, s
     shown, _ = project.manor("deploy --no-build", status).split("Deploy anyway?")
     assert shown.count("warning: this checkout is older") == shown.count("warning: shop: `app` would start on") == 1
     assert bool(project.cluster.changes) == (status == 0)
+    if status == 0:
+        repeated = project.manor("deploy --no-build")
+        assert "this checkout is older" in repeated and "anyway?" not in repeated
 
 
 @pytest.mark.parametrize(("option", "builds"), [("--strict", 0), ("--yes", 1)])

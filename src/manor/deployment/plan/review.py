@@ -26,7 +26,8 @@ def review_plans(
     unconfirmed: Sequence[str],
 ) -> None:
     """Print the hazards, and the steps in a dry run or before a question. Raises DeployFailed unless they may run."""
-    reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask)
+    changes_something = not all(plan.is_empty for plan in plans)
+    reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask and changes_something)
     hazards = [visible(f"{plan.project}: {hazard.message}") for plan in plans for hazard in plan.hazards]
     hazards = [*unconfirmed, *hazards]
     for change, plan in zip(changes, plans, strict=True):
