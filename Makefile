@@ -147,7 +147,7 @@ fuzz: venv
 	.venv/bin/python -m tests.fuzz $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(TARGET) $(ARGS)
 
 # The packages that must work on macOS
-CLIENT = cli deployment provision compose packaging http trust config verwalter/ctl kernel/files.py
+CLIENT = cli client model deployment provision compose packaging http trust config verwalter/ctl kernel/files.py
 lint: web
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .

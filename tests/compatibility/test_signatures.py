@@ -1,6 +1,7 @@
 """A call that a released function, method or struct accepted is still accepted, with the same meaning."""
 
 import ast
+import dataclasses
 import inspect
 import io
 import subprocess
@@ -8,8 +9,10 @@ import tarfile
 from importlib import import_module
 from unittest import mock
 
+import msgspec
 import pytest
 
+from manor.config.structs import DataStruct
 from manor.packaging.sources import SHARE
 from tests.system.releases import FIRST, FOURTH, LAST, SECOND, THIRD, require
 
@@ -70,6 +73,8 @@ def constructor_problem(released, current):
     bases = {ast.unparse(base).rpartition(".")[2] for base in released.bases}
     if not (bases <= {"Struct", "NamedTuple"} and (bases or "dataclass" in heading)):
         return None
+    if "dataclass" in heading and not dataclasses.is_dataclass(current):
+        return "is no dataclass any more"
     fields = {
         line.target.id: ast.unparse(line.value) if line.value else None
         for line in released.body
@@ -125,3 +130,13 @@ def test_released_calls_are_still_accepted(commit):
 def test_a_changed_signature_is_noticed(current, problem):
     released = ast.parse("def write(path, mode=0, *, force=False): ...").body[0]
     assert function_problem(released, current) == problem
+
+
+def test_a_struct_that_was_a_dataclass_works_as_one():
+    class Point(DataStruct, frozen=True, kw_only=True):
+        x: int
+        y: int = 2
+
+    assert dataclasses.replace(Point(x=1), y=3) == Point(x=1, y=3)
+    assert dataclasses.asdict(Point(x=1)) == {"x": 1, "y": 2}
+    assert msgspec.json.decode(msgspec.json.encode(Point(x=1)), type=Point) == Point(x=1)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import yaml
 
+from manor.config.structs import DataStruct
 
-class Tagged(msgspec.Struct, frozen=True):
+
+class Tagged(DataStruct, frozen=True):
     """A YAML value with a tag: `!Tag value`."""
 
     tag: str

@@ -10,8 +10,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
+from manor.config.structs import DataStruct
 from manor.delivery.errors import BadUsage, ImageMalformed, NotSupported
 from manor.delivery.layers import read_layer_file
 from manor.kernel.id_map import IdMap, parse_map
@@ -19,7 +18,7 @@ from manor.kernel.id_map import IdMap, parse_map
 ARCHIVES: Final = (".tar", ".tar.gz", ".tgz", ".tar.zst", ".tar.xz", ".tar.bz2")
 
 
-class Source(msgspec.Struct, frozen=True):
+class Source(DataStruct, frozen=True):
     root: Path
     name: str | None  # `NAME.HASH` of a vagga image
     uid_map: IdMap | None  # both or none

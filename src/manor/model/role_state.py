@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 
+from manor.config.structs import DataStruct
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.ingress.maintenance import Maintenance
 from manor.model.schedule import found_at
@@ -336,7 +337,7 @@ class ClusterState(_State, kw_only=True):
             self.admitted[name] = max(now, self.forgotten.pop(name, 0))
 
 
-class Parent(msgspec.Struct, frozen=True):
+class Parent(DataStruct, frozen=True):
     """A schedule this round starts from."""
 
     hash: str

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from manor.config.structs import DataStruct
 from manor.delivery.origin import ORIGIN, origin_of
 from manor.model.network.service_map import MAX_WAIT_S_MAX
 
@@ -114,12 +115,12 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
         return sorted({process.image for process in (*self.daemons.values(), *self.commands.values())})
 
 
-class Versions(msgspec.Struct, frozen=True):
+class Versions(DataStruct, frozen=True):
     """The releases in `runtime/ROLE`. Keys that do not look like versions are parameters of the role."""
 
-    usable: dict[str, Version] = {}
-    bad: dict[str, str] = {}  # version -> why not
-    architectures: dict[str, str] = {}  # by image, where a release records it
+    usable: dict[str, Version] = msgspec.field(default_factory=dict)
+    bad: dict[str, str] = msgspec.field(default_factory=dict)  # version -> why not
+    architectures: dict[str, str] = msgspec.field(default_factory=dict)  # by image, where a release records it
 
     @property
     def newest_first(self) -> list[str]:

@@ -6,10 +6,10 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-import msgspec
+from manor.config.structs import DataStruct
 
 
-class Engine(msgspec.Struct, frozen=True, kw_only=True):
+class Engine(DataStruct, frozen=True, kw_only=True):
     """How to recognise an engine by its files, by a running server, and by a command line. No I/O.
 
     Attributes:

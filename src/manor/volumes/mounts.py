@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.config.structs import DataStruct
 from manor.delivery.releases import MOUNTS_KEY
 
 NETWORK_ANCHOR_SUFFIX: Final = ".network"  # of the empty volume that keeps a sidecar on its service's node
@@ -27,7 +28,7 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         return PurePosixPath(self.volume, self.subpath)
 
 
-class ServiceMounts(msgspec.Struct, frozen=True):
+class ServiceMounts(DataStruct, frozen=True):
     """The named volumes of one daemon or command."""
 
     volumes: frozenset[str]

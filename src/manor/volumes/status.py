@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import msgspec
-
+from manor.config.structs import DataStruct
 from manor.volumes.pin import State, VolumePin
 
 
-class Observation(msgspec.Struct, frozen=True, kw_only=True):
+class Observation(DataStruct, frozen=True, kw_only=True):
     """What is known of a volume on the node that it is pinned to."""
 
     is_node_dead: bool = False
@@ -16,7 +15,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     is_held: bool = False  # by a backup, an upload, a job or a one-off container
 
 
-class VolumeStatus(msgspec.Struct, frozen=True):
+class VolumeStatus(DataStruct, frozen=True):
     """A volume is neither live nor lost while it is new, is being swapped or fails over, or its node has no report."""
 
     pin: VolumePin

@@ -14,6 +14,7 @@ from manor.client.conditions.managed_nodes import describe_unmanaged, unmanaged_
 from manor.client.conditions.progress_rows import WAIT_SHOWN_AFTER_S, Row, RowLog, ServiceRows
 from manor.client.conditions.rollout_status import Progress, format_problems, is_rolling_back, summarize
 from manor.client.conditions.settling import Attempts, CutoverWait
+from manor.config.structs import DataStruct
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
 
@@ -25,7 +26,7 @@ _EXPLAINED_AFTER_S: Final = 15.0  # a new volume or image often holds up a place
 _BESIDE_SERVICES_AFTER_S: Final = 30.0  # the project's wait is then shown although a service's row shows one
 
 
-class Observation(msgspec.Struct, frozen=True):
+class Observation(DataStruct, frozen=True):
     now: float  # seconds, monotonic
     roles: Mapping[str, RoleInfo]
     problems: Sequence[Problem] = ()
@@ -33,7 +34,7 @@ class Observation(msgspec.Struct, frozen=True):
     unmanaged: Collection[str] = ()  # nodes
 
 
-class Trouble(msgspec.Struct, frozen=True):
+class Trouble(DataStruct, frozen=True):
     """Something that holds up a rollout, or ends it. The output of `processes` explains it; `""` stands for all."""
 
     role: str

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-import msgspec
 from msgspec import UNSET
 
+from manor.config.structs import DataStruct
 from manor.model.responses import Kind, Problem, RoleInfo
 
 BLOCKING: Final = (Kind.ROLE_FROZEN, Kind.RENDER_FAILED, Kind.UNPLACEABLE, Kind.CRASH_LOOP)  # shown while waiting
 PROBLEMS_MAX: Final = 10
 
 
-class Progress(msgspec.Struct, frozen=True):
+class Progress(DataStruct, frozen=True):
     text: str
     percent: int | None = None
     done: bool = False

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Final
-
-import msgspec
 
 from manor.model.health.instance_history import STABLE_AFTER_MS
 from manor.model.responses import Cutover, Kind, Problem, RoleInfo
@@ -18,7 +17,8 @@ _RETRIED_FOR_S: Final = 20.0
 _RETRIED_BESIDE_OTHERS_FOR_S: Final = 60.0  # a database without a health check counts as ready while it initialises
 
 
-class CutoverWait(msgspec.Struct):
+@dataclass
+class CutoverWait:
     """Follows a role's `cutover`, from the moment at which its new version is ready."""
 
     nodes: set[str] | None = None  # still awaited. One that has caught up stays so: later maps are other changes.
@@ -46,7 +46,8 @@ class CutoverWait(msgspec.Struct):
         return bool(self.nodes) and now - self._began_at > _APPLIED_WITHIN_S
 
 
-class Attempts(msgspec.Struct):
+@dataclass
+class Attempts:
     """Follows the restarts and failed migrations of a role, to tell a slow start from one that cannot succeed."""
 
     _began_at: float = 0.0
@@ -54,7 +55,7 @@ class Attempts(msgspec.Struct):
     _failures: tuple[object, ...] = ()
     _failed_at: float = 0.0
     _blocked_since: float | None = None
-    _unproven: dict[str, int] = {}
+    _unproven: dict[str, int] = field(default_factory=dict)
     _unproven_since: float = 0.0
 
     def observe(self, role: RoleInfo, failed_runs: Sequence[str], problems: Sequence[Problem], now: float) -> None:

@@ -13,10 +13,9 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import quote
 
-import msgspec
-
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Outcome, Waiting
+from manor.config.structs import DataStruct
 from manor.model.ingress.routes import Route, required_ports
 from manor.model.network.expected_ports import ExpectedPorts, ListeningPorts
 from manor.model.responses import OpenPorts
@@ -27,7 +26,7 @@ _OPTIONAL_WITHIN_S: Final = 3.0
 _SAMPLE_SIZE: Final = 3  # instances of a service; each further node would cost a request
 
 
-class ClosedTarget(msgspec.Struct, frozen=True):
+class ClosedTarget(DataStruct, frozen=True):
     """A route whose target port is closed in `instances`. `is_essential`: the service is of no use without it."""
 
     route: Route

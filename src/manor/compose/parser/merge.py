@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any, Final
 
-import msgspec
-
 from manor.compose.parser.model import UserMap
+from manor.config.structs import DataStruct
 
 RESET: Final = object()  # `!reset`: removes the earlier value
 
 _COMMANDS: Final = ("command", "entrypoint", "test", "before-deploy", "restore")  # the last two are in `x-manor`
 
 
-class Override(msgspec.Struct, frozen=True):
+class Override(DataStruct, frozen=True):
     """`!override`: replaces the earlier value instead of merging with it."""
 
     value: Any

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -11,6 +12,7 @@ import msgspec
 from manor.compose.parser.variable_usage import VariableUsage
 from manor.compose.spec import ProjectSpec, project_spec
 from manor.config.errors import ConfigError, Position, Problem
+from manor.config.structs import DataStruct
 
 PROBLEMS_MAX: Final = 200
 
@@ -49,11 +51,12 @@ class FileMode(int):
     """Permission bits."""
 
 
-class Diagnostics(msgspec.Struct):
+@dataclass
+class Diagnostics:
     """Errors and warnings, collected so that one run reports all of them."""
 
-    errors: dict[Problem, None] = {}  # ordered sets: an anchor repeats its mistakes
-    warnings: dict[Problem, None] = {}
+    errors: dict[Problem, None] = field(default_factory=dict)  # ordered sets: an anchor repeats its mistakes
+    warnings: dict[Problem, None] = field(default_factory=dict)
 
     def error(self, at: Position, text: str) -> None:
         self.errors[Problem(at, text)] = None
@@ -69,7 +72,7 @@ class Diagnostics(msgspec.Struct):
             raise ConfigError(sorted(self.errors, key=lambda problem: problem.at))
 
 
-class Project(msgspec.Struct, frozen=True, dict=True):
+class Project(DataStruct, frozen=True, dict=True):
     """A project with its files merged and its variables, paths, profiles and defaults resolved."""
 
     name: str
@@ -77,8 +80,8 @@ class Project(msgspec.Struct, frozen=True, dict=True):
     file: str  # the first file, as messages name it
     data: Data  # `services`, `volumes`, `networks`, `secrets`, `configs` and `x-…`
     variables: dict[str, str]  # the environment and `.env`
-    env_files: list[Path] = []  # all that were read
-    inactive: Data = {}  # the services of other profiles, unresolved
+    env_files: list[Path] = msgspec.field(default_factory=list)  # all that were read
+    inactive: Data = msgspec.field(default_factory=dict)  # the services of other profiles, unresolved
     usage: VariableUsage = msgspec.field(default_factory=VariableUsage)
 
     @cached_property

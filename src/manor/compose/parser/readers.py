@@ -24,19 +24,20 @@ from manor.config.errors import Position, shortened
 from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence, untagged
 from manor.config.plain_data import BOOLEANS, core_value
 from manor.config.read_context import found, shown_tag
+from manor.config.structs import DataStruct
 
 INVALID: Final = object()
 ITEMS_MAX: Final = 70_000  # in one list, with port ranges expanded
 
 
-class Scope(msgspec.Struct, frozen=True):
+class Scope(DataStruct, frozen=True):
     """What a file's values are resolved against."""
 
     directory: Path
     variables: dict[str, str]
     diagnostics: Diagnostics
-    env_files: list[Path] = []  # those read so far; shared by a project's scopes
-    sources: dict[str, Sources] = {}  # of `variables`
+    env_files: list[Path] = msgspec.field(default_factory=list)  # those read so far; shared by a project's scopes
+    sources: dict[str, Sources] = msgspec.field(default_factory=dict)  # of `variables`
     usage: VariableUsage = msgspec.field(default_factory=VariableUsage)  # shared too
     service: str | None = None  # that is being read
 

@@ -10,8 +10,9 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
+
+from manor.config.structs import DataStruct
 
 SCRIPT_BYTES_MAX: Final = 64 * 1024
 SHELLS: Final = ("sh", "bash", "dash", "ash")
@@ -26,7 +27,7 @@ _WRAPPERS_WITH_USER: Final = ("gosu", "su-exec", "setuidgid", "runuser")
 _ASSIGNMENT: Final = re.compile(r"(\w+)=(.*)")
 
 
-class Command(msgspec.Struct, frozen=True):
+class Command(DataStruct, frozen=True):
     words: Sequence[str]
     environ: Mapping[str, str]
     workdir: str

@@ -10,8 +10,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
+from manor.config.structs import DataStruct
 from manor.kernel.id_map import IdMap, to_outside
 from manor.lithos.formats.container import ContainerConfig, Persistent, Probe, Volume, capability_names
 from manor.lithos.formats.field_types import InstanceName, OptionPath
@@ -35,7 +34,7 @@ class SourceFile(Enum):
     CONTAINER = "container"
 
 
-class Finding(msgspec.Struct, frozen=True):
+class Finding(DataStruct, frozen=True):
     """An error, or with `warning` something a person should know."""
 
     file: SourceFile
@@ -67,7 +66,7 @@ def sandbox(path: OptionPath, text: str, *, warning: bool = False) -> Finding:
 # --- instances --------------------------------------------------------------------------------------------------------
 
 
-class Identity(msgspec.Struct, frozen=True):
+class Identity(DataStruct, frozen=True):
     """Ids as seen inside; empty maps mean that no user namespace is used."""
 
     uid: int
@@ -82,7 +81,7 @@ class Identity(msgspec.Struct, frozen=True):
         return uid, to_outside(self.gid_map, self.gid) if self.gid_map else self.gid
 
 
-class Address(msgspec.Struct, frozen=True, order=True):
+class Address(DataStruct, frozen=True, order=True):
     """What identifies a shared socket on the host."""
 
     host: str
@@ -99,7 +98,7 @@ class Address(msgspec.Struct, frozen=True, order=True):
         return cls(str(ipaddress.ip_address(host.strip("[]"))), int(port))
 
 
-class Port(msgspec.Struct, frozen=True, kw_only=True):
+class Port(DataStruct, frozen=True, kw_only=True):
     """A socket one instance gets at `fd`."""
 
     address: Address
@@ -113,7 +112,7 @@ class Port(msgspec.Struct, frozen=True, kw_only=True):
         return not self.reuse_port
 
 
-class HostPath(msgspec.Struct, frozen=True, kw_only=True):
+class HostPath(DataStruct, frozen=True, kw_only=True):
     """A path on the host. `beneath` is looked up below `base` without following any symbolic link."""
 
     base: str
@@ -124,7 +123,7 @@ class HostPath(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.base.rstrip('/')}/{self.beneath}" if self.beneath else self.base
 
 
-class PlannedVolume(msgspec.Struct, frozen=True, kw_only=True):
+class PlannedVolume(DataStruct, frozen=True, kw_only=True):
     """One volume of one instance. host is for !Readonly and !Persistent; owner is in ids of the host."""
 
     mount_point: str
@@ -133,7 +132,7 @@ class PlannedVolume(msgspec.Struct, frozen=True, kw_only=True):
     owner: tuple[int, int] = (0, 0)
 
 
-class ResolvedProbe(msgspec.Struct, frozen=True, kw_only=True):
+class ResolvedProbe(DataStruct, frozen=True, kw_only=True):
     """A probe with its variables filled in. port is for tcp and http."""
 
     probe: Probe
@@ -141,7 +140,7 @@ class ResolvedProbe(msgspec.Struct, frozen=True, kw_only=True):
     interval_s: float
 
 
-class Instance(msgspec.Struct, frozen=True, kw_only=True):
+class Instance(DataStruct, frozen=True, kw_only=True):
     """A validated instance with its variables substituted.
 
     Attributes:
@@ -214,7 +213,7 @@ def start_line(name: str, command: Sequence[str]) -> str:
 # --- the whole machine ------------------------------------------------------------------------------------------------
 
 
-class Broken(msgspec.Struct, frozen=True):
+class Broken(DataStruct, frozen=True):
     """A configured instance that failed validation. Its running container, if any, is left alone."""
 
     image: str
@@ -222,7 +221,7 @@ class Broken(msgspec.Struct, frozen=True):
     reason: str
 
 
-class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
+class DesiredState(DataStruct, frozen=True, kw_only=True):
     """A snapshot of this machine's desired state, from its config files.
 
     Attributes:

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Mapping, MutableMapping
 from itertools import pairwise
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
+from manor.config.structs import DataStruct
 from manor.model.reports import Instance
 from manor.model.responses import InstanceInfo
 from manor.model.views.listings import with_report
@@ -22,7 +22,7 @@ LOOP_WINDOW_MS: Final = 600_000
 STABLE_AFTER_MS: Final = 20_000
 
 
-class Track(msgspec.Struct, frozen=True):
+class Track(DataStruct, frozen=True):
     version: str
     restarts: int
     restarted_at: tuple[int, ...]  # the last LOOP_RESTARTS

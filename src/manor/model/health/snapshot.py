@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from manor.config.structs import DataStruct
 from manor.model.health.instance_history import History
 from manor.model.health.usage import Usage
 from manor.model.responses import CertificateInfo, InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Severity, Status
@@ -14,7 +15,7 @@ from manor.model.schedule import found_at
 from manor.model.views.listings import ScheduleData
 
 
-class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+class Snapshot(DataStruct, frozen=True, kw_only=True):
     now: int
     status: Status
     nodes: Mapping[str, NodeInfo]
@@ -23,7 +24,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     roles: Mapping[str, RoleInfo]
     instances: Sequence[InstanceInfo] = ()
     certificates: Sequence[CertificateInfo] = ()
-    history: History = {}
+    history: History = msgspec.field(default_factory=dict)
     usage: Usage = msgspec.field(default_factory=Usage)
     clock_offsets_ms: Mapping[str, int] = {}  # node id -> how far ahead of the leader
     written_copies: Mapping[str, set[str]] = {}  # volume -> the nodes of such stale copies

@@ -10,6 +10,7 @@ from typing import Any, Literal
 import msgspec
 
 from manor.config.errors import NotFound
+from manor.config.structs import DataStruct
 from manor.model.ingress.routes import scheduled_routes
 from manor.model.responses import InstanceInfo, JobInfo, NodeInfo, RoleInfo
 from manor.model.role_state import Override, RoleState
@@ -66,7 +67,7 @@ def manual_counts(schedule: Mapping[str, Any], project: str) -> dict[str, Overri
     return {service: override for service, override in overrides.items() if override.count is not None}
 
 
-class ClusterServices(msgspec.Struct, frozen=True, dict=True):
+class ClusterServices(DataStruct, frozen=True, dict=True):
     """What the cluster schedules and what its nodes report, at one moment."""
 
     schedule: Mapping[str, Any]

@@ -13,9 +13,8 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, Protocol
 
-import msgspec
-
 from manor.config.globs import name_expression
+from manor.config.structs import DataStruct
 
 DEFAULT_RULES: Final = ("!.git", "!.hg/", "!.svn/", "!.vagga/", "!*.bak", "!*.orig", "!*~", "!#*#", "!.#*")
 
@@ -31,7 +30,7 @@ class _Match(enum.IntEnum):
     EXACT = 3
 
 
-class Rule(msgspec.Struct, frozen=True):
+class Rule(DataStruct, frozen=True):
     """One parsed rule.
 
     Attributes:
@@ -73,7 +72,7 @@ class FileFilter(Protocol):
     def enters(self, path: str) -> bool: ...
 
 
-class Selection(msgspec.Struct, frozen=True):
+class Selection(DataStruct, frozen=True):
     """A list of rules, applied to `/`-separated paths relative to the source."""
 
     rules: tuple[Rule, ...]
