@@ -4,6 +4,7 @@ import argparse
 import shlex
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from manor.backup.config import BackupSettings
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Response
 from manor.cli.data import backup_enable
+from manor.client import changes
 from manor.config.errors import ManorError
 
 
@@ -62,6 +64,16 @@ def test_repeating_it_saves_a_lost_key_without_printing_it(enable, capsys):
     output = capsys.readouterr().out
     assert key not in output
     assert Path(output.splitlines()[0].split(" saved in ")[1]).read_text() == f"{key}\n"
+
+
+def test_an_interruption_says_that_the_new_repository_is_unused_and_needs_its_key(enable, monkeypatch):
+    call = mock.Mock(side_effect=[BackupFailed("missing", "no repository"), Response(), KeyboardInterrupt])
+    monkeypatch.setattr(backup_enable, "call", call)
+    changes.clear()
+    with pytest.raises(KeyboardInterrupt):
+        enable("/mnt/backups")
+    (line,) = changes.describe()
+    assert "no backup goes there yet" in line and "--key-file" in line
 
 
 def test_a_vanished_repository_is_reported(enable, warnings, monkeypatch):

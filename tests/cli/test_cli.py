@@ -16,7 +16,7 @@ from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.cli.nodes import status
 from manor.cli.services import logs, tunnel
 from manor.config.errors import ManorError
-from manor.http.client import Client, NoConnection
+from manor.http.client import Client, Failover, NoConnection
 
 
 def test_an_unknown_subcommand_is_usage_and_help_lists_all(capsys: pytest.CaptureFixture[str]) -> None:
@@ -140,15 +140,15 @@ def test_whoever_watches_or_follows_goes_on_with_another_node(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Just when one goes down somebody looks."""
-    agents = [Client("a"), Client("b"), Client("b")]
-    monkeypatch.setattr(Cluster, "any_agent", lambda _: agents.pop(0))
+    monkeypatch.setattr(Cluster, "any_agent", lambda _: Client("a", failover=Failover("a", lambda: "b")))
     monkeypatch.setattr(project, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
     monkeypatch.setattr(status, "REFRESH_S", 0.0)
     asked: list[str] = []
 
     def get(agent: Client, path: str, into: Any = Any) -> Any:
-        asked.append(agent.url)
-        if agent.url == "a" and "nodes" not in path:
+        asked.append(agent.failover.login())
+        if asked[-1] == "a" and "nodes" not in path:
+            agent.failover.note_failure()
             raise NoConnection("it is off")
         if asked.count("b") > 4:
             raise KeyboardInterrupt
@@ -160,7 +160,6 @@ def test_whoever_watches_or_follows_goes_on_with_another_node(
     monkeypatch.setattr(Client, "ask", lambda *_: (_ for _ in ()).throw(NoConnection("no cantal")))
     assert status.main(["--watch"]) == 0
     assert "NODE" in capsys.readouterr().out
-    agents[:] = [Client("a"), Client("b"), Client("b")]
     asked.clear()
     assert logs.logs(["site", "--follow"]) == 130
     assert "c site/web.0 | hello" in capsys.readouterr().out

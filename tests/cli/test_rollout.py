@@ -142,6 +142,26 @@ def test_a_rollback_names_the_services_that_were_down():
     assert trouble.remedy.startswith("shop is back on v1, after a pause of db.")
 
 
+def test_a_rollback_names_what_it_waits_for_and_the_migrations_that_stay():
+    def jobs(run_id):
+        run = {"node": "a", "status": "done", "exit": 0, "last_line": "", "started": 0, "ended": 1}
+        return {"migrate": {"last": run | {"id": run_id}}, "seed": {"last": run | {"id": "old"}}}
+
+    rollout = Rollout({"shop": "v2"}, 0)
+    observe(rollout, 1, {"version": "v1", "update": UPDATE, "jobs": jobs("old")}, [instance("web-a", "v1")])
+    failed = {"version": "v1", "failed_versions": {"v2": {"reason": "it crashes"}}, "jobs": jobs("new")}
+    role = failed | {"update": UPDATE | {"direction": "backward"}}
+    starting = [instance("web-a", "v1", "starting")]
+    assert [quiet(observe(rollout, now, role, starting)) for now in (2, 3, 9, 10)] == [
+        ["shop: rolling back to v1"],
+        [],
+        ["shop: rolling back to v1; waits for web on a"],
+        [],
+    ]
+    trouble = observe(rollout, 11, failed, [instance("web-a", "v1")])[-1]
+    assert " What migrate did to the data is not undone. " in trouble.remedy
+
+
 def test_a_failing_health_check_is_shown_when_it_lasts_and_explains_the_rollback():
     def unready(process, error):
         return msgspec.structs.replace(instance(process, "v2", "starting"), error=error)

@@ -13,7 +13,7 @@ from manor.volumes.replication import Replication, Stage, StorageReport
 def test_they_are_stale_only_while_no_conversion_may_need_them(monkeypatch, stage):
     pin = VolumePin(host="a", ts=0, replication=Replication(image="image", size=1, stage=stage))
     monkeypatch.setattr(volumes, "read_pins", lambda schedule: {"shop/data": pin})
-    report = SimpleNamespace(sandboxes={}, storage=StorageReport(on_disk=["shop/data", "shop/deleted"]))
+    report = SimpleNamespace(sandboxes={}, backups=None, storage=StorageReport(on_disk=["shop/data", "shop/deleted"]))
     nodes = dict.fromkeys("ab", SimpleNamespace(state="alive", report=report))
     (volume,) = volumes.take_inventory({}, nodes).volumes.values()
     assert volume.copies == (["a", "b"] if stage == Stage.LIVE else [])

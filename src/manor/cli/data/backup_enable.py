@@ -9,6 +9,7 @@ import re
 import secrets
 import shlex
 from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -16,6 +17,7 @@ from manor.backup.config import NEVER, S3_KEYS, BackupConfig, BackupSettings, Re
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request
 from manor.cli.runner import Context, Parser
+from manor.client import changes
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
 from manor.model.cron import schedule_problem
@@ -26,6 +28,8 @@ from manor.provision.remote import Remote
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import Survey, publish, survey_cluster
 from manor.volume_operations.backup_nodes import call
+
+_SUBJECT: Final = "backups"
 
 
 def enable_arguments(parser: Parser) -> None:
@@ -98,6 +102,8 @@ def _open_or_create(remote: Remote, repository: Repository) -> tuple[Repository,
         if error.cause != "missing":
             raise
         call(remote, Request(operation="init", repository=candidate))
+        repeat = "repeat the command" if repository.key else "repeat the command with the recovery key in a --key-file"
+        changes.made(_SUBJECT, f"the repository was created, but no backup goes there yet; {repeat}")
         print(f"created the repository {repository.location}")
         if not repository.key:
             print(f"recovery key: {candidate.key}")
@@ -141,6 +147,7 @@ def enable(context: Context) -> None:
     elif before.repository.key and (is_new or before.repository_id not in ("", config.repository_id)):
         context.warn(f"the earlier backups are no longer at {repository.location}; check that its disk is mounted")
     _store(context, survey, replace(config, drill_schedule=options.drill_schedule or before.drill_schedule))
+    changes.made(_SUBJECT, "backups are enabled")
     if repository.key == before.repository.key and options.key_file is None:
         print(f"the recovery key is unchanged, and saved in {_save_key(key_directory, repository.key)}")
     print(f"every volume is backed up at `{schedule}` (UTC); `manor backup now` takes a backup at once")

@@ -101,11 +101,20 @@ class ServiceRows(msgspec.Struct):
         """The services that had run before, and were down during the rollout."""
         return sorted(name for name, service in self._services.items() if service.was_down and service.old_processes)
 
+    def completed_jobs(self, role: RoleInfo) -> list[str]:
+        """Return the migrations that have succeeded during this rollout."""
+        if self._earlier_runs is None:  # it was over before it was followed
+            return []
+        return [name for name, status in self._job_results(role).items() if status == "done"]
+
     def failed_jobs(self, role: RoleInfo) -> list[str]:
         """Return the migrations that have failed during this rollout."""
+        return [name for name, status in self._job_results(role).items() if status != "done"]
+
+    def _job_results(self, role: RoleInfo) -> dict[str, str]:
         runs = {name: job.last for name, job in role.jobs.items() if job.last is not None and job.schedule is None}
         earlier = self._earlier_runs or ()
-        return [name for name, run in runs.items() if run.status != "done" and run.id not in earlier]
+        return {name: run.status for name, run in runs.items() if run.id not in earlier}
 
     def observe(
         self, role: RoleInfo, instances: Sequence[InstanceInfo], now: float, *, is_done: bool = False

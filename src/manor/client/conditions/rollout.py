@@ -114,7 +114,7 @@ class _Project:
             yield from self._services.roll_back(self._instances)
         if state.failure is not None and self._awaits_rollback(role, seen.now):
             self.active_at = seen.now
-            yield from self._row.log(f"{'returning' if self._is_rollback else 'rolling back'} to {role.destination}")
+            yield from self._rollback_row(role, seen.now)
             return
         state = self._settle(state, role, problems, seen.now)
         yield from self._detail_row(state)
@@ -171,6 +171,17 @@ class _Project:
         if self._failed_at is None:
             self._failed_at = now
         return now - self._failed_at < ROLLED_BACK_WITHIN_S
+
+    def _rollback_row(self, role: RoleInfo, now: float) -> Iterator[Row]:
+        text = f"{'returning' if self._is_rollback else 'rolling back'} to {role.destination}"
+        old = [instance for instance in self._instances if instance.version != self.version]
+        unready = [instance for instance in old if instance.state != "ready"]
+        if unready and now != self._failed_at:
+            services = ", ".join(sorted({instance.daemon for instance in unready}))
+            nodes = name_nodes(instance.node for instance in unready)
+            yield from self._row.wait(f"{text}; waits for {services} on {nodes}", now)
+        else:
+            yield from self._row.log(text)
 
     def _settle(self, state: Progress, role: RoleInfo, problems: Sequence[Problem], now: float) -> Progress:
         """Hold back success until the new instances have stayed up, and no traffic reaches the old ones."""
@@ -257,7 +268,10 @@ class _Project:
         for service, error in self._services.errors.items():
             if error not in cause:
                 cause += f"\n    {service}: {error}"
-        remedy = f"{self._describe_outcome(role)} {self._advise()}"
+        outcome = self._describe_outcome(role)
+        if migrations := self._services.completed_jobs(role):
+            outcome += f" What {', '.join(migrations)} did to the data is not undone."
+        remedy = f"{outcome} {self._advise()}"
         return Trouble(self.name, cause, (failed and failed.entries) or [""], remedy, is_final=True)
 
     def _describe_outcome(self, role: RoleInfo) -> str:
