@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import select
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -171,6 +173,25 @@ def test_a_container_that_is_gone_has_no_numbers(tmp_path: Path) -> None:
     scanned.scan()
     assert scanned.ask('container_memory_usage_bytes{name="abc123"}') == {}
     assert len(scanned.ask("container_memory_usage_bytes")) == 5
+
+
+def test_containers_keep_their_processes_when_a_file_system_is_mounted(tmp_path, monkeypatch):
+    scanned = made_up(tmp_path, "v2").scan(2)
+    queries = ("container_processes", "container_memory_usage_bytes")
+    before = [scanned.ask(query) for query in queries]
+    monkeypatch.setattr(scanned.scanner.containers, "_poll", Mock(poll=lambda _: [(0, select.POLLPRI)]))
+    scanned.scan()
+    assert [scanned.ask(query) for query in queries] == before
+
+
+def test_a_file_gives_a_sample_at_each_tick_whether_or_not_it_changes(tmp_path):
+    scanned = made_up(tmp_path, "v2").scan(2)
+    file = tmp_path / "sys/fs/cgroup/system.slice/nginx.service/pids.current"
+    for text in ("7", "7", "garbage", "garbage", "7", "9", "9"):
+        file.write_text(text)
+        scanned.scan()
+        newest = scanned.ask('last_over_time(container_threads{name="nginx"}[1s])')
+        assert list(newest.values()) == ([int(text)] if text.isdigit() else [])
 
 
 @pytest.mark.system

@@ -42,6 +42,7 @@ UNITS: Final = (".service", ".scope")
 JOB: Final = "cadvisor"
 TASK_STATES: Final = {"running": "R", "sleeping": "SI", "stopped": "Tt", "uninterruptible": "D"}
 
+_LINKS_OF_LEAF: Final = 2  # each subdirectory adds a link, so a leaf's dozens of files need not be listed
 _SELF_TEST: Final = "/_self-test:cmd.probe.0.scope"  # lithos' built-in container, which should leave no series
 _LITHOS = re.compile(r"(?P<sandbox>[^:]+):(?P<process>[^:]+)\.(?P<number>\d+)\.scope")
 
@@ -135,8 +136,7 @@ class Tree:
                 owner = status.st_uid if owner is None else owner
                 if status.st_uid != owner and _LITHOS.fullmatch(group.rpartition("/")[2]):
                     self.foreign.add(group)
-                with os.scandir(path) as entries:
-                    below = [f"{group}/{entry.name}" for entry in entries if entry.is_dir(follow_symlinks=False)]
+                below = [] if status.st_nlink == _LINKS_OF_LEAF else self._children(group)
             except OSError:  # removed meanwhile
                 continue
             if below:
@@ -149,6 +149,10 @@ class Tree:
                 yield group
             if group.count("/") < DEPTH_MAX:
                 waiting += below
+
+    def _children(self, group: str) -> list[str]:
+        with os.scandir(self.root + group) as entries:
+            return [f"{group}/{entry.name}" for entry in entries if entry.is_dir(follow_symlinks=False)]
 
     def _has_processes(self, path: str) -> bool:
         try:
@@ -215,7 +219,8 @@ class Containers:
         layout = parse_layout(map(parse_mount, lines))
         for container in (self._root, *self.known.values()):
             self._close(container, tick)
-        self.known = {}
+            container.has_series, container.started = False, None  # it stays known, and so keeps its processes
+        self._members = ()
         self.layout = layout.kind.value if layout.mounted else "none"
         self._trees = {str(root): (Tree(self._seen_here(root)), files_of(layout, root)) for root in layout.hierarchies}
         self._order = (*(name for name in CONTROLLERS if name in layout.controllers), "")

@@ -1,8 +1,8 @@
 """Building blocks of metric sources: cached file descriptors, cached label sets and stale markers.
 
 Kernel files stay open and are reread at offset 0, at a third of the cost of reopening. A dead process's descriptor
-fails with ESRCH, which avoids races with PID reuse. Values are parsed on every read, but labels only when the file's
-shape changes, so the steady state does no per-series work.
+fails with ESRCH, which avoids races with PID reuse. Values are parsed when the file's text changes, and labels only
+when its shape does, so the steady state does no per-series work.
 """
 
 from __future__ import annotations
@@ -216,9 +216,11 @@ class SourceReader:
         "_last",
         "_outlet",
         "_phase",
+        "_present",
         "_shape",
         "_source",
         "_steady",
+        "_texts",
         "failed",
     )
 
@@ -235,7 +237,9 @@ class SourceReader:
         self._kept: Mask | None = None  # which numbers are samples; None: all
         self._columns = NO_COLUMNS
         self._steady: Mask | None = None
-        self._last: Floats | None = None
+        self._texts: list[bytes] | None = None  # those that `_last` was parsed from
+        self._last: Floats = _NO_NUMBERS
+        self._present: Mask | None = None
         self.failed: str | None = None  # why the text could not be understood
 
     def scan(self, tick: Tick) -> bool:
@@ -251,28 +255,33 @@ class SourceReader:
                 self.close(tick)
                 return False
             return True
-        try:
-            shape, numbers = source.parse(*texts)
-            if shape != self._shape:
-                self._learn(shape)
-            if self._kept is not None:
-                numbers = numbers[self._kept]
-            self.failed = None
-        except (ValueError, IndexError, KeyError, TypeError) as error:
-            self.failed = f"{self._files[0].path}: {error}"
-            return True
-        if self._steady is not None:
-            if self._last is not None and len(self._last) == len(numbers):
-                fell = self._last - numbers
-                numbers = np.where(self._steady & (fell > 0) & (fell < STEADY_WITHIN), self._last, numbers)
-            self._last = numbers
-        self._outlet.put(tick, self._columns, numbers, ~np.isnan(numbers) if source.sparse else None, read_at)
+        if texts != self._texts:
+            self._texts = None
+            try:
+                self._parse(texts)
+            except (ValueError, IndexError, KeyError, TypeError) as error:
+                self.failed = f"{self._files[0].path}: {error}"
+                return True
+            self._texts, self.failed = texts, None
+        self._outlet.put(tick, self._columns, self._last, self._present, read_at)
         return True
 
     def close(self, tick: Tick) -> None:
         self._outlet.end(tick)
         for file in self._files:
             file.close()
+
+    def _parse(self, texts: list[bytes]) -> None:
+        shape, numbers = self._source.parse(*texts)
+        if shape != self._shape:
+            self._learn(shape)
+        if self._kept is not None:
+            numbers = numbers[self._kept]
+        if self._steady is not None and len(self._last) == len(numbers):
+            fell = self._last - numbers
+            numbers = np.where(self._steady & (fell > 0) & (fell < STEADY_WITHIN), self._last, numbers)
+        self._last = numbers
+        self._present = ~np.isnan(numbers) if self._source.sparse else None
 
     def _learn(self, shape: Hashable) -> None:
         found = self._source.labels(shape)
@@ -282,11 +291,12 @@ class SourceReader:
         if self._source.steady:
             names = [dict(labels)["__name__"] for labels in self._columns.labels]
             self._steady = np.array([name.startswith(self._source.steady) for name in names], bool)
-        self._last = None
+        self._last = _NO_NUMBERS
         self._shape = shape
 
 
 NO_SHAPE: Final = object()
+_NO_NUMBERS: Final = np.zeros(0)
 
 
 def _with(labels: Labels, extra: Mapping[str, str]) -> Labels:
