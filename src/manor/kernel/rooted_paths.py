@@ -25,6 +25,7 @@ _RESOLVE_BENEATH: Final = 0x08
 _RESOLVE_IN_ROOT: Final = 0x10
 
 RETRIES_MAX: Final = 128  # EAGAIN: a rename elsewhere on the machine disturbed the lookup (openat2(2))
+_BLOCK_BYTES: Final = 64 << 10  # `os.read` allocates all that it is asked for, however short the file
 
 Root = int | str | Path  # a directory: its descriptor or its path
 
@@ -84,7 +85,7 @@ def read_inside(root: Root, path: str | Path, limit: int) -> bytes:
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             raise OSError(errno.EINVAL, "not a regular file", os.fspath(path))
         content = bytearray()
-        while block := os.read(fd, limit + 1 - len(content)):
+        while block := os.read(fd, min(limit + 1 - len(content), _BLOCK_BYTES)):
             content += block
         if len(content) > limit:
             raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), os.fspath(path))
