@@ -22,8 +22,10 @@ _NAME_LENGTH_MAX: Final = 64  # of a volume
 def _joined_name(service: Service) -> str | None:
     """Return the service that `network_mode` names, directly or by its `container_name`."""
     kind, _, name = (service.spec.network_mode or "").partition(":")
+    if not name:
+        return None
     for other, spec in service.project.spec.services.items():
-        if name and (kind, name) in (("service", other), ("container", spec.container_name)):
+        if (kind, name) in (("service", other), ("container", spec.container_name)):
             return other
     return None
 
@@ -43,7 +45,7 @@ def is_on_host_network(service: Service) -> bool:
 
 def shares_network(service: Service) -> bool:
     """Return whether the service is in the network of another, or another is in its network."""
-    others = (replace(service, name=name) for name in service.project.spec.services)
+    others = (replace(service, name=name) for name, spec in service.project.spec.services.items() if spec.network_mode)
     return _joined_name(service) is not None or any(_joined_name(other) == service.name for other in others)
 
 
