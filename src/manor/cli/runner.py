@@ -11,7 +11,6 @@ import os
 import select
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
 from manor.client import changes
 from manor.config.errors import ManorError, NotFound
+from manor.config.structs import DataStruct
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
     from manor.cli.clusters import Cluster
@@ -100,8 +100,7 @@ class Context:
         self._parser.error(text)
 
 
-@dataclass(frozen=True)
-class Command:
+class Command(DataStruct, frozen=True):
     """A command of `manor`, or a subcommand of one. Call it with the arguments to get its exit status."""
 
     name: str

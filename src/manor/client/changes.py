@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from manor.config.errors import ManorError
 
 NONE_MADE: Final = "nothing was changed"  # for `Command.interrupted`, if the command records all its changes
 
 
-@dataclass(frozen=True)
-class _Record:
+class _Record(msgspec.Struct, frozen=True):
     text: str
     is_made: bool
 

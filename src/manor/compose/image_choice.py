@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
 
 from msgspec.structs import replace
 
@@ -17,11 +16,11 @@ from manor.compose.images import LOCAL_TRANSPORTS, dockerfile_of
 from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.service import Service
 from manor.compose.spec import UNUSED_BUILD
+from manor.config.structs import DataStruct
 from manor.vagga.inputs.image_references import short_name
 
 
-@dataclass(frozen=True, kw_only=True)
-class KnownImages:
+class KnownImages(DataStruct, frozen=True, kw_only=True):
     """What the choice depends on besides the file."""
 
     built: Collection[str] = ()  # the services that run an image of their `build`

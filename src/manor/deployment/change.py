@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from manor.deployment.execute.executor import deliver_releases, execute, report_unchanged
 from manor.deployment.execute.silent_nodes import require_managed_nodes, warn_of_silent_nodes

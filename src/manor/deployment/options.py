@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Self
 
+from manor.config.structs import DataStruct
 
-@dataclass(frozen=True, kw_only=True)
-class ChangeOptions:
+
+class ChangeOptions(DataStruct, frozen=True, kw_only=True):
     """How a plan is shown, executed and verified."""
 
     dry_run: bool = False
@@ -23,16 +23,14 @@ class ChangeOptions:
     @classmethod
     def of(cls, given: object) -> Self:
         """Return the options that an object has as attributes, such as parsed arguments, with defaults for the rest."""
-        names = [field.name for field in fields(cls) if hasattr(given, field.name)]
-        return cls(**{name: getattr(given, name) for name in names})
+        return cls(**{name: getattr(given, name) for name in cls.__struct_fields__ if hasattr(given, name)})
 
     @property
     def may_ask(self) -> bool:
         return not (self.yes or self.json or self.dry_run)
 
 
-@dataclass(frozen=True, kw_only=True)
-class DeployOptions(ChangeOptions):
+class DeployOptions(ChangeOptions, frozen=True, kw_only=True):
     """The options of `manor deploy`: those of any change, which project is deployed, and how it is built."""
 
     cluster: str | None = None

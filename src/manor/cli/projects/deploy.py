@@ -12,6 +12,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
+from msgspec import structs
+
 from manor.cli.clusters import DEFAULT, Cluster
 from manor.cli.habits import PULL_POLICIES
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
@@ -84,7 +86,7 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> int:
     arguments = context.options
-    options = replace(
+    options = structs.replace(
         DeployOptions.of(arguments),
         file=arguments.compose_files,
         env_file=arguments.env_files,
@@ -187,7 +189,7 @@ def deploy_project(
     """
     if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
         pull = options.roles[0] == "always"
-        options = replace(options, roles=options.roles[1:], pull=pull, keep_tags=not pull)
+        options = structs.replace(options, roles=options.roles[1:], pull=pull, keep_tags=not pull)
     try:
         compose = ComposeDeployment(options)
     except NoComposeFile:

@@ -158,9 +158,10 @@ class ComposeDeployment:
             run_id=str(time.time_ns()),
             with_anonymous_volumes=with_anonymous_volumes(self._last),
         )
-        known = replace(known_images(self._last), refresh=self._pull)
+        known = msgspec.structs.replace(known_images(self._last), refresh=self._pull)
         if self._tags is not None:
-            known = replace(known, pull_problem=partial(self._tags.pull_problem, architecture=facts.architecture))
+            pull_problem = partial(self._tags.pull_problem, architecture=facts.architecture)
+            known = msgspec.structs.replace(known, pull_problem=pull_problem)
         try:
             self.project = choose_images(self.project, known, self._diagnostics)
             native = compile_project(self.project, target, self._diagnostics)

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final
 
+from manor.config.structs import DataStruct
 from manor.deployment.services import ClusterView
 from manor.model.ingress.routes import Route
 
 DATA_IN_PLACE: Final = "the data is in place"
 
 
-@dataclass(frozen=True, kw_only=True)
-class Goal:
+class Goal(DataStruct, frozen=True, kw_only=True):
     """What must hold for one project after a change."""
 
     project: str
@@ -23,7 +22,7 @@ class Goal:
     judged: str | None = None  # the release whose verdict must not be bad
     watch_s: float | None = None  # how long to observe it, if it is the first
     replication: bool = False  # the volumes must be replicated as declared
-    counts: Mapping[str, int | None] = field(default_factory=dict)  # set by hand; None is the file's count
+    counts: Mapping[str, int | None] = {}  # set by hand; None is the file's count
     kill: Callable[[ClusterView, str], None] | None = None  # called for a service of `counts` until it has stopped
     ready: Collection[str] = ()  # other services that must be ready
     done: str = DATA_IN_PLACE  # what has succeeded, even if they are not
