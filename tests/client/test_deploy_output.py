@@ -3,9 +3,11 @@
 import math
 import re
 import sys
+from unittest import mock
 
 import pytest
 
+from manor.deployment.execute import follow
 from tests.client.troubled_cluster import NODES, RELEASE, WORKER, TroubledCluster
 
 INTERNAL = re.compile(r"\broles?\b|\bdaemons?\b|verwalter-ctl|cantal|lithos|\d+\.\d+\.\d+\.\d+")
@@ -75,6 +77,13 @@ def test_a_lost_cluster_is_named_by_its_nodes(shop):
     status, lines = shop.deploy()
     assert status == 3 and lines[-2].endswith("the rollout of shop v4 continues; run the same command to follow it")
     assert "n1 does not respond" in lines[-1]
+
+
+def test_a_command_that_only_follows_a_rollout_says_that_it_continues(shop, monkeypatch):
+    assert shop.deploy("--no-follow")[0] == 0
+    monkeypatch.setattr(follow._Follower, "__call__", mock.Mock(side_effect=KeyboardInterrupt))
+    status, lines = shop.run("deploy --no-build")
+    assert status == 130 and lines[-1].endswith("the rollout of shop v4 continues; run the same command to follow it")
 
 
 def test_a_stopped_verwalter_is_named_before_anything_changes(shop):

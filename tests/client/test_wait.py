@@ -38,6 +38,13 @@ def test_a_long_wait_says_for_what_and_where_and_then_each_change(virtual_clock)
     ]
 
 
+def test_a_flapping_wait_says_each_line_once(virtual_clock):
+    def check(waited_s):
+        return Done(None) if waited_s >= 30 else Waiting(("web", "db")[int(waited_s) % 2])
+
+    assert [line for _, line in run(virtual_clock, check)[1]] == ["waiting for db", "waiting for web"]
+
+
 def test_a_long_list_of_nodes_is_cut_short():
     assert str(Waiting("web", list("abcdefgh"))) == "web on a, b, c, d, e, and 3 more"
 

@@ -294,8 +294,8 @@ def test_a_session_stays_on_its_instance_and_host_mode_keeps_the_address(user, t
     manor("node", "drain", node)
     moved = {browser: instances_of(browser) for browser in sessions}
     manor("node", "activate", node)
-    assert all(len(instances - lost) == len(instances) == 1 for instances in moved.values())
-    assert all(moved[browser] == before for browser, before in sessions.items() if before != lost)
+    assert all(len(instances - lost) == len(instances) == 1 for instances in moved.values()), (lost, moved)
+    assert all(moved[browser] == before for browser, before in sessions.items() if before != lost), (sessions, moved)
     manor("deploy")
     assert {browser: instances_of(browser) for browser in sessions} == moved
     manor("down", "--yes")

@@ -195,14 +195,14 @@ def _waiting_after(failure: Exception) -> Waiting:
 
 
 class _Announcer(msgspec.Struct):
-    """Says what is awaited, whenever that has changed."""
+    """Says what is awaited, each line once: a flapping node would otherwise fill the screen."""
 
     say: Say
     waiting: Waiting = _A_RESPONSE
-    _last_line: str = ""
+    _said: set[str] = set()
 
     def announce(self) -> None:
         line = f"waiting for {self.waiting}"
-        if line != self._last_line and not self.waiting.is_shown:
-            self._last_line = line
+        if line not in self._said and not self.waiting.is_shown:
+            self._said.add(line)
             self.say(line)

@@ -15,4 +15,4 @@ class VolumeWait(Struct, frozen=True, kw_only=True):
     cause: VolumeCause
     volume: str  # SANDBOX/NAME
     node: str | None = None  # to which it is pinned
-    stale: list[str] = []  # other nodes that have a copy
+    stale: list[str] = []  # other nodes that have a copy, the newest first

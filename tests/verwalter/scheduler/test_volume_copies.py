@@ -1,9 +1,13 @@
 """A stale copy of a volume becomes live only by an operator's action; and membership survives a merge."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from manor.backup.model import excluded_volumes
 from manor.model.role_state import Parent, merge_cluster
+from manor.volumes.pin import Arrival, VolumePin
+from manor.volumes.policy.copies import stale_holders
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle, simulate
 from tests.verwalter.scheduler.test_releases import DECLARATION, database, deploy, disks, pin, play, volume_action
 
@@ -179,3 +183,10 @@ def test_a_removal_can_be_sent_again_to_the_next_leader(play):
     del play.machines["n3"]
     assert answer_to(play, role="_cluster", action="remove_node", node="n3") == first
     assert "unknown node" in answer_to(play, role="_cluster", action="remove_node", node="n9")["error"]
+
+
+def test_the_stale_copy_that_was_live_last_is_offered_first():
+    arrivals = [Arrival(host="n3", generation=5), Arrival(host="n2", generation=9)]
+    node = SimpleNamespace(state="alive", sandboxes={"site": {"volumes": ["data"]}})
+    nodes = dict.fromkeys(["n1", "n2", "n3"], node)
+    assert stale_holders("site/data", VolumePin(host="n2", ts=9, arrivals=arrivals), nodes) == ["n3", "n1"]

@@ -11,11 +11,12 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from manor.client import changes
 from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_step
 from manor.deployment.execute.rollback import dismiss_rollback, start_rollback
 from manor.deployment.execute.scaling import send_counts, wait_for_images
-from manor.deployment.execute.updates import begin, restart_service
+from manor.deployment.execute.updates import begin, describe_continuing, restart_service
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.steps import Action, Plan, ReleaseStep
 from manor.deployment.queries import fetch_roles
@@ -54,6 +55,8 @@ def _with_published(plan: Plan, release: BuiltRelease | None) -> Plan:
 def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
     """Send a plan's steps to the scheduler. Raises ManorError."""
     agent = session.agent
+    if plan.release is None and plan.goal.version is not None:  # an earlier command has begun it
+        changes.made(plan.project, describe_continuing(plan.project, plan.goal.version))
     if plan.release is not None:
         _start_release(session, plan, plan.release, options)
     elif plan.done_release is not None and (jobs := plan.services_to(Action.RUN_JOB)):

@@ -53,7 +53,7 @@ class _UpdateStart(msgspec.Struct):
     def attempt(self, role: RoleInfo) -> Outcome[None]:
         name = self.release.name
         version = self.release.version
-        change = f"the rollout of {name} {version} continues; run the same command to follow it"
+        change = describe_continuing(name, version)
         if version in (role.update_target, role.version) or role.version is None:
             changes.made(name, change)
             return Done(None)
@@ -139,3 +139,7 @@ def send_checked_action(
 def _require_ok(role: str, response: Mapping[str, Any]) -> None:
     if not response.get("ok", True):
         raise DeployFailed(f"{role}: {response.get('error')}")
+
+
+def describe_continuing(project: str, version: str) -> str:
+    return f"the rollout of {project} {version} continues; run the same command to follow it"

@@ -150,13 +150,14 @@ def _describe_unsettled(agent: Client, goal: Goal, service: ServiceStatus, error
     cause = visible(str(error))
     if isinstance(error, DeadlineExceeded) and service.error:
         cause += f": {visible(service.error)}"
+    command = "manor status" if service.state == "unplaced" else f"manor logs {name}"
     if service.service not in goal.counts:
-        return f"{goal.done}, but {name} is not ready: {cause}; see `manor logs {name}`"
+        return f"{goal.done}, but {name} is not ready: {cause}; see `{command}`"
     from manor.deployment.execute.last_lines import process_log_lines
 
     nodes = {instance.node for instance in service.instances}
     lines = process_log_lines(agent, service.project, nodes, [service.service])
-    return f"{service.service}: {service.ready} of {service.wanted} ready: {cause}{lines}\nSee `manor logs {name}`."
+    return f"{service.service}: {service.ready} of {service.wanted} ready: {cause}{lines}\nSee `{command}`."
 
 
 def _describe_count(goal: Goal, service: ServiceStatus) -> str:

@@ -227,7 +227,7 @@ def _placement_remedy(snapshot: Snapshot, role: str, waits: Sequence[VolumeWait]
     for wait in waits:
         if wait.stale and wait.cause != "locked":
             promote = f"manor volumes promote {wait.volume} {wait.stale[0]}"
-            sentences.append(f"The copy on {name_nodes(wait.stale)} may be stale; `{promote}` uses it all the same.")
+            sentences.append(f"The copy on {wait.stale[0]} may be stale; `{promote}` uses it all the same.")
     return " ".join(dict.fromkeys(sentences)), command
 
 

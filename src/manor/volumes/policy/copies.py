@@ -39,6 +39,15 @@ def holders_of(key: str, nodes: Mapping[str, NodeFacts]) -> list[str]:
     return [host for host, node in nodes.items() if node.state != "dead" and has_copy(node, key)]
 
 
+def stale_holders(key: str, pin: VolumePin | None, nodes: Mapping[str, NodeFacts]) -> list[str]:
+    """Return the holders other than the volume's node, beginning with the one that it has left last."""
+    holders = holders_of(key, nodes)
+    if pin is None:
+        return holders
+    others = [host for host in holders if host != pin.host]
+    return sorted(others, key=lambda host: left_at(pin, host) or 0, reverse=True)
+
+
 def status_of(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts], in_use: Collection[str] = ()) -> VolumeStatus:
     """Return a volume's status by its node's report. `in_use` has the volumes of jobs and one-off containers."""
     node = nodes.get(pin.host)

@@ -16,7 +16,7 @@ from manor.model.volume_wait import VolumeWait
 from manor.verwalter.scheduler.roles.placement import Location
 from manor.volumes.pin import VolumePin
 from manor.volumes.policy import placement
-from manor.volumes.policy.copies import holders_of
+from manor.volumes.policy.copies import stale_holders
 
 
 def locate(this: RoleRound, setup: Setup | None, *, is_daemon: bool = False) -> Location | None:
@@ -46,7 +46,7 @@ def _unavailable(role: RoleRound, name: str, *, is_daemon: bool) -> Location | N
     if wait is None:
         return None
     host = None if pin is None else pin.host
-    stale = [holder for holder in holders_of(key, role.nodes) if holder != host]
+    stale = stale_holders(key, pin, role.nodes)
     return Location(
         None, f"volume `{name}` {wait.text}", VolumeWait(cause=wait.cause, volume=key, node=host, stale=stale)
     )
