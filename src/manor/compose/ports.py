@@ -118,7 +118,7 @@ def _published_ports(service: Service) -> dict[KeyPath, str]:
             service.error(path, f"ports open on every node, which cannot all bind {address}; leave the address out")
         prefix = "127.0.0.1:" if address in ("127.0.0.1", "::1") else ""
         if target in DATABASE_PORTS and not prefix:
-            remedy = f"remove it, since services reach `{service.name}:{target}` without"
+            remedy = f"remove it, since services reach `{service.name}:{target}` without it"
             service.warn(path, f"port {published} is open to everyone who can reach your machines; {remedy}")
         if published in ("80", "443") and service.has_domains:
             remedy = f"write `expose: [{target}]` instead"
