@@ -159,6 +159,9 @@ def test_django_behind_nginx_serves_every_request_through_changes(user, tmp_path
     assert manor("logs", "web").count("Starting gunicorn") == starts + 1
     wait_until("the worker", lambda: all(order["shipped_by"] for order in sites[0].orders()), within_s=WAIT_S)
 
+    with every_request_served_once(sites, "crash"), orders.crashing(project):
+        assert "web exited before it was ready" in manor("deploy", status=1)
+
     orders.set_version(project, 1)
     edit(project / "compose.yaml", "0.0.0.0:8000", "0.0.0.0:8001")
     error = manor("deploy", status=1)
@@ -206,5 +209,6 @@ def test_django_with_celery_keeps_its_rows_uploads_and_queued_messages(user, tmp
     assert "No migrations to apply" in manor("logs", "migrate").rpartition("Applying orders.0001_initial")[2]
     assert "nothing has changed" in manor("deploy")
 
-    with every_request_served_once(sites, "crash"), orders.crashing(project):
+    with orders.crashing(project):
         assert "web exited before it was ready" in manor("deploy", status=1)
+    assert {site.version() for site in sites} == {2}
