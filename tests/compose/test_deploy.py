@@ -256,17 +256,23 @@ def test_releases_that_fail_after_their_start_are_rolled_back(user, tmp_path):
         user.manor(project, "down", "--yes")
 
 
+def nodes_without_volumes(manor):
+    """A drain leaves global services beside a volume, and an earlier test may have left one."""
+    return [node["name"] for node in json.loads(manor("node", "list", "--json")) if not node["volumes"]]
+
+
 def test_a_completed_global_service_does_not_run_again_after_a_drain(user, tmp_path):
     manor = partial(user.manor, checkout(tmp_path))
     seed = "{image: 'oci:busybox', command: busybox true, restart: 'no', deploy: {mode: global}}"
     (tmp_path / "compose.yaml").write_text(f"name: seeded\nservices: {{seed: {seed}}}")
     manor("deploy")
     wait_until("the runs", lambda: manor("ps", "--instances").count("completed") == 3, within_s=90)
-    manor("node", "drain", "node3")
-    manor("node", "activate", "node3")
+    node = nodes_without_volumes(manor)[-1]
+    manor("node", "drain", node)
+    manor("node", "activate", node)
     manor("deploy")  # it waits for every instance that is wanted
     instances = manor("ps", "--instances")
-    assert instances.count("completed") == 2 and "node3" not in instances
+    assert instances.count("completed") == 2 and node not in instances
     manor("down", "--yes")
 
 
@@ -288,8 +294,8 @@ def test_a_session_stays_on_its_instance_and_host_mode_keeps_the_address(user, t
         assert all(client in seen for _, seen, client in responses), responses
     sessions = {browser: instances_of(browser) for browser in "abcdefgh"}
     assert {len(instances) for instances in sessions.values()} == {1}
-    lost = sessions["a"]
-    node = next(node for node in nodes if {direct(node)[0]} == lost)
+    node = next(node for node in nodes_without_volumes(manor) if {direct(node)[0]} in sessions.values())
+    lost = {direct(node)[0]}
 
     manor("node", "drain", node)
     moved = {browser: instances_of(browser) for browser in sessions}
