@@ -27,6 +27,8 @@ LIVE = "DB=/data/live.db"
 def prepare(tmp_path_factory, monkeypatch):
     """Compile a new checkout against the `running` release. Returns its release, which has no images."""
     monkeypatch.setattr(encryption, "encrypt_secret", lambda *_: "ciphertext")
+    for name in ("DB", "DIR", "KEY", "URL", "COMPOSE_FILE", "COMPOSE_PROFILES"):
+        monkeypatch.delenv(name, raising=False)
 
     def prepare(keys, files, running=None, *, top="", is_down=False):
         """`files` may have `shell`, with assignments, and `--env-file`, with paths."""
