@@ -143,6 +143,9 @@ class Run:
         if done.returncode == -signal.SIGKILL:
             self._wait_for_leftovers()
             done = self.once(*words, statuses=(*statuses, 1))
+            if done.returncode not in statuses and self._has_leftovers():  # its last request was still on its way
+                self._wait_for_leftovers()
+                done = self.once(*words, statuses=(*statuses, 1))
             if done.returncode not in statuses:
                 self.failed_repetitions.append(_failure(self.step.who, done))
         return done
@@ -171,16 +174,17 @@ class Run:
     def _wait_for_leftovers(self):
         """The locks, operations and updates of a killed command end by themselves."""
         deadline = time.monotonic() + SETTLE_WITHIN_S
-        while time.monotonic() < deadline:
-            try:
-                pins, roles = read_view(self.observe()).pins, self.observe().get("/v1/roles")
-                operations = read_operations(self.observe().get("/v1/schedule")["data"])
-            except ManorError:  # the command has stopped this node
-                return
-            is_busy = running_on(pins, operations) or any(pin.lock for pin in pins.values())
-            if not is_busy and not any(role.get("update") for role in roles.values()):
-                return
+        while time.monotonic() < deadline and self._has_leftovers():
             time.sleep(POLL_S)
+
+    def _has_leftovers(self):
+        try:
+            pins, roles = read_view(self.observe()).pins, self.observe().get("/v1/roles")
+            operations = read_operations(self.observe().get("/v1/schedule")["data"])
+        except ManorError:  # the command has stopped this node
+            return False
+        is_busy = running_on(pins, operations) or any(pin.lock for pin in pins.values())
+        return bool(is_busy) or any(role.get("update") for role in roles.values())
 
     # The client.
 
