@@ -25,6 +25,24 @@ class KeptLayout:
         """Link the exported image into a new directory, drop all other blobs, and return its new files."""
         refuse_link(self.directory)
         link_image(self.directory, architecture, config, to)
-        for name in set(os.listdir(self.directory / BLOBS)) - set(os.listdir(to)):
-            remove_tree(self.directory / BLOBS / name)
+        self._drop_others(to)
         return [blob for blob in to.iterdir() if blob.name not in self._known]
+
+    def link_known(self, name: str, to: Path) -> bool:
+        """Link a blob of the last build into a directory. Returns False if there is none of that name."""
+        if name not in self._known:
+            return False
+        refuse_link(self.directory / BLOBS / name)
+        os.link(self.directory / BLOBS / name, to / name)
+        return True
+
+    def keep_image(self, image: Path) -> None:
+        """Keep the blobs of an image that was exported elsewhere, in the `dir:` format, and drop all others."""
+        (self.directory / BLOBS).mkdir(parents=True, exist_ok=True)
+        for name in set(os.listdir(image)) - self._known - {"manifest.json"}:
+            os.link(image / name, self.directory / BLOBS / name)
+        self._drop_others(image)
+
+    def _drop_others(self, image: Path) -> None:
+        for name in set(os.listdir(self.directory / BLOBS)) - set(os.listdir(image)):
+            remove_tree(self.directory / BLOBS / name)

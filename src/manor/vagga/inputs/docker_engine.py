@@ -11,8 +11,9 @@ import secrets
 import subprocess
 import sys
 import tarfile
+import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -22,17 +23,19 @@ from manor.config.program_errors import without_middle
 from manor.vagga.errors import PreparationError, StepFailed, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import dig_holes
-from manor.vagga.image_store.oci_layout import host_architecture
+from manor.vagga.image_store.oci_layout import BLOBS, host_architecture
 from manor.vagga.image_store.sparse import write_sparse
 from manor.vagga.inputs.image_digests import DIGEST_FILE
 from manor.vagga.inputs.image_references import short_name
 from manor.vagga.redaction import Redactor
+from manor.vagga.warm_start.plan_cache import cache_directory
 
 LAST_LINES: Final = 50
 MEDIA_TYPE: Final = "application/vnd.docker"
 SNAPSHOTTER: Final = "io.containerd.snapshotter.v1"
 GZIP_MAGIC: Final = b"\x1f\x8b"
 _API_WITH_SAVE_PLATFORM: Final = (1, 48)  # Docker 28
+_SLOW_EXPORT_S: Final = 1.0
 
 
 class IncompleteImage(PreparationError):
@@ -96,6 +99,15 @@ def builder_identity() -> str:
     return " ".join([_docker("info", "--format={{.ID}} {{.Driver}}").stdout.strip(), *names])
 
 
+def context_name(root: Path, place: str, others: Mapping[str, str]) -> str:
+    """Return the name for the copy of a project's build context. `others` are the paths of its additional contexts.
+
+    BuildKit remembers the files of all contexts under the main one's base name, and takes a file of the same path,
+    size and time for unchanged. So the name must stay the same between builds, and differ between directories.
+    """
+    return f"context-{hashlib.sha256(ascii((str(root), place, others)).encode()).hexdigest()[:24]}"
+
+
 def build_into_layout(
     arguments: Sequence[str], secret_values: Iterable[str], layout: KeptLayout, architecture: str | None, to: Path
 ) -> None:
@@ -114,15 +126,35 @@ def build_image(arguments: Sequence[str], secret_values: Iterable[str], to: Path
 
 
 @contextlib.contextmanager
-def tagged_build(arguments: Sequence[str], secret_values: Iterable[str], to: Path) -> Iterator[str]:
-    """Build and export like `build_image`, and yield the tag that the image has in the engine until the block ends."""
+def tagged_build(
+    arguments: Sequence[str], secret_values: Iterable[str], to: Path, layout: KeptLayout | None = None
+) -> Iterator[str]:
+    """Build and export like `build_image`, and yield the tag that the image has in the engine until the block ends.
+
+    The engine sends all layers, but those that `layout` has are not hashed and written again.
+    """
     tag = f"manor-build:{secrets.token_hex(8)}"
     _build(["--load", f"--tag={tag}", *arguments], secret_values)
     try:
-        _export(tag, to)
+        began = time.monotonic()
+        _export(tag, to, layout=layout)
+        if (seconds := time.monotonic() - began) >= _SLOW_EXPORT_S:
+            _suggest_faster_builder(seconds)
         yield tag
     finally:
         _docker("image", "rm", tag)
+
+
+def _suggest_faster_builder(seconds: float) -> None:
+    """Tell each user once. The builder does not change by itself, because buildah lacks some of Docker's features."""
+    if is_quiet() or (cache := cache_directory()) is None:
+        return
+    with contextlib.suppress(OSError):  # it exists
+        Path(cache, "classic-store-noticed").touch(exist_ok=False)
+        warn(
+            f"Docker's classic image store exports the whole image after each build, which took {seconds:.1f} s;"
+            " use `--builder buildah`, or Docker's containerd store: https://docs.docker.com/engine/storage/containerd/"
+        )
 
 
 def _build(arguments: Sequence[str], secret_values: Iterable[str]) -> None:
@@ -159,12 +191,12 @@ def _export_architecture(name: str, architecture: str, to: Path) -> None:
         raise IncompleteImage(f"`docker save` gave {saved} instead of {architecture}, so Docker 28 or skopeo is needed")
 
 
-def _export(name: str, to: Path, options: Sequence[str] = ()) -> None:
+def _export(name: str, to: Path, options: Sequence[str] = (), layout: KeptLayout | None = None) -> None:
     command = ["docker", "save", *options, "--", name]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None
         try:
-            read_saved_image(process.stdout, to)
+            read_saved_image(process.stdout, to, layout)
             cause = ""
         except (tarfile.TarError, msgspec.MsgspecError, LookupError) as error:
             cause = f"its output is not an image ({error})"
@@ -173,14 +205,17 @@ def _export(name: str, to: Path, options: Sequence[str] = ()) -> None:
         raise PreparationError(f"`docker save` failed: {_last_line(errors or cause)}")
 
 
-def read_saved_image(stream: IO[bytes], to: Path) -> None:
-    """Convert the output of `docker save`, of any version, to skopeo's `dir:` format."""
+def read_saved_image(stream: IO[bytes], to: Path, layout: KeptLayout | None = None) -> None:
+    """Convert the output of `docker save`, of any version, to skopeo's `dir:` format, and keep it in `layout`."""
     to.mkdir()
     digests, links = dict[str, str](), dict[str, str]()
     with tarfile.open(fileobj=stream, mode="r|", bufsize=1 << 16) as archive:
         for member in archive:
+            directory, name = posixpath.split(member.name)
             if member.issym():  # before Docker 25, a repeated layer
-                links[member.name] = posixpath.normpath(posixpath.join(member.name, "..", member.linkname))
+                links[member.name] = posixpath.normpath(posixpath.join(directory, member.linkname))
+            elif layout is not None and directory == BLOBS and layout.link_known(name, to):
+                digests[member.name] = name
             elif member.isreg() and (content := archive.extractfile(member)):
                 digest = hashlib.sha256()
                 with open(to / "partial", "wb") as file:
@@ -200,6 +235,8 @@ def read_saved_image(stream: IO[bytes], to: Path) -> None:
         "layers": [_descriptor(layer, f"image.rootfs.diff.tar{'.gzip' * _is_gzipped(layer)}") for layer in layers],
     }
     (to / "manifest.json").write_bytes(msgspec.json.encode(manifest))
+    if layout is not None:
+        layout.keep_image(to)
 
 
 def _descriptor(blob: Path, kind: str) -> dict[str, Any]:

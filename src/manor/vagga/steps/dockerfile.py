@@ -208,7 +208,10 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         options = [f"--platform=linux/{self.architecture or host_architecture()}", f"--file={job}/Dockerfile"]
         options += [f"--target={self.target}"] * bool(self.target)
         options += [f"--build-arg={name}={value}" for name, value in self.args.items()]
-        options += [f"--build-context={name}={job / path}" for name, path in self._copy_others(files, job).items()]
+        others = self._copy_others(files, job)
+        options += [f"--build-context={name}={job / path}" for name, path in others.items()]
+        context_name = docker_engine.context_name(files.root, context[0].place, others)
+        main_context = (job / "project" / context[0].place).rename(job / context_name)
         pins = self._docker_pins(fetcher, parsed)
         pulled = msgspec.to_builtins([*pins.values()])
         built = self._built(parsed)
@@ -236,14 +239,14 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             paths = {name: expanded(file) for name, file in settings.build_secrets.items()}
             options += [f"--secret=id={name},src={path}" for name, path in paths.items()]
             options += [f"--ssh={name}={path}" for name, path in self._ssh_paths(settings, parsed).items()]
-            options.append(str(job / "project" / context[0].place))
+            options.append(str(main_context))
             masked = read_secrets(paths.values())
             tag = None
-            if docker_engine.exports_layouts():
-                with fetcher.kept_layout(self._build_name) as layout:
+            with fetcher.kept_layout(self._build_name) as layout:
+                if docker_engine.exports_layouts():
                     docker_engine.build_into_layout(options, masked, layout, self.architecture, job / "image")
-            else:
-                tag = fetcher.held.enter_context(docker_engine.tagged_build(options, masked, job / "image"))
+                else:
+                    tag = fetcher.held.enter_context(docker_engine.tagged_build(options, masked, job / "image", layout))
         return {"image": str(job / "image"), "inputs": str(job / "inputs.json"), "pulled": pulled, "tag": tag}
 
     def _rebuild_with_docker(self, fetcher: Fetcher, owner: str) -> contextlib.AbstractContextManager[bool]:
