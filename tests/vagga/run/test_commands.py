@@ -257,6 +257,7 @@ def test_volumes_are_what_they_say(tiny: Tiny) -> None:
             container: tiny
             run: "stat -c %a /run/mine; cat /run/mine/a/file"
             volumes: { /run/mine/a: !BindRO /work/data }
+          as-user: !Command { container: tiny, user-id: 33, run: "ls /none && echo x > /none/x" }
           in-none: !Command { container: tiny, run: [true], volumes: { /none/mine: !BindRO /work/data } }
         """,
     )
@@ -278,14 +279,15 @@ def test_volumes_are_what_they_say(tiny: Tiny) -> None:
     sh("echo made > /rw/new")
     assert (project.root / "data/new").read_text() == "made\n"
     assert sh("stat -c %a /rw/inner /rw/inner/a /rw/inner/a/f /none /tmp /run /run/shm; cat /rw/inner/a/f") == (
-        "700\n711\n644\n0\n1777\n755\n1777\ntext"
+        "700\n711\n644\n555\n1777\n755\n1777\ntext"
     )
     assert "Read-only" in project.run("sh", "echo x > /none/x").stderr.decode()
+    assert "Read-only" in project.run("as-user").stderr.decode()
     sh("echo one >> /kept/log")
     assert sh("echo two >> /kept/log; cat /kept/log") == "one\ntwo\n"
     assert (project.root / ".vagga/.volumes/box/log").exists()
     sh("echo c > /cached/x")
-    assert project.out("over", "echo x > /none/x; cat /none/x; stat -c %a /run") == "x\n0\n"
+    assert project.out("over", "echo x > /none/x; cat /none/x; stat -c %a /run") == "x\n555\n"
     assert not (project.image("tiny") / "rw").exists()  # the mount points were not in the image, and still are not
 
 

@@ -42,7 +42,7 @@ class Sources(Protocol):
         ...
 
     def nothing(self) -> Source:
-        """An empty directory with mode 0."""
+        """An empty directory that every user may list."""
         ...
 
 

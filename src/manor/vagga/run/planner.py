@@ -373,7 +373,8 @@ class Planner:
 
     def nothing(self) -> Source:
         directory = self._store.stage / EMPTY
-        directory.mkdir(mode=0, parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
+        directory.chmod(0o555)
         return str(directory.parent), directory.name
 
     # Environment variables
