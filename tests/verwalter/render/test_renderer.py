@@ -354,6 +354,14 @@ def test_told_to_end_it_takes_its_private_files_and_its_command_along(machine: M
         os.kill(int(pid.read_text()), 0)
 
 
+def test_a_preview_gets_the_schedule_without_its_state_as_a_node_does(machine, tmp_path):
+    machine.template("t.j2", "{{ full_schedule | sort | join(' ') }}")
+    machine.commands(copy(machine))
+    (tmp_path / "schedule.json").write_text(json.dumps({"data": {"nodes": {}, "roles": {}, "state": {}}}))
+    assert machine.render("--schedule", str(tmp_path / "schedule.json"))[0] == 0
+    assert machine.files == {"a": "nodes roles"}
+
+
 @pytest.mark.parametrize("arguments", [["@/nonexistent"], ["@/"], ["{}", "--schedule", "/nonexistent"]])
 def test_an_unreadable_input_file_is_one_line(arguments, capsys):
     assert main(arguments) == 3

@@ -45,6 +45,7 @@ from manor.verwalter.render.protocol import (
     locate_template,
     resolve_addresses,
     template_problem,
+    visible_schedule,
 )
 from manor.verwalter.settings import Options
 from manor.verwalter.storage import Deployed, JobRun, Storage, StorageError
@@ -426,7 +427,7 @@ class Deployer:
             variables={**work.variables, **self._built_in_variables(work.role, envelope, id)},
             instances=data.get("instances", {}),
             addresses=data.get("addresses", {}),
-            full_schedule={key: value for key, value in data.items() if key != "state"} if mentions else None,
+            full_schedule=visible_schedule(data) if mentions else None,
             known_text=known.text if isinstance(known, Deployed) and known.ok else "",
             baselines=last.baselines if last is not None and not last.text and last.boot == self._boot else {},
             command_timeout_s=options.settings.render.command_timeout,
@@ -729,7 +730,7 @@ def _answer(question: str, data: Mapping[str, Any]) -> Any:
         return answer_instances(data.get("instances") or {}, words[0], words[1])
     if kind == "address":
         return (data.get("addresses") or {}).get(words[0])
-    return {key: value for key, value in data.items() if key != "state"}
+    return visible_schedule(data)
 
 
 def _now_ms() -> int:

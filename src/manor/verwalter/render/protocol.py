@@ -88,6 +88,11 @@ def answer_instances(instances: Mapping[str, Any], role: str, daemon: str) -> li
     return found if isinstance(found, list) else []
 
 
+def visible_schedule(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what templates get as `full_schedule`. The scheduler's state is its own, and changes in most rounds."""
+    return {key: value for key, value in data.items() if key != "state"}
+
+
 def resolve_addresses(variables: Mapping[str, Any], address_of: Callable[[str], str | None]) -> dict[str, Any]:
     """Apply `resolve_text` to the `variables` of a role's daemons and commands."""
 

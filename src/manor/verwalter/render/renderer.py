@@ -29,7 +29,7 @@ from manor.model.schedule import BackupJob
 from manor.verwalter.render.errors import BadInput
 from manor.verwalter.render.limits import by_sudo, read_limits, trusted_config_dir
 from manor.verwalter.render.pipeline import Work, check_names, remove_abandoned_directories, render_role
-from manor.verwalter.render.protocol import RenderRequest, RenderResult, locate_template
+from manor.verwalter.render.protocol import RenderRequest, RenderResult, locate_template, visible_schedule
 from manor.verwalter.render.templates import ScheduleLookups
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def render_by_hand(options: argparse.Namespace) -> None:
             role=variables["role"],
             deployment=str(variables.get("deployment_id", "by-hand")),
             variables={"deployment_id": "by-hand", "node": "", **variables},
-            asked=ScheduleLookups(data.get("instances", {}), data.get("addresses", {}), data),
+            asked=ScheduleLookups(data.get("instances", {}), data.get("addresses", {}), visible_schedule(data)),
             template_dir=template_dir,
             root=root,
             limits=read_limits(config_dir / "sandbox"),
