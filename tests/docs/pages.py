@@ -6,12 +6,14 @@ from pathlib import Path
 
 DOCS = Path(__file__).parents[2] / "docs"
 FILE = re.compile(r"^```\{code-block\} \w+\n:caption: (\S+)\n\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+INCLUDE = re.compile(r"^```\{literalinclude\} (\S+)\n:caption: (\S+)$", re.MULTILINE)
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 def write_files(text: str, directory: Path) -> None:
-    """Write each code block whose caption is a path."""
-    for path, content in FILE.findall(text):
+    """Write each code block whose caption is a path. Included files are relative to the guides."""
+    included = [(path, (DOCS / "howto" / source).read_text()) for source, path in INCLUDE.findall(text)]
+    for path, content in (*FILE.findall(text), *included):
         (directory / path).parent.mkdir(parents=True, exist_ok=True)
         (directory / path).write_text(content)
 

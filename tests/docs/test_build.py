@@ -1,16 +1,13 @@
-"""The documentation builds without warnings, and its example schedulers and scripts work."""
+"""The documentation builds without warnings, and the tutorial's script works."""
 
 from __future__ import annotations
 
 import os
-import runpy
 import shutil
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
-import lupa.lua54
 import pytest
 import yaml
 from pyrage import decrypt, x25519
@@ -18,20 +15,6 @@ from pyrage import decrypt, x25519
 pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
-SCHEDULERS = ROOT / "docs/howto/schedulers"
-
-CONFIG = "/config/web.yaml"
-STATE = {
-    "runtime": {
-        "site": {name: {"daemons": {"web": {"image": f"site.{name}", "config": CONFIG}}} for name in ("v9", "v10")}
-    },
-    "nodes": {"alpha": {"state": "alive"}, "beta": {"state": "dead"}},
-}
-WORKER = {"image": "site.v10", "config": CONFIG, "instances": 1, "variables": {"port": "8080"}}
-SCHEDULE = {
-    "roles": {"site": {"template": "site/v1", "version": "v10"}},
-    "nodes": {"alpha": {"roles": {"site": {"daemons": {"web": WORKER}}}}},
-}
 
 
 @pytest.mark.slow
@@ -41,22 +24,6 @@ def test_the_documentation_builds_and_all_its_references_lead_somewhere(tmp_path
     outcome = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert outcome.returncode == 0, outcome.stderr
     assert (tmp_path / "tutorial.html").is_file()
-
-
-def test_the_scheduler_in_python_puts_a_worker_on_every_living_machine() -> None:
-    assert runpy.run_path(str(SCHEDULERS / "main.py"))["scheduler"](STATE) == SCHEDULE
-
-
-def test_the_scheduler_in_lua_does_the_same() -> None:
-    lua = lupa.lua54.LuaRuntime()
-    module = lua.execute((SCHEDULERS / "main.lua").read_text())
-    schedule, log = module.scheduler(lua.table_from(STATE, recursive=True))
-    assert plain(schedule) == SCHEDULE
-    assert log == "newest is v10"
-
-
-def plain(value: Any) -> Any:
-    return {key: plain(part) for key, part in value.items()} if lupa.lua54.lua_type(value) == "table" else value
 
 
 def test_the_tutorials_secrets_are_for_the_machines_of_the_cluster(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 
 from manor.model.schedule import Envelope
 from manor.verwalter.election.node import Node
@@ -17,7 +18,7 @@ from manor.verwalter.election.simulation import Machine, World
 from manor.verwalter.scheduler.engines import Result, Sources
 from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.metrics import Metrics
-from manor.verwalter.scheduler.rounds import Rounds, RoundTimes, _metrics_pause_s
+from manor.verwalter.scheduler.rounds import Rounds, RoundTimes, _metrics_pause_s, active_directory
 from manor.verwalter.settings import History as HistorySettings
 from tests.verwalter.cluster import until
 
@@ -213,3 +214,20 @@ def test_a_result_is_forgotten_while_the_scheduler_has_no_queries(tmp_path, monk
     monkeypatch.setattr(Metrics, "_query", staticmethod(query))
     asyncio.run(run())
     assert rounds.metrics.errors() == {}
+
+
+@pytest.mark.parametrize(
+    ("present", "active", "shadows", "chosen"),
+    [
+        ("v1 v2", None, "", "v1"),
+        ("v9 v10", None, "", "v10"),
+        ("v9 v10", None, "v10", "v9"),
+        ("v2", None, "v2", None),
+        ("v1", None, "v1", None),
+        ("v1 v2", "v2", "v2", "v2"),
+    ],
+)
+def test_a_shadow_schedules_only_if_it_is_named_as_active(tmp_path, present, active, shadows, chosen):
+    for name in present.split():
+        (tmp_path / "scheduler" / name).mkdir(parents=True)
+    assert active_directory(tmp_path, active, shadows.split()) == (chosen and tmp_path / "scheduler" / chosen)

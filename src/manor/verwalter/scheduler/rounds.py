@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -162,7 +162,7 @@ class Rounds:
 
     async def _load_all(self) -> None:
         settings, errors = self.node.settings.scheduler, self.node.errors
-        active = active_directory(self._config_dir, settings.active)
+        active = active_directory(self._config_dir, settings.active, settings.shadow)
         had_directory = self.runner is not None and self.runner.sources is not BUILT_IN
         if active is None and (had_directory or not self.node.settings.roles_from_releases):
             errors.set(
@@ -512,12 +512,12 @@ def round_ms(seconds: float) -> float:
     return round(1000 * seconds, 3)
 
 
-def active_directory(config_dir: Path, active: str | None) -> Path | None:
-    """Return the scheduler to run: as set, else `v1`, else the highest version."""
+def active_directory(config_dir: Path, active: str | None, shadows: Collection[str] = ()) -> Path | None:
+    """Return the scheduler to run: as set, else `v1`, else the highest version. A shadow is never the default."""
     schedulers = config_dir / "scheduler"
     if active is not None:
         return schedulers / active
-    if (schedulers / "v1").is_dir():
+    found = [path for path in schedulers.glob("[A-Za-z0-9]*") if path.is_dir() and path.name not in shadows]
+    if schedulers / "v1" in found:
         return schedulers / "v1"
-    found = [path for path in schedulers.glob("[A-Za-z0-9]*") if path.is_dir()]
     return max(found, key=lambda path: version_key(path.name), default=None)
