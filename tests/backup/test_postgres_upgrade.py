@@ -1,9 +1,10 @@
 """The guide to a major upgrade of PostgreSQL, followed on a real node while a client writes.
 
-Versions 15 and 16 stand in for the images of `db` and `db17`.
+Debian's PostgreSQL stands in for the image of `db`, and conda-forge's build of the guide's version for that of `db17`.
 """
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from manor.demo.wait import wait_until
 from tests.backup.test_methods import SERVERS
 from tests.compose.stand_in_images import files_layer, write_postgres
 from tests.demo.machines import machines
-from tests.docs.pages import DOCS
+from tests.docs.pages import DOCS, commands, is_shown
 from tests.docs.procedures import Computer, parse_procedures
 from tests.lithos.stand_ins.images import unpacked_packages
 
@@ -33,13 +34,15 @@ NEW_FILES = (
 def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
     guide = (DOCS / "howto/postgres-upgrade.md").read_text()
     project = tmp_path / "shop"
-    prefix = Path(SERVERS, "postgres").resolve()
+    documented = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", guide)[1])["services"]["db17"]
+    version = documented["image"].removeprefix("postgres:")
+    prefix = Path(SERVERS, "postgres-upgrade").resolve()
+    subprocess.run([DOCS.parent / "scripts/install-from-conda", prefix, f"postgresql={version}"], check=True)
     write_postgres(project / "old", files_layer(unpacked_packages(), "usr/lib/postgresql/*/bin/pg_dump*"))
     write_postgres(
         project / "new", files_layer(Path("/"), *(f"{prefix}/{name}"[1:] for name in (*NEW_FILES, "bin/pg_isready")))
     )
     (project / ".env").write_text("DB_PASSWORD=secret\nKEEP=3\n")
-    documented = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", guide)[1])["services"]["db17"]
     old = documented | {"image": "oci:old", "volumes": ["data:/var/lib/postgresql/data"]}
     path = {"PATH": f"{prefix}/bin:/usr/local/bin:/usr/sbin:/usr/bin:/bin"}
     new = documented | {"image": "oci:new", "environment": documented["environment"] | path}
@@ -64,8 +67,10 @@ def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
         user = Computer(cluster, tmp_path / "config", project)
 
         def follow(heading):
-            for line in parse_procedures(guide)[heading]:
-                user.run(line)
+            for command in parse_procedures(guide)[heading]:
+                done = user.run(command)
+                shown = dict(commands(guide)).get(command, [])
+                assert [line for line in shown if not is_shown(line, done.stdout + done.stderr)] == []
 
         def query(host, statement):
             return user.manor("exec", "app", "psql", "-h", host, "-U", "shop", "-Atc", statement).stdout.split()
@@ -78,9 +83,12 @@ def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
         user.manor("deploy")
         user.manor("exec", "db", "psql", "-U", "shop", "-c", "create table t (n serial primary key)")
         write_project("db", db=old, db17=new)
-        user.manor("deploy")
+        follow("Add the new server")
         wait_until("writes", lambda: len(acknowledged()) > 10, within_s=120)
 
+        follow("Copy the data")
+        rehearsed = len(acknowledged())
+        wait_until("writes after the rehearsal", lambda: len(acknowledged()) > rehearsed, within_s=120)
         follow("Lock the clients out")
         follow("Copy the data")
         before = acknowledged()
@@ -95,4 +103,4 @@ def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
         user.manor("deploy")
         follow("Return to the old version")
         assert set(before) <= set(query("db", "select n from t"))
-        assert [query(host, "show server_version_num")[0][:2] for host in ("db", "db17")] == ["15", "16"]
+        assert query("db17", "show server_version") == [version] != query("db", "show server_version")[:1]
