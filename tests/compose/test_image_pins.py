@@ -131,7 +131,7 @@ def test_a_pull_policy_follows_the_tag_and_never_goes_back(team):
     release = team.release
     team.registry.requested.clear()
     assert team.deploy("laptop") == "19"
-    assert (team.release, set(team.registry.requested)) == (release, {"", "latest"})
+    assert (team.release, team.registry.requested) == (release, ["latest"])
     team.registry.blob(digest).unlink()
     with pytest.raises(ConfigError, match=r"cannot look for a newer .*`--pull missing` keeps"):
         team.deploy("laptop")

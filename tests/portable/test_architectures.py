@@ -57,6 +57,8 @@ def choose(directory, web, volumes=None, running=None):
         (constraint("node.hostname != b"), {}, ON_AMD64, "amd64"),
         (constraint("node.hostname == absent"), {}, {}, "arm64"),
         ("platform: linux/amd64", {}, {}, "amd64"),
+        ("platform: linux/x86_64", {}, {}, "amd64"),
+        ("platform: linux/amd64/v2", {}, {}, "amd64"),
         ("platform: linux/arm64", {"data": "a"}, {}, "amd64"),
         ("platform: linux/arm64", {"data": "dead"}, {"daemons": {"db": {"architecture": "amd64"}}}, "amd64"),
     ],

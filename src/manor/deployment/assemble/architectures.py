@@ -17,6 +17,7 @@ from manor.model.declaration import holds
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.responses import NodeInfo, RoleInfo
 from manor.model.rules.nodes import ARCHITECTURE_FACT, machine_labels
+from manor.vagga.image_store.platforms import parse_platform, without_variant
 
 
 class _Pin(NamedTuple):
@@ -56,8 +57,8 @@ def project_architecture(
             )
         if pins:
             return pins[0].architecture
-        platforms = (str(service.get("platform")).split("/") for service in project.data["services"].values())
-        requested = available & {word for platform in platforms for word in platform}
+        platforms = (parse_platform(str(service.get("platform", ""))) for service in project.data["services"].values())
+        requested = available & {without_variant(platform) for platform in platforms if platform}
         if len(requested) == 1:
             return requested.pop()
     return choose_architecture(by_node, running, {*role.nodes, *volumes.values()})

@@ -17,6 +17,7 @@ from manor.compose.image_steps import BUILT_CONTEXTS, parse_dockerfile
 from manor.compose.parser.model import Data
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
+from manor.vagga.image_store.platforms import skopeo_options
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.inputs.image_references import image_problem, image_reference, without_ignored_tag
 
@@ -104,8 +105,7 @@ def _inspect(recipe: _Recipe, root: Path) -> list[str]:
         return []
     transport, _, rest = reference.partition(":")
     reference = without_ignored_tag(reference) if transport == "docker" else f"{transport}:{root / rest}"
-    options = [f"--command-timeout={INSPECT_WITHIN_S}s"]
-    options += [f"--override-arch={recipe.architecture}"] if recipe.architecture else []
+    options = [f"--command-timeout={INSPECT_WITHIN_S}s", *skopeo_options(recipe.architecture)]
     try:
         text = run_host("skopeo", [*options, "inspect", "--config", "--raw", reference])
         config = msgspec.json.decode(text, type=_ImageDocument).config

@@ -31,6 +31,8 @@ ATTRIBUTE: Final = "SCHILY.xattr."
 WHITEOUT: Final = ".wh."  # in OCI layers `.wh.NAME` hides NAME, and `.wh..wh..opq` a directory's lower content
 OPAQUE: Final = ".wh..wh..opq"
 ZIP_UNIX: Final = 3  # "version made by" in a zip entry
+_ID_MAX: Final = 65_535
+_NOBODY: Final = 65_534
 Member = tuple[tarfile.TarInfo, IO[bytes] | None]
 
 
@@ -245,9 +247,7 @@ class _Extractor:
     def _set_metadata(self, member: tarfile.TarInfo, name: str, parent: int) -> None:
         """Set owner, mode, extended attributes and modification time."""
         owner = (member.uid, member.gid) if self._keep_owners else (0, 0)
-        try:
-            os.chown(name, *owner, dir_fd=parent, follow_symlinks=False)
-        except OSError:
+        if not _change_owner(parent, name, *owner):
             text = f"the owner {owner[0]}:{owner[1]} of `{member.name}` is not mapped; add it to `uids`, `gids`"
             raise PreparationError(text) from None
         if not member.issym():
@@ -260,6 +260,17 @@ class _Extractor:
         seconds = int(member.mtime)
         os.utime(name, (seconds, seconds), dir_fd=parent, follow_symlinks=False)
         self.newest = max(self.newest, seconds)
+
+
+def _change_owner(parent: int, name: str, uid: int, gid: int) -> bool:
+    """Return False if an id is not mapped. One that no node could map becomes `nobody`, as the kernel would show it."""
+    with contextlib.suppress(OSError, OverflowError):
+        os.chown(name, uid, gid, dir_fd=parent, follow_symlinks=False)
+        return True
+    if max(uid, gid) <= _ID_MAX:
+        return False
+    warn(f"an image has files of users or groups above {_ID_MAX}; they now belong to {_NOBODY} (nobody)")
+    return _change_owner(parent, name, uid if uid <= _ID_MAX else _NOBODY, gid if gid <= _ID_MAX else _NOBODY)
 
 
 def _is_directory(parent: int, name: str) -> bool:

@@ -24,6 +24,7 @@ from manor.vagga.errors import PreparationError, StepFailed, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import dig_holes
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture
+from manor.vagga.image_store.platforms import without_variant
 from manor.vagga.image_store.sparse import write_sparse
 from manor.vagga.inputs.image_digests import DIGEST_FILE
 from manor.vagga.inputs.image_references import short_name
@@ -187,7 +188,7 @@ def _export_architecture(name: str, architecture: str, to: Path) -> None:
     _export(name, to, [f"--platform=linux/{architecture}"] if can_choose else [])
     digest = msgspec.json.decode((to / "manifest.json").read_bytes())["config"]["digest"]
     saved = msgspec.json.decode((to / digest.removeprefix("sha256:")).read_bytes()).get("architecture")
-    if saved and saved != architecture:
+    if saved and saved != without_variant(architecture):
         raise IncompleteImage(f"`docker save` gave {saved} instead of {architecture}, so Docker 28 or skopeo is needed")
 
 
@@ -228,15 +229,24 @@ def read_saved_image(stream: IO[bytes], to: Path, layout: KeptLayout | None = No
     config, *layers = (to / digests[links.get(name, name)] for name in (image.config, *(image.layers or ())))
     for unused in set(to.iterdir()) - {config, *layers}:
         unused.unlink()
+    write_manifest(to, config, layers)
+    if layout is not None:
+        layout.keep_image(to)
+
+
+def write_manifest(directory: Path, config: Path, layers: Sequence[Path]) -> None:
+    """Make a directory of blobs an image in the `dir:` format.
+
+    Only Docker's kind of manifest lets buildah inherit a health check. skopeo refuses the media type of zstd in it,
+    but detects that compression by itself.
+    """
     manifest = {
         "schemaVersion": 2,
         "mediaType": f"{MEDIA_TYPE}.distribution.manifest.v2+json",
         "config": _descriptor(config, "container.image.v1+json"),
         "layers": [_descriptor(layer, f"image.rootfs.diff.tar{'.gzip' * _is_gzipped(layer)}") for layer in layers],
     }
-    (to / "manifest.json").write_bytes(msgspec.json.encode(manifest))
-    if layout is not None:
-        layout.keep_image(to)
+    (directory / "manifest.json").write_bytes(msgspec.json.encode(manifest))
 
 
 def _descriptor(blob: Path, kind: str) -> dict[str, Any]:

@@ -25,6 +25,8 @@ from manor.kernel.files import remove_tree, write_whole
 from manor.vagga.builder_choice import BuilderKind, choose_builder, docker_is_reachable, requested_builder
 from manor.vagga.errors import PreparationError, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
+from manor.vagga.image_store.oci_layout import host_architecture
+from manor.vagga.image_store.platforms import skopeo_options
 from manor.vagga.image_store.store import LAST_USE, Store, exclusive_lock, in_cache, refuse_link
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.image_digests import PulledImage, image_id
@@ -214,7 +216,7 @@ class Fetcher:
             key = f"{transport} {image_cache_inputs(reference, self.files)}"
             path, colon, tag = rest.partition(":")
             reference = f"{transport}:{self.files.root / self.files.behind_links(path).place}{colon}{tag}"
-        options = [f"--override-arch={architecture}"] if architecture else []
+        options = skopeo_options(architecture)
 
         def copy(to: Path, with_docker: bool) -> None:
             remove_tree(to)
@@ -224,6 +226,8 @@ class Fetcher:
                 with store_login(reference) as variables:
                     run_host("skopeo", [*options, "copy", "--quiet", reference, f"dir:{to}"], variables)
             except PreparationError as error:
+                if transport == "docker" and _pull_without_skopeo(reference, architecture, to):
+                    return
                 if ": Digest did not match, expected sha256:" in str(error):  # skopeo has no exit status for it
                     text = "a layer is corrupt: its content does not match its digest"
                     raise PreparationError(f"{text} ({error}); export or push the image again") from None
@@ -273,6 +277,13 @@ class Fetcher:
             remove_tree(to)
             return False
         return True
+
+
+def _pull_without_skopeo(reference: str, architecture: str | None, to: Path) -> bool:
+    from manor.vagga.inputs.registry_client import pull_unusual_image  # urllib and ssl are slow to import
+
+    remove_tree(to)
+    return pull_unusual_image(reference, architecture or host_architecture(), to)
 
 
 def retrying_pull(pull: Callable[[], _Result]) -> _Result:

@@ -17,7 +17,7 @@ from manor.config.units import Pattern
 from manor.kernel.files import write_whole
 
 PULLED_FILE: Final = "pulled.json"
-DIGEST_FILE: Final = "registry-digest"  # in an image that Docker exported, whose manifest is not the registry's
+DIGEST_FILE: Final = "registry-digest"  # in an image whose manifest is not the registry's
 
 _Digest = Annotated[str, Pattern("sha256:[0-9a-f]{64}", "write `sha256:` and 64 hex digits")]
 

@@ -6,37 +6,30 @@ import contextlib
 import hashlib
 import shutil
 import time
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from manor.kernel.files import write_whole
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.oci_layout import host_architecture
 from manor.vagga.inputs.docker_engine import has_image
 from manor.vagga.inputs.downloads import Fetcher, run_host, store_login
 from manor.vagga.inputs.image_digests import PulledImage, find_pin
 from manor.vagga.inputs.image_references import without_ignored_tag
+from manor.vagga.warm_start.plan_cache import cache_directory
 
 RESPOND_WITHIN_S: Final = 30
 FAILURE_KEPT_S: Final = 3600  # so that a registry that never responds does not delay each build
 
 
-class _Platform(msgspec.Struct, frozen=True):
-    os: str = ""
-    architecture: str = ""
+class _Lookup(msgspec.Struct):
+    """`image` is the result for as long as the registry gives the tag the digest `listed_in`."""
 
-
-class _Descriptor(msgspec.Struct):
-    digest: str
-    platform: _Platform = _Platform()
-
-
-class _Manifest(msgspec.Struct):
-    """An image has `config`, and an index of several platforms has `manifests`."""
-
-    config: _Descriptor | None = None
-    manifests: list[_Descriptor] = []
+    listed_in: str
+    image: PulledImage
 
 
 def can_ask_registries() -> bool:
@@ -44,31 +37,40 @@ def can_ask_registries() -> bool:
 
 
 def resolve_tag(reference: str, architecture: str | None) -> PulledImage:
-    """Look up a `docker://` reference with the user's logins. Raises PreparationError."""
-    platform = _Platform("linux", architecture or host_architecture())
-    try:
-        text = _fetch_manifest(reference)
-        digest = f"sha256:{hashlib.sha256(text.encode()).hexdigest()}"
-        manifest = msgspec.json.decode(text, type=_Manifest)
-        if matching := [entry.digest for entry in manifest.manifests if entry.platform == platform]:
-            digest = matching[0]
-            text = _fetch_manifest(f"{reference.partition('@')[0]}@{digest}")
-            manifest = msgspec.json.decode(text, type=_Manifest)
-    except msgspec.MsgspecError as error:
-        raise PreparationError(f"the registry's response is not a manifest ({error})") from None
-    if manifest.config is None:
-        raise PreparationError(f"it has no image for linux/{platform.architecture}")
-    return PulledImage(
-        reference=reference, architecture=platform.architecture, id=manifest.config.digest, digest=digest
-    )
+    """Look up a `docker://` reference with the user's logins. Raises PreparationError.
+
+    Docker Hub counts each manifest as a pull, so none is fetched again while the tag stays where it was.
+    """
+    from manor.vagga.inputs.registry_client import current_digest, select_image  # urllib and ssl are slow to import
+
+    architecture = architecture or host_architecture()
+    file = _lookup_file(reference, architecture)
+    with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
+        last = msgspec.json.decode(file.read_bytes(), type=_Lookup) if file else None
+        if last and current_digest(reference) == last.listed_in:
+            return last.image
+    found = select_image(partial(_fetch_manifest, reference), architecture)
+    image = PulledImage(reference=reference, architecture=architecture, id=found.config.digest, digest=found.digest)
+    if file:
+        with contextlib.suppress(OSError):
+            file.parent.mkdir(exist_ok=True)
+            write_whole(file, msgspec.json.encode(_Lookup(found.listed_in, image)))
+    return image
 
 
-def _fetch_manifest(reference: str) -> str:
-    reference = without_ignored_tag(reference)
+def _lookup_file(reference: str, architecture: str) -> Path | None:
+    cache = cache_directory()
+    return Path(cache, "tags", hashlib.sha256(f"{reference} {architecture}".encode()).hexdigest()) if cache else None
+
+
+def _fetch_manifest(reference: str, digest: str | None) -> bytes:
+    reference = without_ignored_tag(f"{reference.partition('@')[0]}@{digest}" if digest else reference)
     if shutil.which("skopeo") is None:
-        return run_host("docker", ["buildx", "imagetools", "inspect", "--raw", "--", reference.partition("//")[2]])
+        words = ["buildx", "imagetools", "inspect", "--raw", "--", reference.partition("//")[2]]
+        return run_host("docker", words).encode()
     with store_login(reference) as variables:
-        return run_host("skopeo", [f"--command-timeout={RESPOND_WITHIN_S}s", "inspect", "--raw", reference], variables)
+        words = [f"--command-timeout={RESPOND_WITHIN_S}s", "inspect", "--raw", reference]
+        return run_host("skopeo", words, variables).encode()
 
 
 def pin_for_docker(fetcher: Fetcher, reference: str, architecture: str | None) -> PulledImage | None:

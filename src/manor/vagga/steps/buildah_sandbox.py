@@ -24,7 +24,10 @@ SANDBOX_FILES: Final = {
     "subuid": "root:1:65535\n",
     "subgid": "root:1:65535\n",
     "containers/policy.json": '{"default": [{"type": "insecureAcceptAnything"}]}',  # skopeo has applied the user's
-    "containers/storage.conf": '[storage]\ndriver = "overlay"\ngraphroot = "/cache/storage"\nrunroot = "/job/run"\n',
+    "containers/storage.conf": (
+        '[storage]\ndriver = "overlay"\ngraphroot = "/cache/storage"\nrunroot = "/job/run"\n'
+        '[storage.options.overlay]\nignore_chown_errors = "true"\n'  # for a base image's owners above 65535
+    ),
     "containers/containers.conf": (
         '[engine]\nhelper_binaries_dir = ["/etc/containers"]\n'
         '[network]\nnetwork_backend = "netavark"\nnetwork_config_dir = "/job/network"\n'
