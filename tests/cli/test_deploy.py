@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import os
 import signal
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import ANY
+from unittest.mock import ANY, Mock
 from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
@@ -19,18 +20,23 @@ from manor.cli import project
 from manor.cli.clusters import Cluster, ClusterFile
 from manor.cli.projects import deploy
 from manor.client.conditions.rollout_status import Progress, summarize
+from manor.client.connection import Connection
 from manor.config.errors import ManorError
 from manor.delivery.progress import JsonDisplay, LinesDisplay
 from manor.delivery.push import read_release
 from manor.deployment.assemble import build_images
+from manor.deployment.change import preload_steps
 from manor.deployment.deprecated import start_rollbacks
 from manor.deployment.execute import follow, last_lines, updates, upload
+from manor.deployment.manifest import ProjectRole
 from manor.deployment.plan import release_diff
+from manor.deployment.plan.requests import deployment_of
 from manor.deployment.plan.rollback_target import previous_version
-from manor.deployment.release import DeployFailed
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.session import Session
 from manor.http.client import Client, Refused
 from manor.model.output_page import OutputPage
+from manor.model.release import ReleaseSpec
 from manor.model.responses import Problem, Problems, RoleInfo, Status
 from tests.client.clock import virtual_clock
 from tests.compose.unbuilt_release import release_with
@@ -372,6 +378,32 @@ def test_a_build_ends_when_its_output_cannot_be_shown(tmp_path, monkeypatch):
     with pytest.raises(ManorError, match="the build failed"):
         build_images.build(tmp_path, ["app"], SimpleNamespace(node=closed))
     assert int((tmp_path / "status").read_text()) == 128 + signal.SIGPIPE
+
+
+def test_the_later_steps_are_imported_while_vagga_builds(tmp_path, monkeypatch):
+    (vagga := tmp_path / "vagga").write_text("#!/bin/sh\ntimeout 60 cat loaded\n")
+    vagga.chmod(0o755)
+    os.mkfifo(tmp_path / "loaded")
+    monkeypatch.setattr(build_images, "_vagga", lambda: str(vagga))
+
+    def meanwhile():
+        preload_steps()
+        (tmp_path / "loaded").write_text("app.1\n")
+
+    rows = []
+    build_images.build(tmp_path, ["app"], SimpleNamespace(node=lambda *row: rows.append(row)), meanwhile=meanwhile)
+    assert rows == [("build", "ready")]
+
+
+@pytest.mark.parametrize(("image", "comparisons"), [("web.1", 1), ("web.2", 0)])
+def test_a_node_compares_a_release_only_if_it_has_the_running_images(tmp_path, image, comparisons):
+    responses = {"/v1/delivery/base/shop/v1": {"release": {"daemons": {"web": {"image": "web.1"}}}}}
+    agent = Mock(get=lambda path, *_: responses.get(path, {}))
+    spec = ReleaseSpec.read({"daemons": {"web": {"image": image}}})
+    release = BuiltRelease("shop", ProjectRole(image="web"), tmp_path, image, spec)
+    change = deployment_of(Connection(agent), release, RoleInfo(version="v1"), ())
+    assert agent.send.call_count == comparisons
+    assert change.wanted.release == (None if comparisons else spec)
 
 
 def test_a_rollback_goes_to_the_named_version_or_nowhere():

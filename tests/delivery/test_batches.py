@@ -4,18 +4,19 @@ import hashlib
 import os
 import random
 import shutil
+from unittest.mock import MagicMock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manor.delivery import batches, objects, receiver
-from manor.delivery.batches import BatchQueue, count_bytes, read_batch
+from manor.delivery.batches import BATCH_BYTES_MIN, BatchQueue, count_bytes, read_batch
 from manor.delivery.errors import BadUsage, ImageMalformed, NotBegun
 from manor.delivery.manifest import Manifest, build, parse
 from manor.delivery.names import is_relative_path
 from manor.delivery.receiver import BadObjects
-from manor.delivery.upload import object_opener, wanted_ranges
+from manor.delivery.upload import object_opener, upload_objects, wanted_ranges
 from tests.delivery.test_receiver import Node, image
 from tests.verwalter.cluster import until
 
@@ -190,6 +191,14 @@ def test_file_modes_do_not_depend_on_the_umask(upload):
 def test_a_malformed_batch_is_refused(upload, body):
     with pytest.raises(BadUsage, match="not a batch"):
         upload.write([body])
+
+
+@pytest.mark.parametrize(("size", "connections"), [(BATCH_BYTES_MIN, 0), (BATCH_BYTES_MIN + 1, 1)])
+def test_a_single_batch_leaves_the_tunnel_open_for_the_commit(tmp_path, size, connections):
+    (tmp_path / "object").write_bytes(bytes(size))
+    agent = MagicMock()
+    upload_objects(agent, "/", [("object", 0, size)], lambda name: os.open(tmp_path / name, os.O_RDONLY), print)
+    assert (agent.keep_alive.call_count, agent.send.call_count) == (connections, 1 - connections)
 
 
 def test_batches_follow_the_speed_of_the_link():

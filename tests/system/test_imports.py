@@ -1,5 +1,6 @@
 """Imports are most of a short command's time and of a small daemon's memory. These are not needed at the start."""
 
+import os
 import pkgutil
 import subprocess
 import sys
@@ -8,12 +9,14 @@ import pytest
 
 import manor.client
 import manor.deployment
+from manor.vagga import standby
 
 UNNEEDED = {
     "manor.cli.projects.deploy": "asyncio manor.delivery.push manor.deployment.execute.follow "
     "manor.vagga.image_store.store manor.deployment.plan.planner "
     "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.model.rules.role "
-    "manor._aliases manor.lithos.process_config manor.model.health.problems manor.provision.record",
+    "manor._aliases manor.lithos.process_config manor.model.health.problems manor.provision.record "
+    "difflib zoneinfo croniter aiohttp jinja2",
     "manor.lithos.network.name_server": "msgspec",
     "manor.verwalter.ingress.runner": "asyncio prometheus_client ssl yaml",
 }
@@ -27,6 +30,38 @@ def loaded_by(*modules):
 @pytest.mark.parametrize("module", UNNEEDED)
 def test_what_is_needed_later_is_imported_later(module):
     assert loaded_by(module) & {module, *UNNEEDED[module].split()} == {module}
+
+
+def test_a_deployment_and_its_vagga_process_import_the_same_modules_only_once():
+    client = loaded_by("manor.cli.projects.deploy")
+    vagga = loaded_by("manor.vagga.standby", "manor.vagga.entry", *standby.BUILD_MODULES)
+    shared = loaded_by("manor.vagga.standby", *standby.SHARED_MODULES)
+    assert shared <= client & vagga
+    assert len(client & vagga - shared) <= 15
+
+
+def test_the_vagga_process_starts_with_the_imports_of_its_caller_but_not_its_descriptors(tmp_path):
+    program = """if True:
+        import os, sys
+        from manor.vagga import standby
+        reader, writer = os.pipe()
+        os.close(0)
+        print("unflushed", end=" ")
+        with standby.standing_by():
+            os.close(writer)
+            assert os.read(reader, 1) == b""
+            process = standby.run_in_standby(".", ["_build", "app"])
+        print(repr(process.stdout.read()), process.wait(), process.stderr.read())
+    """
+    (tmp_path / "vagga.yaml").write_text("containers: {}")
+    command = [sys.executable, "-X", "importtime", "-c", program]
+    environ = os.environ | {"PYTHONUNBUFFERED": ""}
+    output = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120).stdout
+    assert output.startswith("unflushed '' 12")
+    assert "`app`" in output
+    imported = set(output.split())
+    assert "manor.vagga.entry" in imported
+    assert not {"msgspec", "yaml"} & imported
 
 
 def test_no_step_of_a_deployment_imports_the_scheduler():

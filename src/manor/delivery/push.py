@@ -191,7 +191,7 @@ class _Push:
         old = [asked]  # an old node cannot forward the request either
         if self._reads_manifest(self.agent, asked):
             with ThreadPoolExecutor(PARALLEL) as pool:
-                results = pool.map(lambda host: self._reads_manifest(self.agent, host), targets)
+                results = pool.map(lambda host: host == asked or self._reads_manifest(self.agent, host), targets)
                 old = [host for host, is_new in zip(targets, results, strict=True) if not is_new]
         if old and runs_without_attributes(self.source.root):
             self.display.say(f"{self.name} goes without file owners and modes: manor on {', '.join(old)} is too old")

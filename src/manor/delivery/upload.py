@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
@@ -10,7 +11,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from manor.delivery.batches import BATCH_BYTES_MAX, IN_FLIGHT, PIECES_MAX, BatchQueue, Range, read_batch
+from manor.delivery.batches import (
+    BATCH_BYTES_MAX,
+    BATCH_BYTES_MIN,
+    IN_FLIGHT,
+    PIECES_MAX,
+    BatchQueue,
+    Range,
+    read_batch,
+)
 from manor.delivery.errors import DeliveryError
 from manor.delivery.id_mapped import IdMapped
 from manor.delivery.manifest import Manifest
@@ -29,10 +38,12 @@ def upload_objects(
 ) -> None:
     """PUT the ranges to `path`. Raises ClientError, DeliveryError."""
     queue, lock = BatchQueue(ranges), threading.Lock()
+    is_one_batch = queue.total_bytes <= BATCH_BYTES_MIN and len(ranges) <= PIECES_MAX
 
     def send_batches() -> None:
         try:
-            with agent.keep_alive() as connected:
+            # `keep_alive` closes its tunnel, which the next request would have to open again.
+            with contextlib.nullcontext(agent) if is_one_batch else agent.keep_alive() as connected:
                 while True:
                     with lock:  # two threads that read small files would mostly contend for the GIL
                         if not (batch := queue.take()):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from importlib import import_module
 
 from msgspec.structs import replace
 
@@ -18,6 +19,14 @@ from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.deployment.state import ProjectState
 from manor.http.client import Client, ClientError
+from manor.kernel.startup import importing
+
+
+def preload_steps() -> None:
+    """Import what only a new release needs. A command calls this while it waits for a build."""
+    with importing():
+        for module in ("plan.planner", "plan.guarantees", "execute.upload", "execute.follow", "execute.verdicts"):
+            import_module(f"manor.deployment.{module}")
 
 
 def apply_changes(

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
-from zoneinfo import ZoneInfo
 
 from manor.config.units import parse_duration
 
@@ -46,18 +45,25 @@ def schedule_problem(schedule: str) -> str | None:
     return f"`{schedule}` is not a schedule; write `17 3 * * *`, `@daily` or `every 15m`"
 
 
+def load_zone(name: str) -> tzinfo:
+    """Return a time zone. Raises ValueError, OSError, KeyError."""
+    from zoneinfo import ZoneInfo  # late, like croniter
+
+    return ZoneInfo(name)
+
+
 def last_due(schedule: str, timezone: str, now: int) -> int | None:
     """Return the latest due time at or before `now`; None if the job never runs."""
     if (interval_ms := _interval_ms(schedule)) is not None:
         return now - now % interval_ms
-    return max(_candidates(schedule, ZoneInfo(timezone), now, forward=False), default=None)
+    return max(_candidates(schedule, load_zone(timezone), now, forward=False), default=None)
 
 
 def next_due(schedule: str, timezone: str, now: int) -> int | None:
     """Return the first due time after `now`; None if the job never runs."""
     if (interval_ms := _interval_ms(schedule)) is not None:
         return now - now % interval_ms + interval_ms
-    return min(_candidates(schedule, ZoneInfo(timezone), now, forward=True), default=None)
+    return min(_candidates(schedule, load_zone(timezone), now, forward=True), default=None)
 
 
 def _interval_ms(schedule: str) -> int | None:
@@ -68,7 +74,7 @@ def _fields(schedule: str) -> list[str]:
     return _RANGE_OF_ONE.sub(r"\1", _NICKNAMES.get(schedule.strip(), schedule).lower()).split()
 
 
-def _candidates(schedule: str, zone: ZoneInfo, now: int, *, forward: bool) -> Iterator[int]:
+def _candidates(schedule: str, zone: tzinfo, now: int, *, forward: bool) -> Iterator[int]:
     """Yield due times on one side of `now`, among them the nearest one."""
     minute, hour, day, month, weekday = _fields(schedule)
     follows_clock = "*" in (minute[0], hour[0])
@@ -98,7 +104,7 @@ def _matches(expression: str, start: datetime, *, forward: bool) -> Iterator[dat
         yield local
 
 
-def _instants(local: datetime, zone: ZoneInfo, *, follows_clock: bool) -> list[int]:
+def _instants(local: datetime, zone: tzinfo, *, follows_clock: bool) -> list[int]:
     """Return when a job that matches this wall-clock time runs."""
     for _ in range(GAP_MINUTES_MAX + 1):
         first, second = (int(local.replace(tzinfo=zone, fold=fold).timestamp() * 1000) for fold in (0, 1))

@@ -7,14 +7,13 @@ import graphlib
 import re
 from collections.abc import Iterable
 from typing import Annotated, Any, Final, Literal
-from zoneinfo import ZoneInfo
 
 import msgspec
 
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load
 from manor.config.units import Check, Duration, Parse, Pattern, Range, Size, parse_duration, parse_int
-from manor.model.cron import schedule_problem
+from manor.model.cron import load_zone, schedule_problem
 from manor.model.ingress.route_options import DeclaredRoute
 from manor.model.ingress.routes import Domain, PublishedPort, parse_published
 from manor.model.network.field_types import HostName, ListenPort
@@ -249,7 +248,7 @@ class Pin(_Options, frozen=True, kw_only=True):
 
 def _is_zone(name: str) -> str | None:
     try:
-        ZoneInfo(name)
+        load_zone(name)
     except (ValueError, OSError, KeyError):
         return f"`{name}` is not a time zone; for example `Europe/Berlin`"
     return None

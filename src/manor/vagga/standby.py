@@ -1,6 +1,7 @@
 """A vagga process that loads its build code while its caller is still working out what to build.
 
-`python -m manor.vagga.standby` reads its directory, environment and arguments from stdin, or exits if there are none.
+It is forked, so the libraries and modules that both need are imported once. It then reads its directory, environment
+and arguments from stdin, or exits if there are none.
 """
 
 from __future__ import annotations
@@ -12,17 +13,47 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from importlib import import_module
+from typing import Final, NoReturn
 
 from manor.kernel.startup import importing
+
+SHARED_MODULES: Final = (
+    "calendar",
+    "secrets",
+    "socket",
+    "manor.config.loader",
+    "manor.config.program_errors",
+    "manor.container.plan",
+    "manor.delivery.layers",
+    "manor.kernel.id_map",
+    "manor.vagga.builder_choice",
+    "manor.vagga.image_store.file_index",
+    "manor.vagga.inputs.dockerfile_syntax",
+    "manor.vagga.inputs.dockerignore",
+    "manor.vagga.inputs.image_digests",
+    "manor.vagga.inputs.path_rules",
+    "manor.vagga.steps.image_config",
+)
+BUILD_MODULES: Final = ("manor.vagga.cli.main", "manor.vagga.cli.builtin_commands", "manor.vagga.build.build_order")
 
 _waiting: list[subprocess.Popen[str]] = []
 
 
 @contextlib.contextmanager
 def standing_by() -> Iterator[None]:
-    """Start the process, and kill it after the block unless `run_in_standby` has taken it."""
-    pipe, command = subprocess.PIPE, [sys.executable, "-Pm", "manor.vagga.standby"]
-    _waiting.append(subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True, errors="replace"))
+    """Start the process, and kill it after the block unless `run_in_standby` has taken it.
+
+    Call before any thread starts.
+    """
+    with importing():
+        for module in SHARED_MODULES:
+            import_module(module)
+    pipe = subprocess.PIPE
+    process = subprocess.Popen(
+        [sys.executable], preexec_fn=_run_forked, restore_signals=False,
+        stdin=pipe, stdout=pipe, stderr=pipe, text=True, errors="replace",
+    )  # fmt: skip
+    _waiting.append(process)
     try:
         yield
     finally:
@@ -42,13 +73,27 @@ def run_in_standby(directory: os.PathLike[str], arguments: Sequence[str]) -> sub
     return process
 
 
+def _run_forked() -> NoReturn:
+    """Run `main` in place of the exec. Closing the inherited descriptors lets `Popen` return, as an exec would."""
+    status = 1
+    try:
+        os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)
+        sys.stdin = open(0, closefd=False)  # noqa: SIM115  # the caller's may be closed
+        sys.stdout = open(1, "w", buffering=1, closefd=False)  # noqa: SIM115
+        sys.stderr = open(2, "w", buffering=1, errors="backslashreplace", closefd=False)  # noqa: SIM115
+        status = main()
+    except Exception:
+        sys.excepthook(*sys.exc_info())
+    finally:
+        os._exit(status)
+
+
 def main() -> int:
     with importing():
         from manor.vagga.entry import main as run_vagga
 
-        import_module("manor.vagga.cli.main")
-        import_module("manor.vagga.cli.builtin_commands")
-        import_module("manor.vagga.build.build_order")
+        for module in BUILD_MODULES:
+            import_module(module)
     if not (text := sys.stdin.read()):
         return 0
     directory, environ, sys.argv[1:] = json.loads(text)

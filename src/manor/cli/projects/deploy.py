@@ -41,7 +41,7 @@ from manor.deployment.assemble.safeguard import Safeguard
 from manor.deployment.assemble.sandbox_check import declare_role
 from manor.deployment.assemble.shared_secrets import find_shared_secrets
 from manor.deployment.assemble.start_times import limit_patience, record_base_images
-from manor.deployment.change import apply_changes
+from manor.deployment.change import apply_changes, preload_steps
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan.requests import deployment_of
@@ -120,7 +120,7 @@ def deploy(options: DeployOptions, display: Display) -> int:
     _refuse_unplaceable(options, check_native_roles(reads, directory, roles), display)
     safeguard = _safeguard(options, reads, directory, display)
     safeguard.check_roles(roles)
-    build_roles(options, directory, roles, display)
+    build_roles(options, directory, roles, display, None, preload_steps)
     releases = [_assemble_native(directory, name, role) for name, role in roles.items()]
     _roll_out(options, session, safeguard.check_releases(releases), safeguard.unconfirmed)
     return 0
@@ -251,7 +251,7 @@ def _build_project(
         return replace(release, deliver_images=on_node.deliver)
 
     def build_here() -> ProjectRole:
-        build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file)
+        build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file, preload_steps)
         return role
 
     try:

@@ -6,8 +6,9 @@ An instance is ready on its own node first. The others learn of it from a later 
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Outcome, Waiting
@@ -18,13 +19,12 @@ _LISTED_WITHIN_S: Final = 3.0  # a service that is unhealthy or complete is neve
 _APPLIED_WITHIN_S: Final = 20.0
 
 
-@dataclass
-class RoutingApplied:
+class RoutingApplied(msgspec.Struct):
     """The nodes have the service map in which these `PROJECT/SERVICE` are ready. Done with those that stay behind."""
 
     services: Collection[str]
-    _began_at: float | None = field(default=None, init=False)
-    _generation: int | None = field(default=None, init=False)  # later ones are other changes
+    _began_at: float | None = None
+    _generation: int | None = None  # later ones are other changes
 
     def __call__(self, snapshot: Snapshot) -> Outcome[list[str]]:
         if self._began_at is None:

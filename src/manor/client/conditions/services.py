@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from manor.client.conditions.reports import StateAges, require_reports, unreported_nodes
@@ -60,19 +60,18 @@ def combine(parts: Sequence[Waiting]) -> Waiting:
     return Waiting("; ".join(map(str, parts[:_WAITS_NAMED])) + more)
 
 
-@dataclass
-class ServicesSettled:
+class ServicesSettled(msgspec.Struct):
     """Services have their counts, and their instances are ready and stay up. Done with the services of `counts`.
 
     An instance without a health check is ready as soon as it starts, even if it is about to crash.
     """
 
     project: str
-    counts: Mapping[str, int | None] = field(default_factory=dict)  # set by hand; None is the file's count
+    counts: Mapping[str, int | None] = {}  # set by hand; None is the file's count
     ready: Collection[str] = ()  # these may also be stopped or not deployed, and their predecessors may still drain
-    culprit: ServiceStatus | None = field(default=None, init=False)  # of the last outcome, unless that was Done
-    _ages: StateAges = field(default_factory=StateAges, init=False)
-    _loops: dict[tuple[str, str], int] = field(default_factory=dict, init=False)  # restarts when first seen in one
+    culprit: ServiceStatus | None = None  # of the last outcome, unless that was Done
+    _ages: StateAges = msgspec.field(default_factory=StateAges)
+    _loops: dict[tuple[str, str], int] = {}  # restarts when first seen in one
 
     def __call__(self, snapshot: Snapshot) -> Outcome[list[ServiceStatus]]:
         view = snapshot.view

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Failed, Outcome, Waiting
@@ -59,8 +60,7 @@ def attachment_failed(key: str, snapshot: Snapshot) -> Outcome[ReplicatedVolume]
     return Waiting(f"an attempt to attach {key}", [volume.node])  # each node that gets a try starts without an error
 
 
-@dataclass
-class VolumesArrived:
+class VolumesArrived(msgspec.Struct):
     """Waits until the replicated volumes in `keys` are as declared, or else attached on `target`.
 
     A copy takes as long as it takes, so only a lasting error ends the wait. Its time adds up, because each node that
@@ -69,8 +69,8 @@ class VolumesArrived:
 
     keys: Collection[str]
     target: str | None = None
-    _failing_s: float = field(default=0.0, init=False)
-    _failed_at: float | None = field(default=None, init=False)  # the time of the last snapshot, if it had an error
+    _failing_s: float = 0.0
+    _failed_at: float | None = None  # the time of the last snapshot, if it had an error
 
     def __call__(self, snapshot: Snapshot) -> Outcome[list[ReplicatedVolume]]:
         volumes = [volume for volume in storage_of(snapshot).volumes if volume.name in self.keys]

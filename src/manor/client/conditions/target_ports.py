@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import quote
+
+import msgspec
 
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Outcome, Waiting
@@ -56,13 +57,12 @@ class ClosedTarget(DataStruct, frozen=True):
             yield expected.describe_fault(ports) if expected.missing(ports) else None
 
 
-@dataclass
-class TargetsOpen:
+class TargetsOpen(msgspec.Struct):
     """The routes' target ports are open. Done with those that stay closed. `nodes` are those that can tell."""
 
     routes: Sequence[Route]
     nodes: Collection[str]
-    _began_at: float | None = field(default=None, init=False)
+    _began_at: float | None = None
 
     def __call__(self, snapshot: Snapshot) -> Outcome[list[ClosedTarget]]:
         if self._began_at is None:

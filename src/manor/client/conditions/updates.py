@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
@@ -60,8 +61,7 @@ def slot_in_force(project: str, version: str, snapshot: Snapshot) -> Outcome[Slo
     return Done(state.slots.get(state.slot))
 
 
-@dataclass
-class MigrationsOver:
+class MigrationsOver(msgspec.Struct):
     """The migrations that were requested have ended. Done with the project, and whether they are still pending.
 
     Done with None for a first version, whose rollout includes them.
@@ -69,7 +69,7 @@ class MigrationsOver:
 
     project: str
     jobs: Collection[str]
-    _has_begun: bool = field(default=False, init=False)
+    _has_begun: bool = False
 
     def __call__(self, snapshot: Snapshot) -> Outcome[tuple[RoleInfo, bool] | None]:
         view = snapshot.view

@@ -6,7 +6,6 @@ and continues.
 
 from __future__ import annotations
 
-import difflib
 import os
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -240,6 +239,8 @@ def _entries(node: Node) -> list[tuple[Scalar, Node]]:
 
 
 def suggest(word: str, known: Iterable[str]) -> str:
+    import difflib
+
     names = sorted(known)
     if near := difflib.get_close_matches(word[:80], names, n=1):
         return f"did you mean `{near[0]}`?"

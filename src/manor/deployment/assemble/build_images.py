@@ -5,10 +5,11 @@ from __future__ import annotations
 import collections
 import itertools
 import re
+import select
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ from manor.vagga.standby import run_in_standby
 
 BUILD_TIMEOUT_S: Final = 3600.0
 LAST_LINES: Final = 20
+UP_TO_DATE_WITHIN_S: Final = 0.5  # if vagga takes longer, it is probably building
 OUTDATED: Final = 29  # exit status of `vagga _build --explain`
 
 _REPEATED_NAME: Final = re.compile(r"^\[(\S+)\] (?:vagga: )?(?=\1[ .])")  # the prefix of parallel builds
@@ -44,6 +46,7 @@ def build_roles(
     roles: Mapping[str, ProjectRole],
     display: Display,
     file: Path | None = None,
+    meanwhile: Callable[[], None] = lambda: None,
 ) -> bool:
     """Build the roles' images, and return True.
 
@@ -60,12 +63,21 @@ def build_roles(
         raise DeployFailed("these images cannot be built on a node; use `--builder docker` or `--builder buildah`")
     command += [f"--builder={builder}"] if builder else []
     images = [image for role in roles.values() for image in (*role.images.values(), role.image)]
-    build(directory, images, display, command + ["--refresh"] * options.pull)
+    build(directory, images, display, command + ["--refresh"] * options.pull, meanwhile)
     return True
 
 
-def build(directory: Path, images: Sequence[str], display: Display, command: Sequence[str] = ("_build",)) -> None:
-    """Build the images with vagga, which skips those that are up to date. Its cleanup continues in the background."""
+def build(
+    directory: Path,
+    images: Sequence[str],
+    display: Display,
+    command: Sequence[str] = ("_build",),
+    meanwhile: Callable[[], None] = lambda: None,
+) -> None:
+    """Build the images with vagga, which skips those that are up to date. Its cleanup continues in the background.
+
+    `meanwhile` is called unless the first image is ready at once.
+    """
     containers = [image for image in dict.fromkeys(images) if "/" not in image]
     if not containers:
         return
@@ -102,6 +114,8 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
     relaying.start()  # Python waits for it at exit
     assert process.stdout is not None
     with process.stdout:
+        if not select.select([process.stdout], [], [], UP_TO_DATE_WITHIN_S)[0]:
+            meanwhile()
         names = list(itertools.islice(process.stdout, len(containers)))  # one line for each finished image
     if len(names) < len(containers):
         relaying.join()

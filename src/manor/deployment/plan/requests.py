@@ -47,7 +47,7 @@ def deployment_of(
     reads: Connection, release: BuiltRelease, role: RoleInfo, orphans: Collection[str], *, dry_run: bool = False
 ) -> Change:
     """Return the change that deploys a built release."""
-    if release.has_new_needs or differs(reads.agent, release, role):
+    if release.has_new_needs or _has_other_images(reads, release, role) or differs(reads.agent, release, role):
         wanted = Wanted(release=release.spec, orphans=tuple(orphans), hazards=release.hazards)
     else:
         wanted = Wanted(migrations=pending_jobs(schedule_of(reads.get("/v1/schedule")), release.name))
@@ -56,6 +56,13 @@ def deployment_of(
         wanted = structs.replace(wanted, same_release=release.spec)
     state = fetch_state(reads, release.name, role, release.spec)
     return Change(state, wanted, role, release)
+
+
+def _has_other_images(reads: Connection, release: BuiltRelease, role: RoleInfo) -> bool:
+    """Return whether the stored release shows a difference by itself, which saves `differs` up to three requests."""
+    running = ReleaseSpec.read(fetch_metadata(reads, release.name, role.destination)).services
+    built = release.spec.services
+    return any(running[name].image != built[name].image for name in running.keys() & built.keys())
 
 
 def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run: bool = False) -> Change:
