@@ -20,5 +20,7 @@ def convert_leniently(document: Mapping[str, Any], into: type[S]) -> S:
             return False
         return True
 
-    valid = document if fits(document) else {key: value for key, value in document.items() if fits({key: value})}
-    return msgspec.convert(valid, into)
+    try:
+        return msgspec.convert(document, into)
+    except msgspec.ValidationError:
+        return msgspec.convert({key: value for key, value in document.items() if fits({key: value})}, into)

@@ -269,6 +269,12 @@ class RoleState(_State, kw_only=True):
     previous_watch: Watch | None = None  # it resumes if that update is undone
     receipts: list[Receipt] = []  # oldest first
 
+    def will_start(self, daemon: str) -> bool:
+        """Return whether an update will start the daemon. Between its stop and its start, it has no instance."""
+        if self.update is None or self.update.growing not in self.slots:
+            return False
+        return daemon in self.slots[self.update.growing].daemons and bool(self.update.goals.get(daemon))
+
     def pause_of(self, command: str) -> Override | None:
         """Return the override that pauses a scheduled job, if there is one."""
         override = self.overrides.get(schedule_key(command))

@@ -61,10 +61,14 @@ class ServiceBackend(Struct, frozen=True, kw_only=True):
 
     entries: list[str] = []
     ready: int = 0
+    draining: dict[str, int] = {}
 
 
 class ServicePart(Struct, frozen=True, kw_only=True):
+    sandbox: str = ""
     ports: dict[str, int] = {}
+    request_ports: list[int] = []
+    listens: bool = False
     backends: dict[str, ServiceBackend] = {}  # by node
 
 

@@ -37,5 +37,5 @@ def _overlapping_services(reads: Connection, release: BuiltRelease, role: RoleIn
     from manor.model.views.guarantees import Effect, find_guarantees
 
     facts = facts_of(fetch_state(reads, release.name, role, release.spec))
-    guarantees = find_guarantees(release.metadata, facts)
+    guarantees = find_guarantees(release.spec, facts)
     return {service for guarantee in guarantees if guarantee.effect is Effect.OVERLAP for service in guarantee.services}

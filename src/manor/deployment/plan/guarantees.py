@@ -70,6 +70,6 @@ def advise_on_overlap(state: ProjectState, release: ReleaseSpec, failure: Failed
     if failure.cannot_start:
         return
     failed = {entry.rpartition("-")[0] for entry in failure.entries}
-    for worker in find_doubled_workers(release.document, facts_of(state)):
+    for worker in find_doubled_workers(release, facts_of(state)):
         if worker in failed and state.instances.get(worker):
             yield f"The new `{worker}` started beside the old one. If only one may run at a time, add {STOP_FIRST}."

@@ -81,7 +81,7 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
     hazards = (*map(Hazard, wanted.hazards), *_release_hazards(state, wanted), *_sharing_hazards(state, wanted.counts))
     guarantees = []
     if state.declares_itself and (spec := wanted.release or wanted.same_release):
-        guarantees = find_guarantees(spec.document, facts_of(state))
+        guarantees = find_guarantees(spec, facts_of(state))
     return Plan(state.name, release, tuple(services), tuple(volumes), hazards, tuple(guarantees), done_services=done)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Iterator, Mapping
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -18,46 +18,46 @@ from manor.model.ingress.routes import scheduled_routes
 from manor.model.reports import NodeReport
 from manor.model.responses import Cutover, NodeInfo
 from manor.model.schedule import ENTRY_SUFFIX, found_at
+from manor.model.schedule_parts import NetworkPart, ScheduleData, ServicePart, network_part, role_parts
 
 _INSTANCE: Final = re.compile(rf"(?P<sandbox>[^/]+)/(?P<daemon>.+){ENTRY_SUFFIX}\.[0-9]+")
 
 
 def find_cutovers(
-    schedule: Mapping[str, Any], nodes: Mapping[str, NodeInfo], scheduled: Container[tuple[str, str]]
+    schedule: ScheduleData, nodes: Mapping[str, NodeInfo], scheduled: Container[tuple[str, str]]
 ) -> dict[str, Cutover]:
     """Return the unfinished cutovers, by role. `scheduled` has the node and name of each instance in the schedule."""
-    generation = found_at(schedule, "network", "generation")
-    if not isinstance(generation, int):
-        return {}
     live = {host: node for host, node in nodes.items() if node.state != "dead" and node.mode.mode != "maintenance"}
     reports = {host: node.report for host, node in live.items()}
-    retired = {*_reported_retired(reports, scheduled), *_unreported_retired(schedule, reports)}
     running = set(_reported_retired(reports, scheduled, with_drained=True))
-    if not retired and not running:
+    unreported = {host for host, report in reports.items() if report is None}
+    if not running and not unreported:
         return {}
-    behind = {host: report for host, report in reports.items() if _is_behind(report, generation)}
+    network = network_part(schedule)
+    retired = {*_reported_retired(reports, scheduled), *_draining_on(network, unreported)}
+    if network.generation is None or not (retired or running):
+        return {}
+    behind = {host: report for host, report in reports.items() if _is_behind(report, network.generation)}
     awaited = sorted(host for host, report in behind.items() if report is None or _reports_generations(report))
     has_old_nodes = len(awaited) < len(behind)
     cutovers = {}
-    for role, part in (schedule.get("roles") or {}).items():
-        daemons = [daemon for sandbox, daemon in retired if sandbox == (part or {}).get("sandbox", role)]
-        is_proxied = any(
-            found_at(schedule, "network", "services", f"{role}/{name}", "request_ports") for name in daemons
-        )
+    for role, part in role_parts(schedule).items():
+        daemons = [daemon for sandbox, daemon in retired if sandbox == (part.sandbox or role)]
+        is_proxied = any(network.services.get(f"{role}/{name}", ServicePart()).request_ports for name in daemons)
         if daemons and (behind or is_proxied):
             cutovers[role] = Cutover(nodes=awaited, lingers=is_proxied or has_old_nodes)
         own = (daemon for sandbox, daemon in running if sandbox == role)
-        workers = sorted(daemon for daemon in own if _is_worker(schedule, role, daemon))
+        workers = sorted(daemon for daemon in own if _is_worker(schedule, network, role, daemon))
         if workers:
             cutovers[role] = replace(cutovers.get(role, Cutover()), workers=workers)
     return cutovers
 
 
-def _is_worker(schedule: Mapping[str, Any], role: str, daemon: str) -> bool:
+def _is_worker(schedule: ScheduleData, network: NetworkPart, role: str, daemon: str) -> bool:
     """Return whether it is a Compose service that is removed, listens nowhere, or has no route and no dependent."""
     if found_at(schedule, "roles", role, "info", PROJECT_KEY, "name") != role:
         return False
-    if not found_at(schedule, "network", "services", f"{role}/{daemon}", "listens"):
+    if not network.services.get(f"{role}/{daemon}", ServicePart()).listens:
         return True
     if any(route.service == f"{role}/{daemon}" for route in scheduled_routes(schedule)):
         return False
@@ -80,14 +80,11 @@ def _reported_retired(
                 yield match["sandbox"], match["daemon"]
 
 
-def _unreported_retired(
-    schedule: Mapping[str, Any], reports: Mapping[str, NodeReport | None]
-) -> Iterator[tuple[str, str]]:
+def _draining_on(network: NetworkPart, hosts: Container[str]) -> Iterator[tuple[str, str]]:
     """Yield the sandbox and daemon of the draining backends on nodes that have not reported to a new leader yet."""
-    for host in (host for host, report in reports.items() if report is None):
-        for name, service in schedule["network"].get("services", {}).items():
-            if found_at(service, "backends", host, "draining"):
-                yield service["sandbox"], name.partition("/")[2]
+    for name, service in network.services.items():
+        if any(backend.draining and host in hosts for host, backend in service.backends.items()):
+            yield service.sandbox, name.partition("/")[2]
 
 
 def _is_behind(report: NodeReport | None, generation: int) -> bool:

@@ -9,14 +9,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from functools import cached_property
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
 
 from manor.config.errors import ConfigError
-from manor.delivery.project_section import PROJECT_KEY, ProjectSection, read_project_section
+from manor.delivery.project_section import ProjectSection
 from manor.model.declaration import holds
+from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo
 from manor.model.rules import pacing, watch_policy
 from manor.model.rules.forecast import forecast_role
@@ -85,7 +86,7 @@ class _Outcome(NamedTuple):
     node_count: int = 0
 
 
-def find_guarantees(release: Mapping[str, Any], facts: ClusterFacts) -> list[Guarantee]:
+def find_guarantees(release: ReleaseSpec, facts: ClusterFacts) -> list[Guarantee]:
     """Return the guarantees by topic, with equal services together. Only a Compose project's release has any."""
     project = _read_project(release, facts)
     if project is None:
@@ -105,18 +106,19 @@ def find_guarantees(release: Mapping[str, Any], facts: ClusterFacts) -> list[Gua
     return guarantees
 
 
-def find_doubled_workers(release: Mapping[str, Any], facts: ClusterFacts) -> list[str]:
+def find_doubled_workers(release: ReleaseSpec, facts: ClusterFacts) -> list[str]:
     """Return the workers that have one instance, except during an update."""
     project = _read_project(release, facts)
     return [] if project is None else project.doubled_workers
 
 
-def _read_project(release: Mapping[str, Any], facts: ClusterFacts) -> _Project | None:
-    section = read_project_section(release.get(PROJECT_KEY))
-    version = read_versions({"v0": release}).usable.get("v0")
+def _read_project(release: ReleaseSpec, facts: ClusterFacts) -> _Project | None:
+    release = ReleaseSpec.read(release)  # released callers pass a document
+    section = release.project
+    version = read_versions({"v0": release.document}).usable.get("v0")
     if section is None or version is None or not isinstance(version.role, dict) or version.setup_services is not None:
         return None
-    mounts = read_mounts(release)
+    mounts = read_mounts(release.document)
     databases = {**_expected_databases(mounts), **facts.databases}
     try:
         role = forecast_role(section.name, version, facts.pins, databases)

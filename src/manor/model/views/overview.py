@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 import msgspec
 
 from manor.delivery.origin import Origin
 from manor.model.ingress.routes import scheduled_routes
-from manor.model.release import ImageSource
+from manor.model.release import ImageSource, ReleaseSpec
 from manor.model.responses import CertificateInfo, RoleInfo
 from manor.model.schedule_parts import role_part, role_parts
 from manor.model.views.compose import image_sources, is_compose_project
@@ -96,13 +95,13 @@ def describe_project(
     cluster: ClusterServices,
     certificates: Iterable[CertificateInfo],
     origins: Mapping[str, Origin | None],
-    release: Mapping[str, Any],
+    release: ReleaseSpec,
     events: Iterable[ReleaseEvent] = (),
     metadata: Mapping[str, object] = {},
 ) -> Project:
     """Return a project's services, volumes, releases and guarantees.
 
-    `name` is one of `project_names`, and `release` the metadata of its current version.
+    `name` is one of `project_names`, and `release` its current one.
     """
     role = cluster.project(name)
     volumes = take_inventory(cluster.schedule, cluster.nodes).volumes
@@ -119,7 +118,7 @@ def describe_project(
     )
 
 
-def _guarantees(name: str, cluster: ClusterServices, release: Mapping[str, Any]) -> list[Guarantee]:
+def _guarantees(name: str, cluster: ClusterServices, release: ReleaseSpec) -> list[Guarantee]:
     """Return none if roles.yaml or a custom scheduler decides instead of the release."""
     state = role_state(cluster.schedule, name)
     if state is None or role_part(cluster.schedule, name).declared_by != "release":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import cached_property
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 
@@ -15,7 +15,7 @@ from manor.model.ingress.routes import scheduled_routes
 from manor.model.responses import InstanceInfo, JobInfo, NodeInfo, RoleInfo
 from manor.model.role_state import Override, RoleState
 from manor.model.schedule import ENTRY_SUFFIX, found_at
-from manor.model.schedule_parts import role_part
+from manor.model.schedule_parts import ScheduleData, role_part
 from manor.model.views.listings import describe_roles, list_instances
 from manor.model.views.runs import RunInfo, list_runs
 from manor.volumes.pin import VolumePin, read_pins
@@ -52,7 +52,7 @@ class ServiceStatus(msgspec.Struct, kw_only=True):
         return self.ready > 0 or any(instance.between_crashes for instance in self.instances)
 
 
-def role_state(schedule: Mapping[str, Any], project: str) -> RoleState | None:
+def role_state(schedule: ScheduleData, project: str) -> RoleState | None:
     """Return the built-in scheduler's state of a project; None with a custom scheduler."""
     try:
         return msgspec.convert(found_at(schedule, "state", project), RoleState)
@@ -60,9 +60,12 @@ def role_state(schedule: Mapping[str, Any], project: str) -> RoleState | None:
         return None
 
 
-def manual_counts(schedule: Mapping[str, Any], project: str) -> dict[str, Override]:
+def manual_counts(schedule: ScheduleData, project: str) -> dict[str, Override]:
     """Return the services whose instance count an operator has set."""
-    state = role_state(schedule, project)
+    return _manual_counts(role_state(schedule, project))
+
+
+def _manual_counts(state: RoleState | None) -> dict[str, Override]:
     overrides = state.overrides if state is not None else {}
     return {service: override for service, override in overrides.items() if override.count is not None}
 
@@ -70,7 +73,7 @@ def manual_counts(schedule: Mapping[str, Any], project: str) -> dict[str, Overri
 class ClusterServices(DataStruct, frozen=True, dict=True):
     """What the cluster schedules and what its nodes report, at one moment."""
 
-    schedule: Mapping[str, Any]
+    schedule: ScheduleData
     nodes: Mapping[str, NodeInfo]
 
     @cached_property
@@ -100,7 +103,7 @@ class ClusterServices(DataStruct, frozen=True, dict=True):
         slots = state.slots.values() if state is not None else ()
         names = {instance.daemon for instance in self.instances if instance.role == project}
         names.update(name for slot in slots for name in slot.daemons)
-        services = {name: self._service(project, name) for name in sorted(names)}
+        services = {name: self._service(project, name, state) for name in sorted(names)}
         for name in sorted({name for slot in slots for name in slot.commands} - names):
             services[name] = ServiceStatus(project=project, service=name, state="job", job=role.jobs.get(name))
         for name in self.scheduled_jobs(project):
@@ -115,9 +118,9 @@ class ClusterServices(DataStruct, frozen=True, dict=True):
 
     def scheduled_jobs(self, project: str) -> list[str]:
         """Return the jobs that have a schedule of their own, which a volume's backups do not."""
-        timed = found_at(self.schedule, "state", project, "cron")
+        state = role_state(self.schedule, project)
         jobs = self.project(project).jobs
-        return [name for name, job in jobs.items() if job.schedule and found_at(timed, name) is not None]
+        return [name for name, job in jobs.items() if job.schedule and state is not None and name in state.cron]
 
     def runs(self, project: str) -> list[RunInfo]:
         """Return a project's running jobs and one-off containers, also of services that are not deployed."""
@@ -127,11 +130,11 @@ class ClusterServices(DataStruct, frozen=True, dict=True):
         """Return whether the project has only what `manor run` has started before its first deployment."""
         return role_part(self.schedule, project).setup_only
 
-    def _service(self, project: str, name: str) -> ServiceStatus:
+    def _service(self, project: str, name: str, scheduled: RoleState | None) -> ServiceStatus:
         role = self.projects[project]
         instances = [instance for instance in self.instances if (instance.role, instance.daemon) == (project, name)]
         states, unplaced = {instance.state for instance in instances}, role.unplaced.get(name, 0)
-        manual = manual_counts(self.schedule, project).get(name)
+        manual = _manual_counts(scheduled).get(name)
         error = next((instance.error for instance in instances if instance.error and instance.state != "ready"), None)
         state: ServiceState = "running" if instances else "stopped"
         if looping := [instance for instance in instances if instance.crash_loop]:
@@ -149,11 +152,11 @@ class ClusterServices(DataStruct, frozen=True, dict=True):
             state = "completed"
         elif self._has_surplus(project, name, instances):
             state = "stopping"
-        elif not instances and found_at(self.schedule, "state", project, "completed", name) is not None:
+        elif not instances and scheduled and name in scheduled.completed:
             state = "completed"
         elif not instances and role.waits_for and not (manual and manual.count == 0):
             state, error = "starting", f"waits for {role.waits_for}"
-        elif not instances and self._awaits_successor(project, name) and not (manual and manual.count == 0):
+        elif not instances and scheduled and scheduled.will_start(name) and not (manual and manual.count == 0):
             state = "starting"
         routes = [route for route in scheduled_routes(self.schedule) if route.service == f"{project}/{name}"]
         return ServiceStatus(
@@ -176,13 +179,6 @@ class ClusterServices(DataStruct, frozen=True, dict=True):
         reports = {host: node.report for host, node in self.nodes.items() if node.state != "dead" and node.report}
         found = {host: sorted(filter(pattern.fullmatch, report.instances or ())) for host, report in reports.items()}
         return {host: names for host, names in found.items() if names}
-
-    def _awaits_successor(self, project: str, name: str) -> bool:
-        """Return whether an update will start the service. Between its stop and its start, it has no instance."""
-        state = found_at(self.schedule, "state", project)
-        slot = found_at(state, "update", "source" if found_at(state, "update", "backward") else "target")
-        is_kept = found_at(state, "slots", str(slot), "daemons", name) is not None
-        return is_kept and bool(found_at(state, "update", "goals", name))
 
     def _has_surplus(self, project: str, service: str, scheduled: list[InstanceInfo]) -> bool:
         """Return whether a node still reports an instance of the service that is no longer scheduled."""

@@ -13,6 +13,7 @@ from manor.config.errors import ManorError
 from manor.delivery.releases import Releases
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
+from manor.model.release import ReleaseSpec
 from manor.model.responses import CertificateInfo, NodeInfo
 from manor.model.views.announcements import Announcement, list_announcements
 from manor.model.views.events import ReleaseEvent
@@ -59,11 +60,11 @@ class ProjectHandlers:
 
     def _with_releases(self, name: str, cluster: ClusterServices, certificates: list[CertificateInfo]) -> Project:
         origins = {}
-        release: Mapping[str, Any] = {}
+        release = ReleaseSpec()
         if self._releases is not None:
             origins = self._releases.origins(name)
             with contextlib.suppress(ManorError, OSError):  # a node that has just joined lacks it
-                release = self._releases.metadata(name, cluster.project(name).version or "")
+                release = ReleaseSpec.read(self._releases.metadata(name, cluster.project(name).version or ""))
         return describe_project(name, cluster, certificates, origins, release, self._events(name), self._metadata(name))
 
     def releases(self, request: Request) -> list[ReleaseInfo]:
