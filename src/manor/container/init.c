@@ -774,9 +774,10 @@ static void search(char **words, char **variables)
 /* In a child: reset signals, install seccomp filters and exec. Never returns. */
 static void execute(char **words, char **variables)
 {
-    struct sigaction standard = {.sa_handler = SIG_DFL};
+    /* sigaction() refuses the C library's own two signals, which posix_spawn() leaves ignored. */
+    static const struct sigaction standard; /* zeros are SIG_DFL in the kernel's smaller struct too */
     for (int number = 1; number <= SIGRTMAX; number++) {
-        sigaction(number, &standard, NULL); /* fails for KILL, STOP and the two that the C library keeps */
+        syscall(SYS_rt_sigaction, number, &standard, NULL, sizeof(uint64_t)); /* fails for KILL and STOP */
     }
     for (int i = 0; i < ignored.count; i++) {
         signal(atoi(ignored.items[i]), SIG_IGN);

@@ -155,9 +155,8 @@ def test_steps_have_default_signals_and_a_command_those_of_its_caller(tiny: Tiny
         assert process.stdout is not None
         seen = int(process.stdout.read().split()[-1], 16)
     inside = int((project.image("tiny") / "ignored").read_text(), 16)
-    bits = [1 << signal.SIGINT - 1, 1 << signal.SIGHUP - 1, 1 << signal.SIGPIPE - 1]
-    assert [inside & bit for bit in bits] == [0, 0, 0]
-    assert [bool(seen & bit) for bit in bits[:2]] == [True, True]
+    assert inside == 0
+    assert all(seen & 1 << number - 1 for number in (signal.SIGINT, signal.SIGHUP))
 
 
 def test_copied_files_get_the_modes_and_owners_asked_for(tiny: Tiny) -> None:
