@@ -91,7 +91,8 @@ def test_names_and_tags_select_children_and_their_images(tiny: Tiny) -> None:
     assert ran("--only", "front", "worker") == ["web", "worker"]
     assert project.out("all", "--prefix", "--only", "web") == "web: web\n"
     assert project.run("all", "--only", "front", "--exclude", "web").returncode == 127
-    assert project.run("all", "--only", "nobody").returncode == 121
+    assert project.run("all", "--only", "nobody").returncode == 122
+    assert project.run("all", "stray").returncode == 122
     assert "--only" in project.out("all", "--help")
     assert project.run("all").returncode == 121, "the image of the third cannot be built"
 
@@ -115,7 +116,7 @@ def test_a_command_gets_its_options_as_variables(tiny: Tiny) -> None:
     assert project.out("go") == ":0:\n"
     assert project.out("go", "--help").startswith("Goes\n\nUsage: vagga go [options]")
     result = project.run("go", "--nonsense")
-    assert result.returncode == 121 and b"Usage: vagga go" in result.stderr
+    assert result.returncode == 122 and b"Usage: vagga go" in result.stderr
 
 
 def test_a_volume_is_filled_once_before_it_is_used(tiny: Tiny) -> None:

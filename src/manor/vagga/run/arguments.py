@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import docopt
 
-from manor.vagga.errors import ConfigurationError, PreparationError, VaggaError
+from manor.vagga.errors import ConfigurationError, UsageError, VaggaError
 from manor.vagga.project.config import AnyCommand, BridgeCommand, Command, Supervise
 
 PREFIX: Final = "--prefix"
@@ -63,7 +63,7 @@ def parse_arguments(call: Call, words: Sequence[str]) -> Call | None:
     if command.options is not None:
         call.given = variables(call.name, command.options, rest)
     elif rest:
-        raise PreparationError(f"unexpected argument `{rest[0]}`\n{help_text(call)}")
+        raise UsageError(f"unexpected argument `{rest[0]}`\n{help_text(call)}")
     return call
 
 
@@ -84,7 +84,7 @@ def variables(name: str, text: str, words: Sequence[str]) -> dict[str, str]:
         known = set(re.findall(r"--?[\w-]+", text))
         odd = next((word for word in words if word.startswith("-") and word.partition("=")[0] not in known), None)
         what = f"unknown option `{odd}`" if odd else f"wrong arguments: {shlex.join(words) or 'there are none'}"
-        raise PreparationError(f"{what}\n{error.usage.strip()}") from None
+        raise UsageError(f"{what}\n{error.usage.strip()}") from None
     except docopt.DocoptLanguageError as error:
         raise ConfigurationError(
             f"the `options` of command `{name}` are not valid docopt: {error}; correct them"
@@ -136,7 +136,7 @@ def choose_children(command: Supervise, words: Sequence[str]) -> tuple[dict[str,
     for names in chosen.values():
         for name in names:
             if name not in known:
-                raise PreparationError(f"`{name}` is neither a child nor a tag; known: {', '.join(sorted(known))}")
+                raise UsageError(f"`{name}` is neither a child nor a tag; known: {', '.join(sorted(known))}")
     result = {}
     for name, child in command.children.items():
         marks = {name, *child.tags}
