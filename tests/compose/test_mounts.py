@@ -322,3 +322,29 @@ def test_a_local_run_adds_mount_points_to_a_read_only_volume_unless_it_awaits_a_
     local_mounts(tmp_path, volumes, Diagnostics()).prepare(tmp_path, (), None)
     found = {str(path.relative_to(code)) for path in code.rglob("*")}
     assert found == ({"index.php", "pub", "pub/static", "media"} if is_filled else set())
+
+
+@pytest.mark.parametrize(("on_disk", "mode"), [(0o755, 0o555), (0o700, 0o555), (0o644, 0o444)])
+def test_an_encrypted_script_stays_executable(tmp_path, on_disk, mode):
+    (tmp_path / "env.sh").write_text("#!/bin/sh\n")
+    (tmp_path / "env.sh").chmod(on_disk)
+    compiled = Compiled(tmp_path, """
+services:
+  app:
+    image: x
+    volumes: [./env.sh:/alone.sh:ro, .:/app:ro]
+    configs: [{source: script, target: /config.sh}, {source: script, target: /own.sh, mode: 0400}]
+configs: {script: {file: env.sh}}
+""")  # fmt: skip
+    volumes = compiled.config("app").volumes
+    modes = {path: volume.mode for path, volume in volumes.items() if isinstance(volume, SecretFile)}
+    assert modes == {"/alone.sh": mode, "/app/env.sh": mode, "/config.sh": mode, "/own.sh": 0o400}
+
+
+def test_a_config_is_not_encrypted_again_for_uses_beyond_the_limit(tmp_path):
+    uses = [{"source": "large", "target": f"/{number}"} for number in range(100)]
+    text = f"services: {{app: {{image: x, configs: {uses}}}}}\nconfigs: {{large: {{content: {'x' * 250_000}}}}}"
+    names = []
+    with pytest.raises(ConfigError, match="the secrets and configs up to here exceed 1 MiB"):
+        Compiled(tmp_path, text, encrypt=lambda name, content: names.append(name) or "encrypted")
+    assert names.count("large") == 5

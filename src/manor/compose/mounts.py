@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.compose.bind_sources import BindSources
 from manor.compose.binds import EMPTY_DIRECTORY, Binds
 from manor.compose.network_mode import anchor_volume
@@ -18,8 +20,9 @@ from manor.compose.parser.resolve import shown_path
 from manor.compose.parser.short_syntax import parse_boolean, parse_bytes
 from manor.compose.service import KeyPath, Service
 from manor.compose.source_trees import BUILD_OUTPUTS, is_source_tree
-from manor.compose.spec import FileSpec, FileUse, Mount
+from manor.compose.spec import FILE_MODE, FileSpec, FileUse, Mount
 from manor.compose.yaml_output import Tagged, given
+from manor.config.dialect import LITHOS
 from manor.config.files import read_at_most
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
@@ -77,6 +80,7 @@ class Mounts:
     def __init__(self, service: Service, root: Path, sources: BindSources | None = None) -> None:
         self._service = service
         self._anonymous: list[str] = []  # mount points that are treated like the image's VOLUMEs
+        self._encrypted_bytes = 0
         self.steps: list[Tagged] = []
         self.volumes = {"/dev/shm": _tmpfs(service.spec.shm_size or SHM_BYTES)}
         binds = Binds(service, root, self._encrypted_file, sources)
@@ -195,7 +199,7 @@ class Mounts:
         return target.name in BUILD_OUTPUTS and any(tree in target.parents for tree in trees)
 
     def _encrypted_file(self, path: KeyPath, name: str, file: Path) -> Tagged | None:
-        return self._encrypted(path, name, self._read(path, file), FileUse(source=name))
+        return self._file(path, FileUse(source=name), FileSpec(file=str(file)))
 
     def _file(self, path: KeyPath, use: FileUse, declared: FileSpec) -> Tagged | None:
         service = self._service
@@ -206,6 +210,8 @@ class Mounts:
             service.error(path, f"`{name}` is external or has a driver; give it a `file` or `environment` instead")
         elif declared.file is not None:
             content = self._read(path, Path(declared.file))
+            if content is not None and use.mode == FILE_MODE and os.stat(declared.file).st_mode & stat.S_IXUSR:
+                use = replace(use, mode=FILE_MODE | 0o111)
         elif declared.content is not None:
             content = os.fsencode(declared.content)
         elif variable in service.project.variables:
@@ -222,8 +228,11 @@ class Mounts:
             return None
 
     def _encrypted(self, path: KeyPath, name: str, content: bytes | None, use: FileUse) -> Tagged | None:
-        if content is None:
+        if content is None or self._encrypted_bytes > LITHOS.bytes_max:  # that is reported
             return None
+        self._encrypted_bytes += len(content)
+        if self._encrypted_bytes > LITHOS.bytes_max:
+            self._service.error(path, "the secrets and configs up to here exceed 1 MiB; put large files in the image")
         if len(content) > SECRET_BYTES_MAX:
             self._service.error(path, f"`{name}` is larger than 256 KiB; put it in the image")
         # Docker ignores the mode of a `file`, so one that is closed to others belongs to the process's user.

@@ -12,6 +12,7 @@ import msgspec
 
 Condition = Literal["service_started", "service_healthy", "service_completed_successfully"]
 
+FILE_MODE: Final = 0o444  # of a secret or config
 NO_TEST: Final = ["NONE"]
 UNUSED_BUILD: Final = "x-manor unused build"  # the `build` of a service whose `image` is pulled
 
@@ -116,7 +117,7 @@ class FileUse(_Section, frozen=True, kw_only=True):
     target: str | None = None
     uid: str | None = None
     gid: str | None = None
-    mode: int = 0o444
+    mode: int = FILE_MODE
 
 
 class Ulimit(_Section, frozen=True, kw_only=True):

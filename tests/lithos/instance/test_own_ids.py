@@ -10,6 +10,7 @@ import pytest
 
 from manor.delivery.attributes import ATTRIBUTES_FILE
 from manor.delivery.hard_links import LINKS_FILE
+from manor.kernel import mounts
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.field_types import Span
 from manor.lithos.formats.master_config import DEFAULT_ID_POOL
@@ -198,6 +199,17 @@ volumes: {{/run/secrets/db: !SecretFile {{content: {secret}, mode: 0o440, user: 
     assert run(machine, script, options) == [
         "192.0.2.1 db", "nameserver 192.0.2.53", "search a.test b.test", "0", "77", "22", "hunter2", "440 7:0",
     ]  # fmt: skip
+
+
+def test_an_executable_secret_file_runs_although_the_runtime_directory_is_noexec(machine):
+    secret = json.dumps(encrypt_secret(machine.default_sandbox(), "shop", b"#!/bin/sh\necho ran\n"))
+    machine.image("shop/first")
+    mounts.mount("none", machine.run_dir, "none", mounts.MS_REMOUNT | mounts.MS_BIND | mounts.MS_NOEXEC)
+    options = f"volumes: {{/env.sh: !SecretFile {{content: {secret}, mode: 0o555}}}}"
+    assert run(machine, "/env.sh; touch /env.sh 2>&1 || true", options) == [
+        "ran",
+        "touch: /env.sh: Read-only file system",
+    ]
 
 
 def test_a_daemon_that_switches_user_and_environment_is_checked_entered_and_stopped(machine):

@@ -36,6 +36,7 @@ from manor.lithos.formats.container import (
     ImagePath,
     Readonly,
     RootDir,
+    SecretFile,
     Tmpfs,
     reserved_mount_point,
 )
@@ -288,6 +289,14 @@ class _Root:
                 if not isinstance(planned.volume, Readonly):
                     raise
                 bind_source(source, target, read_only=True)  # world-readable files still serve
+        if isinstance(planned.volume, SecretFile) and planned.volume.mode & 0o111:
+            self._allow_execution(place)
+
+    def _allow_execution(self, file: str) -> None:
+        """Drop the `noexec` that a mounted file has from the node's /run. An outer container may forbid that."""
+        flags = mounts.MS_REMOUNT | mounts.MS_BIND | mounts.MS_RDONLY | MOUNT_FLAGS
+        with self.mount_point(file, is_file=True) as mounted, contextlib.suppress(PermissionError):
+            mounts.mount("none", f"/proc/self/fd/{mounted}", "none", flags)
 
 
 def _has_subpath(planned: PlannedVolume) -> bool:
