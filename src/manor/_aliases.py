@@ -375,6 +375,7 @@ NAMES: Final[dict[str, str]] = {
     "backup.dumps:HEAD_BYTES": "backup.dump_files:HEAD_BYTES",
     "compose.mounts:CONTENT_DIRECTORY": "compose.binds:CONTENT_DIRECTORY",
     "compose.mounts:TIME_ZONE_FILES": "compose.binds:TIME_ZONE_FILES",
+    "compose.parser.dotenv:EXPANDED_LENGTH_MAX": "config.expansion:CHARACTERS_MAX",
     "cli.projects.push:way_into": "open_upload_channel",
     "cli.projects.deploy:build": "deployment.assemble.build_images:build",
     "cli.projects.deploy:BUILD_TIMEOUT_S": "deployment.assemble.build_images:BUILD_TIMEOUT_S",

@@ -143,6 +143,12 @@ services:
         [RULE, "routers.a.middlewares=m", "middlewares.m.forwardauth.address=http://sso"],
         [RULE, "routers.a.middlewares=m", "middlewares.m.ipallowlist.ipstrategy.depth=1"],
         [RULE, "routers.a.middlewares=m", "middlewares.m.chain.middlewares=m"],
+        [
+            RULE,
+            "routers.a.middlewares=" + "m," * 15,
+            "middlewares.m.chain.middlewares=" + "z," * 15,
+            "middlewares.z.compress=true",
+        ],
         [RULE, "routers.a.tls.options=clients@file"],
         [RULE, "routers.a.entrypoints=vpn"],
         [f"{RULE} && PathPrefix(`/admin`)", "routers.a.service=noop@internal"],

@@ -5,10 +5,10 @@ import re
 
 from hypothesis import strategies as st
 
-from manor.compose.parser.dotenv import EXPANDED_LENGTH_MAX, parse_env
-from manor.compose.parser.interpolation import VALUE_LENGTH_MAX
+from manor.compose.parser.dotenv import parse_env
 from manor.compose.parser.model import Diagnostics
 from manor.config.errors import ConfigError
+from manor.config.expansion import CHARACTERS_MAX
 from manor.config.syntax_errors import decoded
 from tests.fuzz.interpolation import VARIABLES
 from tests.fuzz.mutations import SPLICES, pumped, splice, texts
@@ -29,9 +29,9 @@ def check(case):
     for content in (text, f'A="{text}"', decoded(splice(text.encode(encoding), splices), ".env")[0]):
         for raw in (False, True):
             diagnostics = Diagnostics()
-            with contextlib.suppress(ConfigError):  # too many problems
+            with contextlib.suppress(ConfigError):  # too many problems, or too large
                 values = parse_env(content, ".env", VARIABLES, diagnostics, raw=raw)
-                assert sum(map(len, values.values())) <= len(content) + EXPANDED_LENGTH_MAX + VALUE_LENGTH_MAX
+                assert sum(map(len, values.values())) <= CHARACTERS_MAX
                 assert all(re.fullmatch(r"[^=\s\0]+", name) for name in values)
             lines = 1 + content.count("\n") + content.count("\r")
             for problem in (*diagnostics.errors, *diagnostics.warnings):

@@ -85,9 +85,6 @@ def check_usage(service: Service) -> None:
         elif key not in EXTENSIONS:
             service.error(("x-manor", key), f"unknown key `{key}`; {suggest(key, EXTENSIONS)}")
     for index, mount in enumerate(service.data.get("volumes") or ()):
-        if "x-manor" in mount:
-            remedy = "list its path in `files` or `data` of a top-level `x-manor`"
-            service.warn(("volumes", index, "x-manor"), f"`x-manor` is ignored on a mount; {remedy}")
         if mount.get("bind", {}).get("recursive", "enabled") != "enabled":
             remedy = "mount a directory that has no other file system below it"
             service.warn(("volumes", index, "bind", "recursive"), f"`recursive` is ignored; {remedy}")

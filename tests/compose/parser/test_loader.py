@@ -14,6 +14,7 @@ from manor.compose.parser.dotenv import parse_env
 from manor.compose.parser.interpolation import interpolate
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
+from manor.config import expansion
 from manor.config.errors import ConfigError
 
 EVERYTHING = Path(__file__).with_name("everything")  # expected.json is the output of Docker Compose 5.5.1
@@ -169,6 +170,43 @@ def test_variables_cannot_grow_without_limit():
     assert [problem.at.line for problem in diagnostics.errors] == [22]
 
 
+def repeated(line, times=300):
+    return "".join(line.replace("#", str(number)) + "\n" for number in range(times))
+
+
+@pytest.mark.parametrize(
+    ("text", "file"),
+    [
+        ("services:\n  a:\n    image: x\n    environment:\n" + repeated("      V#: $LARGE"), "compose.yaml"),
+        ("x-a: &a $LARGE\n" + repeated("x-#: *a"), "compose.yaml"),
+        (f"x-a: &a {'$E' * 100}\n" + repeated("x-#: *a"), "compose.yaml"),
+        ("services:\n" + repeated("  s#: {image: x, environment: [LARGE]}"), "compose.yaml"),
+        ("services:\n" + repeated("  s#: {build: {args: [LARGE]}}"), "compose.yaml"),
+        ("services:\n  a: {image: $LARGE}\n" + repeated("  s#: {extends: a}"), "compose.yaml"),
+        ("services:\n" + repeated("  s#: {image: x, command: $WORDS}"), "compose.yaml"),
+        ("services:\n" + repeated("  s#: {image: x, ports: [1-100]}"), "compose.yaml"),
+        ("services:\n" + repeated("  s#: {image: x, env_file: uses.env}"), "uses.env"),
+        ("services:\n" + repeated("  s#: {image: x, env_file: names.env}"), "names.env"),
+        ("include:\n" + repeated("  - {path: other.yaml, env_file: [uses.env], x-n: #}"), "uses.env"),
+        ("name: $LARGE\nvolumes:\n" + repeated("  v#:"), "compose.yaml"),
+        ("services:\n" + repeated("  s#: {build: ~/a}"), "compose.yaml"),
+        ("services:\n" + repeated("  s#: {image: x, volumes: [~/a:/a]}"), "compose.yaml"),
+    ],
+    ids=lambda value: value.splitlines()[-1].strip(),
+)
+def test_all_that_repeats_values_shares_one_limit(load, monkeypatch, text, file):
+    files = {
+        ".env": f"E=\nLARGE={'x' * 10_000}\nWORDS={'x ' * 100}\nHOME=/$LARGE",
+        "uses.env": "A=$LARGE",
+        "names.env": "LARGE",
+        "other.yaml": "services: {a: {image: x}}",
+    }
+    monkeypatch.setattr(expansion, "CHARACTERS_MAX", 2**20)
+    with pytest.raises(ConfigError, match=rf"^{file}:\d+:\d+: the values up to here exceed 1 MiB"):
+        load(text, files)
+    assert load("\n".join(text.splitlines()[:20]), files).name
+
+
 @given(st.text("${}:-+?A \\\"'#=\n"))
 def test_escaped_text_survives_and_any_text_is_handled(text):
     assert interpolate(text.replace("$", "$$"), {}, pytest.fail) == text
@@ -199,3 +237,61 @@ def test_extends_has_both_parts_of_a_service_that_is_included_and_amended(load):
     text = "include: [base.yaml]\nservices: {web: {environment: {B: own}}, worker: {extends: web, environment: {C: c}}}"
     project = load(text, {"base.yaml": "services: {web: {image: shop, environment: {A: a, B: included}}}"})
     assert project.data["services"]["worker"]["environment"] == {"A": "a", "B": "own", "C": "c"}
+
+
+def test_a_service_can_extend_an_empty_one(load):
+    text = "services: {web: {image: shop, extends: {file: shared.yaml, service: plain}}}"
+    assert load(text, {"shared.yaml": "services:\n  plain:\n"}).spec.services["web"].image == "shop"
+    with pytest.raises(ConfigError, match=r"^compose.yaml:2:3: the service `plain` has neither `image` nor `build`"):
+        load("services:\n  plain:\n")
+
+
+@pytest.mark.parametrize(
+    ("service", "rest", "warning"),
+    [
+        ("deploy: {HERE}", "", "`x-manor` is ignored in `services.a.deploy`; put it directly in `services.a`"),
+        ("deploy: {resources: {limits: {HERE}}}", "", "in `services.a.deploy.resources.limits`;"),
+        ("build: {context: ., HERE}", "", "in `services.a.build`;"),
+        ("ports: [{target: 80, HERE}]", "", "in `services.a.ports[0]`;"),
+        ("develop: {watch: [{HERE}]}", "", "in `services.a.develop.watch[0]`;"),
+        ("x-other: {HERE}", "", "in `services.a.x-other`;"),
+        ("volumes: [{type: volume, target: /a, HERE}]", "", "is ignored on a mount;"),
+        ("", "networks: {default: {HERE}}", "in `networks.default`; put it on a service, on a volume or at the top"),
+        ("", "volumes: {v: {external: {HERE}}}", "put it directly in `volumes.v`"),
+        ("", "x-unused: &unused {HERE}", "in `x-unused`;"),
+        ("", "x-manor-defaults: &unused {update: {}}", "`x-manor-defaults` is ignored;"),
+        ("", "x-Manor: {update: {}}", "`x-Manor` is ignored; did you mean `x-manor`?"),
+        ("", "volumes: {v: {x-mannor: {backup: false}}}", "`x-mannor` is ignored;"),
+        ("x-manro: {schedule: daily}", "", "`x-manro` is ignored;"),
+        ("x-manor.schedule: daily", "", "`x-manor.schedule` is ignored;"),
+    ],
+)
+def test_a_stray_x_manor_is_reported_with_its_line(load, service, rest, warning):
+    load(f"services:\n  a:\n    image: x\n    {service}\n{rest}".replace("HERE", "x-manor: {schedule: daily}"))
+    (found,) = load.warnings
+    assert found.startswith(f"compose.yaml:{5 if rest else 4}:") and warning in found
+
+
+def test_an_anchor_with_x_manor_counts_where_it_is_used(load):
+    text = """
+x-job: &job {x-manor: {schedule: daily}}
+x-manor-common: &common {rebalance: false}
+x-manor-image: &image shop
+x-minor: 3
+x-manager: {name: me}
+services:
+  a: {<<: *job, image: *image, environment: {X_MANOR: a, X_MANOR_TOKEN: b}}
+  manor: {image: x, x-manor: {<<: *common, routes: [{headers: {x-manor-id: a}}]}}
+"""
+    load(text)
+    assert load.warnings == []
+    load(text + "  b: {image: x, deploy: *job}")
+    assert [warning.partition(";")[0] for warning in load.warnings] == [
+        "compose.yaml:2:14: warning: `x-manor` is ignored in `services.b.deploy`"
+    ]
+
+
+def test_the_top_level_x_manor_of_an_included_file_is_reported(load):
+    load("include: [db.yaml]", {"db.yaml": "services: {db: {image: x, x-manor: {}}}\nx-manor: {data: [./db]}"})
+    (warning,) = load.warnings
+    assert warning.startswith("db.yaml:2:1: warning: the top-level `x-manor` of an included file is ignored")

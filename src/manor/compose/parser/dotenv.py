@@ -12,11 +12,11 @@ from manor.compose.parser.interpolation import interpolate
 from manor.compose.parser.model import Diagnostics, located
 from manor.config.dialect import MIB
 from manor.config.errors import Position
+from manor.config.expansion import ExpansionBudget
 from manor.config.files import read_input
 from manor.config.syntax_errors import decoded
 
 FILE_BYTES_MAX: Final = MIB
-EXPANDED_LENGTH_MAX: Final = 4 * MIB
 
 _IGNORED: Final = re.compile(r"(?:\s+|#[^\n]*)*")
 _KEY: Final = re.compile(r"(?:export[^\S\n]++)?([\w.\[\]-]++)[^\S\n]*+(?:([=:])[^\S\n]*+|$)", re.MULTILINE)
@@ -35,6 +35,7 @@ def read_env_file(
     earlier: Mapping[str, str] = {},
     raw: bool = False,
     on_use: Callable[[str], object] = lambda _: None,
+    budget: ExpansionBudget | None = None,
 ) -> dict[str, str]:
     """Read a file; see `parse_env`. With `raw`, quotes and `$` are ordinary characters. Raises OSError."""
     content = read_input(path, FILE_BYTES_MAX + 1)
@@ -44,7 +45,7 @@ def read_env_file(
     if error:
         diagnostics.error(*error)
         return {}
-    return parse_env(text, shown, variables, diagnostics, earlier=earlier, raw=raw, on_use=on_use)
+    return parse_env(text, shown, variables, diagnostics, earlier=earlier, raw=raw, on_use=on_use, budget=budget)
 
 
 def parse_env(
@@ -56,15 +57,18 @@ def parse_env(
     earlier: Mapping[str, str] = {},
     raw: bool = False,
     on_use: Callable[[str], object] = lambda _: None,
+    budget: ExpansionBudget | None = None,
 ) -> dict[str, str]:
     """Add the assignments to those of `earlier` files.
 
     References are looked up in `variables` first, and their names are passed to `on_use`.
+    Raises ConfigError if the values exceed the `budget`, which by default is this file's own.
     """
+    budget = budget or ExpansionBudget()
     text = text.replace("\r\n" if "\n" in text else "\r", "\n")
     values = dict(earlier)
     scope = ChainMap(dict(variables), values)
-    offset = counted = length = 0
+    offset = counted = 0
     line = 1
     while (offset := _skip(_IGNORED, text, offset)) < len(text):
         line += text.count("\n", counted, offset)
@@ -79,6 +83,7 @@ def parse_env(
         offset = key.end()
         if not key[2]:
             on_use(name)
+            budget.spend(at, characters=len(name) + len(variables.get(name, "")), values=1)
             if name in variables:
                 values[name] = variables[name]
             continue
@@ -94,10 +99,7 @@ def parse_env(
             diagnostics.error(at, f"the quoted value of {name} does not end; add the closing quote")
             break
         values[name] = _expand(name, value, at, scope, diagnostics, on_use) if expands else value
-        length += len(values[name])
-        if length > EXPANDED_LENGTH_MAX:
-            diagnostics.error(at, "the values exceed 4 MiB after substituting variables; pass them as files")
-            break
+        budget.spend(at, characters=len(name) + len(values[name]), values=1 + value.count("$"))
     return values
 
 

@@ -16,6 +16,7 @@ from manor.compose.parser.merge import RESET, Override, merge
 from manor.compose.parser.model import Data, Diagnostics, Located, Project, UserMap
 from manor.compose.parser.readers import Scope, is_null, read, text
 from manor.compose.parser.resolve import RESOURCE_KINDS, resolve, resolve_environment, shown_path, variables_named
+from manor.compose.parser.stray_extensions import find_stray_extensions
 from manor.compose.parser.variable_usage import SHELL, Sources, with_source
 from manor.config import nodes
 from manor.config.dialect import Dialect
@@ -95,8 +96,10 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
     for service_name, service in project.data["services"].items():
         service_scope = loader.included_scopes.get(service_name, scope)
         for variable in variables_named(service, project.data):
-            service_scope.use(variable)
+            scope.budget.spend(service_name.at, characters=len(service_scope.use(variable) or ""))
         resolve_environment(service, service_scope)
+    named = sum(len(data.get(kind, ())) for kind in RESOURCE_KINDS)
+    scope.budget.spend(start, characters=len(name) * named)  # their names start with the project's
     resolve(project, disabled, diagnostics)
     return project
 
@@ -155,8 +158,9 @@ def _with_dotenv(scope: Scope, files: Sequence[Path]) -> Scope:
         scope.env_files.append(file)
         try:
             merged = read_env_file(
-                file, shown_path(file), scope.variables, scope.diagnostics, earlier=values, on_use=used.add
-            )
+                file, shown_path(file), scope.variables, scope.diagnostics, earlier=values,
+                on_use=used.add, budget=scope.budget,
+            )  # fmt: skip
         except OSError as error:
             at = Position(shown_path(file), 1, 1)
             scope.diagnostics.error(at, f"cannot read this env file: {error.strerror}; check its path and permissions")
@@ -196,7 +200,7 @@ class _Loader:
         self._budget = NodeBudget()
         self._documents = 0
 
-    def parse(self, path: Path, named_at: Position | None = None) -> list[nodes.Node]:
+    def parse(self, path: Path, named_at: Position | None = None, *, is_included: bool = False) -> list[nodes.Node]:
         """Return the YAML documents of a file. Errors are fatal: whatever refers to its content would fail too."""
         start = Position(shown_path(path), 1, 1)
         report = Report(_DIALECT, lambda problem: self._diagnostics.warn(problem.at, problem.text))
@@ -223,6 +227,9 @@ class _Loader:
             self._diagnostics.raise_errors()
         for problem in report.problems:
             self._diagnostics.error(problem.at, problem.text)
+        for node in documents:
+            for at, warning in find_stray_extensions(node, is_included=is_included):
+                self._diagnostics.warn(at, warning)
         return [node for node in documents if not is_null(node)]
 
     def merged(self, documents: list[nodes.Node], scope: Scope, parents: tuple[Path, ...]) -> Data:
@@ -256,7 +263,8 @@ class _Loader:
             return {}
         scope = replace(outer, directory=Path(entry.get("project_directory", files[0].parent)))
         scope = _with_dotenv(scope, [Path(file) for file in entry.get("env_file", ())])
-        documents = [node for file in entry["path"] for node in self.parse(Path(file), file.at)]
+        scope.budget.spend(entry["path"][0].at, values=len(scope.variables))  # each scope has a copy
+        documents = [node for file in entry["path"] for node in self.parse(Path(file), file.at, is_included=True)]
         data = self.merged(documents, scope, (*parents, *files))
         for name in data.get("services", ()):
             self.included_scopes.setdefault(name, scope)
@@ -291,5 +299,7 @@ class _Loader:
             self._diagnostics.error(base.at, "`extends` forms a cycle or is nested too deep; remove it")
         else:
             included = None if file else amended.get(base)
-            return merge(merge(included, self._extended(files, amended, scope, (*chain, (file, base)))), own)
+            inherited = merge(included, self._extended(files, amended, scope, (*chain, (file, base))))
+            scope.budget.spend_on_copy(base.at, inherited)
+            return merge(inherited, own)
         return own

@@ -20,6 +20,7 @@ from manor.compose.parser.merge import RESET, Override
 from manor.compose.parser.model import Data, Diagnostics, Located, UserMap, located
 from manor.compose.parser.variable_usage import Reference, Sources, VariableUsage
 from manor.config.errors import Position, shortened
+from manor.config.expansion import ExpansionBudget
 from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence, untagged
 from manor.config.plain_data import BOOLEANS, core_value
 from manor.config.read_context import found, shown_tag
@@ -39,6 +40,7 @@ class Scope(DataStruct, frozen=True):
     sources: dict[str, Sources] = msgspec.field(default_factory=dict)  # of `variables`
     usage: VariableUsage = msgspec.field(default_factory=VariableUsage)  # shared too
     service: str | None = None  # that is being read
+    budget: ExpansionBudget = msgspec.field(default_factory=ExpansionBudget)  # shared too
 
     def use(self, name: str) -> str | None:
         """Return a variable's value, and record that the project needs it."""
@@ -95,6 +97,7 @@ def text(node: Node, scope: Scope) -> Located:
         lambda name: scope.diagnostics.warn(node.at, unset_warning(name)),
         on_use=partial(scope.record_use, at=node.at),
     )
+    scope.budget.spend(node.at, characters=len(value), values=1 + node.text.count("$"))  # each use is recorded
     if "\0" in value:
         raise ValueError("the value contains a NUL character; remove it")
     written = node.text.replace("$$", "$")
@@ -109,7 +112,9 @@ def string(node: Node, scope: Scope) -> Located:
 
 
 def path(node: Node, scope: Scope) -> Located:
-    return located(scope.absolute(text(node, scope)), node.at)
+    absolute = scope.absolute(text(node, scope))
+    scope.budget.spend(node.at, characters=len(absolute))
+    return located(absolute, node.at)
 
 
 def anything(node: Node, scope: Scope) -> Any:

@@ -53,8 +53,9 @@ def resolve_environment(service: Data, scope: Scope) -> None:
         scope.env_files.append(Path(path))
         try:
             values = read_env_file(
-                Path(path), shown, known, scope.diagnostics, earlier=from_files, raw="format" in entry, on_use=scope.use
-            )
+                Path(path), shown, known, scope.diagnostics, earlier=from_files, raw="format" in entry,
+                on_use=scope.use, budget=scope.budget,
+            )  # fmt: skip
         except OSError as error:
             if entry.get("required", True) or not isinstance(error, FileNotFoundError):
                 remedy = "create it, or set `required: false`"

@@ -47,6 +47,7 @@ VARIABLES: Final = assignments(None)
 def _command(node: Node, scope: Scope) -> list[str]:
     command = string(node, scope)
     words, dropped = short_syntax.parse_command(command)
+    scope.budget.spend(node.at, values=len(words))
     if any("\xa0" in word for word in words):
         scope.diagnostics.warn(node.at, "a no-break space (U+00A0) does not separate words; use an ordinary space")
     if dropped.strip(";"):
@@ -80,7 +81,14 @@ def _mount(node: Node, scope: Scope) -> Any:
             raise ValueError("a bind mount needs a `source`; add it")
         mount["x-written"] = mount["source"]
         mount["source"] = scope.absolute(mount["source"])
+        scope.budget.spend(node.at, characters=len(mount["source"]))
     return mount
+
+
+def _ports(node: Node, scope: Scope) -> list[Data]:
+    ports = short_syntax.parse_ports(text(node, scope))
+    scope.budget.spend(node.at, values=sum(map(len, ports)))
+    return ports
 
 
 def _host_entry(entry: Located) -> str:
@@ -101,12 +109,16 @@ def _test(words: list[str]) -> list[str]:
     return words
 
 
+def _or_empty(reader: Reader) -> Reader:
+    """Return a reader for a mapping that may also be written as nothing."""
+    return lambda node, scope: {} if is_null(node) else reader(node, scope)
+
+
 def _resources(readers: dict[str, Reader]) -> Reader:
     """Return a reader for a top-level section, whose entries may be empty."""
     external = short_or(BOOLEAN, fields({"name": string}))
     shared = {"name driver": string, "driver_opts": mapping_of(text), "labels": LABELS, "external": external}
-    entry = fields(shared | readers)
-    return mapping_of(lambda node, scope: {} if is_null(node) else entry(node, scope))
+    return mapping_of(_or_empty(fields(shared | readers)))
 
 
 _MOUNT: Final = short_or(
@@ -126,7 +138,7 @@ _MOUNT: Final = short_or(
     ),
 )
 _PORT: Final = short_or(
-    converted(text, short_syntax.parse_ports),
+    _ports,
     fields(
         {
             "target": INTEGER,
@@ -268,7 +280,7 @@ FILE: Final = fields(
         "include": list_of(
             _short_for("path", {"path": one_or_list(path), "env_file": one_or_list(path), "project_directory": path})
         ),
-        "services": mapping_of(SERVICE, are_services=True),
+        "services": mapping_of(_or_empty(SERVICE), are_services=True),
         "networks": _resources({"attachable internal enable_ipv4 enable_ipv6": BOOLEAN, "ipam": anything}),
         "volumes": _resources({}),
         "secrets": _resources({"file": path, "environment template_driver": string}),

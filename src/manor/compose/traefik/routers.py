@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final
 
 from manor.compose.parser.model import Data, Diagnostics, Project, located
@@ -15,6 +16,8 @@ from manor.compose.traefik.rules import Match, Untranslatable, parse_rule
 from manor.compose.traefik.static_config import StaticConfig
 from manor.compose.traefik.sticky import sticky_option
 from manor.config.errors import Position
+
+MIDDLEWARES_MAX: Final = 200  # of a router; chains of chains multiply
 
 # Later versions ignore these too. Those that restrict access are left out, so that they stay errors.
 _VERSION_1_LABEL: Final = re.compile(
@@ -136,7 +139,9 @@ class Routers:
         matches = [match for match in parse_rule(rule) if match not in secure]
         defined = {name: section.options for name, section in self._sections["middlewares"].items()}
         listed = ",".join([*dict.fromkeys(names), options.get("middlewares", "")])
-        chain = list(middlewares.expand(listed, defined)) if matches else []
+        chain = list(islice(middlewares.expand(listed, defined), MIDDLEWARES_MAX + 1)) if matches else []
+        if len(chain) > MIDDLEWARES_MAX:
+            raise Untranslatable(f"the router has more than {MIDDLEWARES_MAX} middlewares; shorten its chains")
         if self._is_plain(router) and any(kind == "redirectscheme" for kind, _ in chain):
             return  # it never reached the service
         for match in matches:
