@@ -115,3 +115,10 @@ def test_the_nodes_learn_that_the_repository_of_an_older_manor_is_gone(enable, m
         monkeypatch.setattr(backup_enable, "_open_or_create", lambda _, repository, new=is_new: (repository, new))
         enable("/mnt/backups")
         assert enable.record.backups.config.is_recreated == is_gone
+
+
+def test_the_region_is_stored_with_the_credentials_of_a_bucket(enable, monkeypatch):
+    given = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_DEFAULT_REGION": "eu-west-1"}
+    for name, value in given.items():
+        monkeypatch.setenv(name, value)
+    assert enable("s3:https://s3.example.com/bucket").environment == given

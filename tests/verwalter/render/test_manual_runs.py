@@ -16,11 +16,11 @@ from manor.verwalter.storage import Storage
 RUN = "site.clean.1"
 
 
-def new_deployer(directory, on_change):
+def new_deployer(directory, on_change, settings=None):
     master = directory / "master.yaml"
     master.write_text(f"runtime-dir: {directory}")
     identity = Identity(id="1", hostname="alpha", name="alpha", cluster="test", host="127.0.0.1", port=1)
-    settings = Settings(lithos=replace(Settings().lithos, master=str(master)))
+    settings = replace(settings or Settings(), lithos=replace(Settings().lithos, master=str(master)))
     options = Options(
         identity=identity, settings=settings, settings_file=directory / "none", settings_must_exist=False,
         config_dir=directory, storage_dir=directory, log_dir=directory, cantal_url="",
