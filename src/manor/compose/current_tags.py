@@ -49,7 +49,13 @@ class CurrentTags:
             return str(error)
         return None
 
-    def pins(self, service: Service, step: Tagged, running: Collection[PulledImage] = ()) -> Iterator[PulledImage]:
+    def pins(
+        self,
+        service: Service,
+        step: Tagged,
+        running: Collection[PulledImage] = (),
+        builder_architecture: str | None = None,
+    ) -> Iterator[PulledImage]:
         """Yield the images for the step of a service's base container. Failures are errors of the service.
 
         A remembered image that differs from the `running` one may be the older of them, so the registry decides.
@@ -61,7 +67,7 @@ class CurrentTags:
         if period is None:
             return
         key = ("build", "pull") if service.spec.build else ("pull_policy",)
-        for reference, architecture in image_sources(step, self._root):
+        for reference, architecture in image_sources(step, self._root, builder_architecture):
             if not reference.startswith("docker://") or "@" in reference:
                 continue
             in_use = find_pin(running, reference, architecture)

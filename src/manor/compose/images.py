@@ -19,8 +19,8 @@ from manor.compose.spec import Build
 from manor.compose.yaml_output import Tagged, given
 from manor.config.dialect import MIB
 from manor.config.errors import ManorError
-from manor.config.files import read_at_most
-from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
+from manor.config.files import decode_text, read_at_most
+from manor.vagga.inputs.dockerfile_syntax import BuildSetting, ParsedDockerfile, find_dockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.image_references import short_name, without_ignored_tag
 
@@ -118,7 +118,8 @@ class _Builds:
             if source.startswith(SERVICE_PREFIX) and source not in self._builders:
                 problem = f"`{source.removeprefix(SERVICE_PREFIX)}` is not an active service with `build`"
                 service.error(("build", "additional_contexts", name), f"{problem}; correct it, or pass `--profile`")
-        parsed = parse_dockerfile(options, self._root)
+        built = [name for name, source in build.additional_contexts.items() if source.startswith(SERVICE_PREFIX)]
+        parsed = parse_dockerfile(options | _import_options(service) | {BUILT_CONTEXTS: built}, self._root)
         bases = {}
         for image in parsed.images if parsed else ():
             name = short_name(image.name)
@@ -177,23 +178,26 @@ def copies_dotenv(build: Build | Data) -> bool:
 
 def copies_file(build: Build, name: str) -> bool:
     """Return whether a COPY or ADD would put this file of the build context into the final image."""
-    context = Path(build.context)
-    dockerfile = dockerfile_of(build)
-    ignore = next(filter(os.path.isfile, (Path(f"{dockerfile}.dockerignore"), context / ".dockerignore")), None)
     try:
-        text = build.dockerfile_inline or _read(Path(dockerfile))
-        return (
-            (context / name).is_file()
-            and DockerIgnore(_read(ignore) if ignore else "").takes(name, is_directory=False)
-            and ParsedDockerfile(text, dockerfile, build.target or None, build.args).copies_file(name)
-        )
+        parsed, ignore = read_build(build)
     except (OSError, ManorError):  # the build reports it
         return False
+    return Path(build.context, name).is_file() and ignore.takes(name, is_directory=False) and parsed.copies_file(name)
 
 
-def _read(file: Path) -> str:
-    return read_at_most(file, MIB).decode("utf-8-sig", errors="replace")
+def read_build(build: Build) -> tuple[ParsedDockerfile, DockerIgnore]:
+    """Return a build's Dockerfile and the filter of its context. Raises OSError and ManorError."""
+    dockerfile = dockerfile_of(build)
+    ignore_file = next(filter(os.path.isfile, (f"{dockerfile}.dockerignore", f"{build.context}/.dockerignore")), None)
+    text = build.dockerfile_inline or _read(dockerfile)
+    setting = BuildSetting(directories=build.additional_contexts)
+    parsed = ParsedDockerfile(text, dockerfile, build.target or None, build.args, setting)
+    return parsed, DockerIgnore(_read(ignore_file) if ignore_file else "")
+
+
+def _read(file: str) -> str:
+    return decode_text(read_at_most(Path(file), MIB))
 
 
 def dockerfile_of(build: Build) -> str:
-    return str(os.path.normpath(os.path.join(build.context, build.dockerfile)))
+    return find_dockerfile(os.path.normpath(os.path.join(build.context, build.dockerfile)))

@@ -12,8 +12,8 @@ from typing import Final
 from manor.compose.parser.model import Data
 from manor.compose.yaml_output import dump
 from manor.config.errors import ManorError
+from manor.config.files import decode_text
 from manor.vagga.cli.scaffold import Proposal, detect, render, source_files
-from manor.vagga.inputs.file_digests import decode_text
 from manor.vagga.inputs.python_project import LOCK_FILES
 
 CONTAINER: Final = "web"

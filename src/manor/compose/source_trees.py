@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import posixpath
 from pathlib import Path
 from typing import Final
 
+from manor.compose.images import read_build
 from manor.compose.spec import Build, Mount
-from manor.config.dialect import MIB
 from manor.config.errors import ManorError
-from manor.config.files import read_at_most
-from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
-from manor.vagga.inputs.dockerignore import DockerIgnore
 
 # An anonymous volume of such a name in a source tree holds no data: it uncovers what the build has put there.
 BUILD_OUTPUTS: Final = frozenset({
@@ -30,16 +26,9 @@ def image_has_files(build: Build | None, mount: Mount) -> bool:
     """Return whether the Dockerfile certainly copies the mounted directory to the mount point."""
     if build is None or mount.type != "bind" or Path(build.context) != Path(mount.source):
         return False
-    dockerfile = Path(build.context, build.dockerfile)
-    ignore_file = next(filter(os.path.isfile, (f"{dockerfile}.dockerignore", f"{build.context}/.dockerignore")), None)
     try:
-        parsed = ParsedDockerfile(build.dockerfile_inline or _read(dockerfile), "", build.target or None, build.args)
-        ignore = DockerIgnore(_read(Path(ignore_file)) if ignore_file else "")
+        parsed, ignore = read_build(build)
     except (OSError, ManorError):  # the build reports it
         return False
     lists_what_to_keep = not ignore.takes("any-other-name", is_directory=False)
     return posixpath.normpath(mount.target) in parsed.context_copies() and not lists_what_to_keep
-
-
-def _read(file: Path) -> str:
-    return read_at_most(file, MIB).decode("utf-8-sig", errors="replace")

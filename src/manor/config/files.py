@@ -21,6 +21,11 @@ def read_at_most(path: Path, most: int) -> bytes:
         return _read(stream, most)
 
 
+def decode_text(content: bytes) -> str:
+    """Decode UTF-8 with or without a byte order mark, or UTF-16 as Windows PowerShell writes it."""
+    return content.decode("utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", errors="replace")
+
+
 def read_input(path: Path, most: int) -> bytes:
     """Like `read_at_most`, but waits for the end of a pipe such as `<(sops -d …)`. For commands, not for daemons."""
     status = os.stat(path)

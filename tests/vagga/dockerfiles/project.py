@@ -1,7 +1,11 @@
 """The reference Dockerfile's project, and what is compared of the image."""
 
+import contextlib
 import gzip
 import shutil
+import threading
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
@@ -41,6 +45,23 @@ def write_project(root):
     (root / "token").write_text("hunter2\n")
     programs = layer(*(f"bin/{name} -> busybox" for name in PROGRAMS.split()))
     write_layout(root / "base", [busybox_layer(), programs], Env=["PATH=/bin", "IN_IMAGE=image"], Cmd=["sh"])
+
+
+class _Files(SimpleHTTPRequestHandler):
+    def do_GET(self):
+        del self.headers["If-Modified-Since"]  # an edit may come within the same second
+        super().do_GET()
+
+
+@contextlib.contextmanager
+def serve(directory):
+    """Yield the URL of a directory."""
+    with HTTPServer(("127.0.0.1", 0), partial(_Files, directory=directory)) as server:
+        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
 
 
 def observations(observed, config):

@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from manor.compose.build_access import build_credentials
+from manor.compose.image_steps import Source, image_sources
 from manor.compose.images import base_containers, project_root
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
@@ -98,6 +99,18 @@ def test_buildah_gets_an_image_context_with_the_login_of_a_credential_helper(pro
         project.config(f"containers: {{ pulled: {{ setup: [!Image 'docker://{address}/base:latest'] }} }}")
         project.out("_build", "pulled")
         assert (project.image("pulled") / "bin/busybox").is_file()
+
+
+def test_a_dockerfile_may_be_in_lower_case_and_name_its_base_by_architecture(project):
+    project.write(
+        "app/dockerfile", "FROM r.test/a AS base-amd64\nFROM r.test/a AS base-arm64\nFROM base-${TARGETARCH}\n"
+    )
+    project.write("compose.yaml", "services: { web: { build: app } }")
+    _, containers, diagnostics = compile_project(project)
+    diagnostics.raise_errors()
+    [[step]] = (container["setup"] for container in containers.values())
+    assert step.value["path"] == "app/dockerfile"
+    assert image_sources(step, project.root) == [Source("docker://r.test/a", None)]
 
 
 def test_a_node_is_sent_the_additional_contexts(project):

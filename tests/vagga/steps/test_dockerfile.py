@@ -9,9 +9,10 @@ import pytest
 from manor.lithos.process_config import read_container
 from manor.vagga.errors import ConfigurationError
 from manor.vagga.inputs.context_reads import ContextReads
-from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
+from manor.vagga.inputs.dockerfile_syntax import BaseImage, BuildSetting, ParsedDockerfile, read_dockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.file_digests import ProjectFiles
+from tests.vagga.dockerfiles.project import serve
 from tests.vagga.oci_images import busybox_layer, write_layout
 
 STAGES = """\
@@ -153,6 +154,67 @@ def test_whether_a_build_reads_a_file(tmp_path, instruction, is_read):
     (tmp_path / "link").symlink_to("logs")
     parsed = ParsedDockerfile(f"FROM a\nCOPY app /\n{instruction}", "Dockerfile", None, {})
     assert ("logs/out.log" in ContextReads(parsed, ProjectFiles(tmp_path).select(".", DockerIgnore("")))) == is_read
+
+
+@pytest.mark.parametrize(
+    ("text", "may_download", "uses_ssh"),
+    [
+        ("FROM a\nADD a.tar b /c:d\nCOPY $SOURCE /", False, False),
+        ("FROM a\nADD <<END /a\nhttps://a.test\nEND", False, False),
+        ("FROM a\nADD --checksum=sha256:00 https://a.test/b /", False, False),
+        ("FROM a\nADD https://a.test/b /\nFROM a", False, False),
+        ("# syntax=mirror.test/docker/dockerfile:1.7-labs\nFROM a", False, False),
+        ("FROM a\nRUN --mount=Type=SSH true", False, True),
+        ('FROM a\nadd ["a", "https:\\/\\/a.test/b", "/"]', True, False),
+        ("FROM a\nADD --checksum=$SUM $URL /", True, False),
+        ("FROM a\nONBUILD ADD https://a.test/b.git /", True, False),
+        ("FROM a\nARG REPOSITORY=git@a.test:b.git\nADD $REPOSITORY /", True, True),
+        ("# check=skip=all\n#syntax = a.test/frontend\nFROM a", True, True),
+        ("FROM a\nINCLUDE other", True, True),
+    ],
+)
+def test_in_doubt_a_build_downloads(text, may_download, uses_ssh):
+    parsed = read_dockerfile(text, "Dockerfile", None, {}, BuildSetting())
+    assert (parsed.may_download, parsed.uses_ssh) == (may_download, uses_ssh)
+
+
+@pytest.mark.parametrize(
+    "text", ["# syntax=a.test/frontend\nFROM scratch\nCOPY a /", "FROM scratch\nCOPY a /\nINCLUDE b"]
+)
+def test_a_file_that_is_not_understood_gets_every_file_and_context(text):
+    parsed = read_dockerfile(text, "Dockerfile", None, {}, BuildSetting(images=["image"], built=["service"]))
+    assert "other" in ContextReads(parsed, ())
+    assert [image.name for image in parsed.images] == ["image", "service"]
+
+
+@pytest.mark.parametrize(
+    ("text", "rendered"),
+    [
+        ("FROM docker.io/library/image:latest", "FROM image AS stage0"),
+        ("FROM a AS image\nRUN dropped\nFROM image", "FROM image AS stage0; FROM stage0 AS stage1"),
+        ("FROM a AS files\nONBUILD RUN dropped", "FROM scratch AS stage0; COPY --from=files / /"),
+        ("FROM service AS service\nRUN kept", "FROM service AS stage0; RUN kept"),
+        (
+            "FROM a AS base-arm64\nFROM b AS base-amd64\nFROM base-$TARGETARCH",
+            "FROM a AS stage0; FROM stage0 AS stage2",
+        ),
+    ],
+)
+def test_contexts_and_the_architecture_choose_the_stages(text, rendered):
+    setting = BuildSetting("arm64", "amd64", ["files"], ["image"], ["service"])
+    assert "; ".join(ParsedDockerfile(text, "Dockerfile", None, {}, setting).render({}).splitlines()) == rendered
+
+
+@pytest.mark.system
+def test_each_build_asks_for_a_url_again(project):
+    project.write("app/dockerfile", "FROM scratch\nARG URL\nADD $URL/version /\n")
+    with serve(project.root) as url:
+        project.config(f"containers: {{ c: {{ setup: [!Dockerfile {{ context: app, args: {{ URL: '{url}' }} }}] }} }}")
+        for version in "12":
+            project.write("version", version)
+            name = project.out("_build", "--builder=buildah", "c")
+            assert (project.image("c") / "version").read_text() == version
+        assert project.out("_build", "--builder=buildah", "c") == name
 
 
 @pytest.mark.system

@@ -31,6 +31,7 @@ from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
 from manor.delivery.project_section import MountRecord, ProjectSection
 from manor.deployment.assemble import architectures
+from manor.deployment.assemble.build_images import needs_node
 from manor.deployment.assemble.databases import limit_databases, record_databases, review_dumps
 from manor.deployment.assemble.directory_lock import make_directories
 from manor.deployment.assemble.external_volumes import external_volumes_after
@@ -85,6 +86,7 @@ class ComposeDeployment:
         options = DeployOptions.of(options)  # released callers pass parsed arguments
         self._remove_orphans = options.remove_orphans
         self._pull = options.pull
+        self._builder = options.builder
         self._no_build = options.no_build
         self._keeps_tags = self._no_build or options.keep_tags
         self._tags: CurrentTags | None = None  # set by `prepare`: `--show` asks no registry
@@ -227,7 +229,9 @@ class ComposeDeployment:
         }.items():
             write_whole(self._generated / name, content, mode=0o600)
         earlier = ReleaseSpec() if self._pull else self._last
-        self._pins = ImagePins(native, earlier, self._generated / "pulled.json")
+        foreign = self._facts.architecture
+        builder_architecture = foreign if foreign and needs_node(native.containers, self._builder) else None
+        self._pins = ImagePins(native, earlier, self._generated / "pulled.json", builder_architecture)
         if not (self._pull or self._keeps_tags):
             self._follow_tags(self._pins, self._tags, display)
         self._write_containers()

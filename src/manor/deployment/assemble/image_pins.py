@@ -34,13 +34,16 @@ _ByTag = dict[tuple[str, str], PulledImage]  # by `PulledImage.key`
 class ImagePins:
     """The pins of one deployment that follows the release `earlier`. Dictionaries are by base container."""
 
-    def __init__(self, native: NativeProject, earlier: ReleaseSpec, cache: Path) -> None:
+    def __init__(
+        self, native: NativeProject, earlier: ReleaseSpec, cache: Path, builder_architecture: str | None = None
+    ) -> None:
+        self._builder_architecture = builder_architecture
         self._native = native
         self._cache = cache
         bases = {process: native.containers[name]["setup"][0].value for process, name in native.images.items()}
         self._base_of = {process: base for process, base in bases.items() if base in native.containers}
         self._references = {
-            base: {source.reference for source in image_sources(self._step(base), native.root)}
+            base: {source.reference for source in image_sources(self._step(base), native.root, builder_architecture)}
             for base in {*self._base_of.values()}
         }
         recorded = _recorded(earlier)
@@ -57,7 +60,7 @@ class ImagePins:
         for service in (service for service in services if service.name in self._base_of):
             base = self._base_of[service.name]
             wanted = self._wanted[base]
-            for image in list(tags.pins(service, self._step(base), wanted.values())):
+            for image in list(tags.pins(service, self._step(base), wanted.values(), self._builder_architecture)):
                 self._followed.add(image.name)
                 if wanted.setdefault(image.key, image).id != image.id:
                     wanted[image.key] = image

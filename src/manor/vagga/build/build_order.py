@@ -100,7 +100,7 @@ def build(
     needs = {name: {other for _, other in containers[name].built_from()} for name in order}
     stale: set[str] = set()
     for name in order:
-        if how.is_needed_anyway or images.find(name) is None or needs[name] & stale:
+        if how.is_needed_anyway or images.needs_build(name) or needs[name] & stale:
             stale.add(name)
     jobs = how.jobs or min(JOBS_MAX, os.cpu_count() or 1)
     needed = {name: needs[name] for name in order if name in stale}
@@ -150,7 +150,7 @@ def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
     images.look_again()  # others were built meanwhile
     maps, store = images.maps(name), images.store
     with exclusive_lock(store.versions / f".{name}.lock", f"builds container `{name}`"):
-        if not how.is_needed_anyway and images.find(name) is not None:
+        if not how.is_needed_anyway and not images.needs_build(name):
             return None
         order = _order(images, name, how, maps)
         steps = order.container.setup

@@ -179,10 +179,14 @@ class Builder:
             how = "state"
         else:
             key = self._key(_layer_kind(step), counted.counts, identity)
-            force = self._order.force or (step.remote and self._order.refresh_before > 0)
+            force = self._order.force or (step.remote and self._order.refresh_before > 0) or self._is_doubted(step, key)
             header = f"{self._order.name} {number}/{len(self._order.container.setup)} {step.title}"
             how = self._layer(key, header, log, force, lambda: self._make_step(key, header, log, step, number, counted))
         done.timings.append(f"{time.time() - began:9.3f} {how:6} {step.title}\n")
+
+    def _is_doubted(self, step: Step, key: str) -> bool:
+        cached = find_step_layers(self._order.store, key) if step.remote else []
+        return bool(cached) and step.may_be_outdated(self._versions.files, cached[-1].state)
 
     def _take(self, name: str) -> str:
         """Record a dependency on another image and return its identity. `!Container` also inherits its layers."""

@@ -27,7 +27,7 @@ class Explanation(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         if not self.rebuild:
-            return f"{self.container}: up to date"
+            return "\n  ".join([f"{self.container}: up to date", *self.reasons])
         return "\n  ".join([f"{self.container}: rebuild needed", *self.reasons])
 
 
@@ -42,6 +42,8 @@ def explain(images: Images, names: Sequence[str]) -> list[Explanation]:
             stale.add(name)
             reasons += [f"base {other} is rebuilt first" for other in rebuilt]
             reasons = reasons or [images.why(name)]
+        elif images.needs_build(name):
+            reasons = ["the Dockerfile may download something, which `_build` checks each time"]
         result.append(Explanation(name, name in stale, reasons))
     return result
 

@@ -58,6 +58,14 @@ class Images:
             self._found[name] = self._find(name)
         return self._found[name]
 
+    def needs_build(self, name: str) -> bool:
+        """Return whether there is no up-to-date image, or only a build can tell."""
+        image = self.find(name)
+        if image is None:
+            return True
+        steps = (step for step in self.project.containers[name].setup if step.remote)
+        return any(step.may_be_outdated(self.versions.files, image.meta().state) for step in steps)
+
     def _find(self, name: str) -> Image | None:
         made_from = {}
         for _, other in self.project.containers[name].built_from():

@@ -14,7 +14,8 @@ from typing import Final, NamedTuple
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 
 from manor.config.errors import ManorError
-from manor.vagga.inputs.file_digests import ProjectFiles, decode_text
+from manor.config.files import decode_text
+from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.manifests import parse_toml, table
 from manor.vagga.inputs.node_project import INSTALL_SCRIPTS, NodeProject
 from manor.vagga.inputs.python_project import LOCK_FILES, expanded_lines
@@ -80,7 +81,7 @@ def propose(directory: Path) -> tuple[str, str]:
 
 
 def _dockerfile(files: ProjectFiles) -> Proposal | None:
-    if (name := next(filter(files.exists, ("Dockerfile", "Containerfile")), None)) is None:
+    if (name := next(filter(files.exists, ("Dockerfile", "dockerfile", "Containerfile")), None)) is None:
         return None
     commands = {
         "run": ProposedCommand("Run the image's entrypoint", ["$image"]),

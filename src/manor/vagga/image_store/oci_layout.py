@@ -13,6 +13,8 @@ from typing import Any, Final
 import msgspec
 
 from manor.vagga.errors import PreparationError
+from manor.vagga.image_store.host import ARCHITECTURES as ARCHITECTURES
+from manor.vagga.image_store.host import host_architecture as host_architecture
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import refuse_link
 
@@ -22,7 +24,6 @@ MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 INDEX: Final = "application/vnd.oci.image.index.v1+json"
 PLAIN: Final = "application/vnd.oci.image.layer.v1.tar"
 GZIPPED: Final = "application/vnd.oci.image.layer.v1.tar+gzip"
-ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386"}
 _EPOCH: Final = "1970-01-01T00:00:00Z"
 
 
@@ -33,11 +34,6 @@ class Layout:
     layers: list[Path]
     environ: list[str]
     config: RuntimeConfig = field(default_factory=RuntimeConfig)
-
-
-def host_architecture() -> str:
-    """Return this machine's architecture as images name it."""
-    return ARCHITECTURES.get(os.uname().machine, os.uname().machine)
 
 
 def _is_oci_layout(place: Path) -> bool:
@@ -86,10 +82,14 @@ def link_for_buildah(
     link_image(place, architecture, msgspec.json.encode(document), to)
 
 
-def has_triggers(place: Path) -> bool:
-    """Return whether an image in the `dir:` format has ONBUILD instructions."""
+def read_triggers(place: Path) -> list[str]:
+    """Return the ONBUILD instructions of an image in the `dir:` format."""
     document = _read(place, _read_manifest(place, host_architecture())["config"])
-    return bool((document.get("config") or {}).get("OnBuild"))
+    return list(map(str, (document.get("config") or {}).get("OnBuild") or ()))
+
+
+def has_triggers(place: Path) -> bool:
+    return bool(read_triggers(place))
 
 
 def link_image(place: Path, architecture: str | None, config: bytes | None, to: Path) -> None:

@@ -1,4 +1,7 @@
-"""Parse just enough of a Dockerfile to find the stages and base images that a target needs. buildah does the rest."""
+"""Parse just enough of a Dockerfile to find the stages and base images that a target needs. The builder does the rest.
+
+What is read here may only save time. In doubt a build reads every file and context, and downloads something.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +10,20 @@ import copy
 import fnmatch
 import itertools
 import json
+import os
 import posixpath
 import re
 import shlex
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
 from manor.config.units import parse_duration
 from manor.vagga.errors import ConfigurationError
+from manor.vagga.image_store.host import host_architecture
 from manor.vagga.inputs.dockerfile_words import MissingVariable, expand, split
+from manor.vagga.inputs.image_references import short_name
 
 KEYWORDS: Final = (
     "ADD", "ARG", "CMD", "COPY", "ENTRYPOINT", "ENV", "EXPOSE", "FROM", "HEALTHCHECK", "LABEL", "MAINTAINER", "ONBUILD",
@@ -28,6 +34,8 @@ _START_INTERVAL: Final = re.compile(r"--start-interval=(\S*)\s+")
 _HEREDOC: Final = re.compile(r"""'[^']*'|"[^"]*"|(?<![^\s0-9])<<(-?)(["'\\]|(?=[A-Za-z_]))(\w[\w.-]*)\2?""")
 _INSTRUCTION: Final = re.compile(r"""(?i)\s*(ONBUILD\s+)?(\S*)\s*((?:--(?:"[^"]*"|'[^']*'|\S)++\s+)*)(.*)""")
 _BACKTICK: Final = re.compile(r"(?i)(?:[ \t]*#[ \t]*(?:syntax|check)[ \t]*=.*\n)*[ \t]*#[ \t]*escape[ \t]*=[ \t]*`")
+_FRONTEND: Final = re.compile(r"(?i)(?:[ \t]*#.*\n)*?[ \t]*#[ \t]*syntax[ \t]*=[ \t]*(\S+)")
+_DOCKERS_FRONTEND: Final = re.compile(r"(?:.*/)?docker/dockerfile(?:-upstream)?(?:[:@].*)?")
 
 
 class BaseImage(NamedTuple):
@@ -35,6 +43,29 @@ class BaseImage(NamedTuple):
 
     name: str
     architecture: str | None = None
+
+
+class BuildSetting(NamedTuple):
+    """What a Dockerfile's meaning depends on besides its target and arguments.
+
+    Attributes:
+        architecture, builder_architecture: of the image and of the machine that builds it; None for this machine's.
+        directories, images, built: the names of the additional contexts, by kind.
+    """
+
+    architecture: str | None = None
+    builder_architecture: str | None = None
+    directories: Collection[str] = ()
+    images: Collection[str] = ()
+    built: Collection[str] = ()
+
+    @property
+    def automatic_args(self) -> dict[str, str]:
+        args: dict[str, str] = {}
+        for side, architecture in (("BUILD", self.builder_architecture), ("TARGET", self.architecture)):
+            name = architecture or host_architecture()
+            args |= {f"{side}PLATFORM": f"linux/{name}", f"{side}OS": "linux", f"{side}ARCH": name}
+        return args
 
 
 class Instruction(NamedTuple):
@@ -46,6 +77,12 @@ class Instruction(NamedTuple):
     rest: str
     heredocs: list[str]
     script: str | None = None  # of a RUN whose here-documents were inlined for a POSIX shell
+
+    @property
+    def may_download(self) -> bool:
+        """Whether this may be an ADD of a URL or git repository that no checksum fixes."""
+        is_unchecked_add = self.keyword == "ADD" and not re.search(r"--checksum=\w", self.flags)
+        return is_unchecked_add and any(re.search("[:@$]", source) for source in split(self.rest)[:-1])
 
 
 class Heredoc(NamedTuple):
@@ -68,6 +105,7 @@ class _Stage(msgspec.Struct):
     base: BaseImage
     body: list[Instruction] = []
     triggers: list[Instruction] = []  # ONBUILD; they start the body of each child stage
+    is_replaced: bool = False  # by the additional context of its name
 
 
 class _StageFiles(msgspec.Struct):
@@ -114,20 +152,35 @@ class ParsedDockerfile:
         images: those that FROM and `--from` refer to, with the line of their first use.
         heredoc_line: the first line with a here-document that is not a shell script, if there is one.
         given_args, global_args: the build's arguments, and these with the defaults from before the first FROM.
-        uses_ssh: whether a RUN mounts the SSH agent.
+        uses_ssh: whether the build may need the SSH agent.
+        may_download: whether the result may depend on a server's response.
         start_interval_s: of the HEALTHCHECK that the result has. Older buildah rejects the option.
+        problem: why the file could not be read; see `read_dockerfile`.
     """
 
-    def __init__(self, text: str, file: str, target: str | None, args: Mapping[str, str]) -> None:
+    def __init__(
+        self, text: str, file: str, target: str | None, args: Mapping[str, str], setting: BuildSetting | None = None
+    ) -> None:
         self._file = file
+        self.setting = setting or BuildSetting()
+        self.problem: ConfigurationError | None = None
         self.escape = "`" if _BACKTICK.match(text) else "\\"
-        self.given_args, self.global_args = dict(args), dict(args)
+        self._is_understood = _has_dockers_syntax(text, args)
+        image_contexts = (*self.setting.images, *self.setting.built)
+        self._contexts = {short_name(name): name for name in (*image_contexts, *self.setting.directories)}
+        instructions = list(self._instructions(text))
+        automatic = self.setting.automatic_args
+        hidden = _args_with_defaults(instruction for instruction, _ in instructions)
+        self.given_args = {name: value for name, value in automatic.items() if name not in hidden} | dict(args)
+        self.global_args = automatic | dict(args)
         self._preamble: list[Instruction] = []
         self._stages: list[_Stage] = []
         self._by_name: dict[str, int] = {}
-        for instruction, is_trigger in self._instructions(text):
+        for instruction, is_trigger in instructions:
+            if self._stages and self._stages[-1].is_replaced and (is_trigger or instruction.keyword != "FROM"):
+                continue
             if not is_trigger:
-                self._add(instruction, args)
+                self._add(instruction, self.given_args)
             elif self._stages and instruction.keyword not in ("FROM", "ONBUILD", "MAINTAINER"):
                 self._stages[-1].triggers.append(instruction)
             else:
@@ -145,11 +198,15 @@ class ParsedDockerfile:
                     self._needed.add(self._by_name[source.name.lower()])
                 elif line != self._stages[number].body[0].line and self._by_name.get(source.name.lower(), 0) > number:
                     raise self.error(line, f"the stage `{source.name}` is defined later; move it above this one")
-                elif source.name != "scratch":
+                elif source.name != "scratch" and source.name not in self.setting.directories:
                     self.images[source] = line
+        for name in () if self._is_understood else image_contexts:
+            self.images.setdefault(BaseImage(name), 1)
         used = [one for number in sorted(self._needed) for one in self._stages[number].body]
         self.heredoc_line = next((one.line for one in used if one.heredocs), None)
-        self.uses_ssh = any("type=ssh" in one.flags for one in used)
+        used += [trigger for number in self._needed for trigger in self._stages[number].triggers]
+        self.may_download = not self._is_understood or any(one.may_download for one in used)
+        self.uses_ssh = not self._is_understood or any(_may_use_ssh(one, text, args) for one in used)
         self.start_interval_s = self._start_interval(max(self._needed))
 
     def render(
@@ -180,7 +237,7 @@ class ParsedDockerfile:
             if rewriter is not None:
                 lines += rewriter.begin_stage(number, self._base(number))
             body = [
-                one._replace(flags=_SOURCE.sub(lambda found: rename(BaseImage(self._expand(found[0]))), one.flags))
+                one._replace(flags=_SOURCE.sub(lambda found: rename(BaseImage(self._source_name(found[0]))), one.flags))
                 for one in stage.body[1:]
             ]
             if rewriter is not None:
@@ -193,6 +250,10 @@ class ParsedDockerfile:
                     lines.append(f"ARG VAGGA_MOUNTED={'-'.join(digests)}")
                 lines += [f"{one.keyword} {flags}{one.rest}", *one.heredocs]
         return "\n".join([*lines, ""])
+
+    def has_stage_like(self, image: BaseImage) -> bool:
+        """Return whether a context that replaces this image would, in Docker, also drop a stage's instructions."""
+        return any(stage.name == short_name(image.name) and not stage.is_replaced for stage in self._stages)
 
     def context_copies(self) -> set[str]:
         """Return the directories of the image to which the whole build context is certainly copied."""
@@ -212,7 +273,8 @@ class ParsedDockerfile:
                     return None
                 sources += words[:-1]
         is_plain = not any(re.search(r"[$'\[]|\*\*", source) for source in sources)
-        return sources if sources and is_plain else None  # without any, a base image's ONBUILD may do the copying
+        is_certain = self._is_understood and is_plain
+        return sources if sources and is_certain else None  # without any, a base image's ONBUILD may do the copying
 
     def volumes(self) -> tuple[BaseImage | None, set[str]]:
         """Return the image that the result starts from, and the VOLUMEs added to it. Its variables are not known."""
@@ -257,11 +319,9 @@ class ParsedDockerfile:
             if found is None:
                 raise self.error(line, "expected `FROM IMAGE [AS NAME]`; if the image is an ARG, set it in `args`")
             platform = re.search(r"--platform=linux/(\w+)", self._expand(flags))
-            stage = _Stage((found[2] or "").lower(), BaseImage(found[1], platform[1] if platform else None))
-            self._by_name |= dict.fromkeys(filter(None, (stage.name, str(len(self._stages)))), len(self._stages))
-            self._stages.append(stage)
-            base = self._base(len(self._stages) - 1)
-            stage.body = [instruction, *(self._stages[base].triggers if isinstance(base, int) else ())]
+            self._add_stage(
+                instruction, (found[2] or "").lower(), BaseImage(found[1], platform[1] if platform else None)
+            )
             return
         if self._stages:
             self._stages[-1].body.append(instruction)
@@ -282,6 +342,25 @@ class ParsedDockerfile:
         except ValueError:
             raise self.error(line, "a quote is not closed; close it") from None
 
+    def _add_stage(self, start: Instruction, name: str, base: BaseImage) -> None:
+        """An additional context replaces the stage or the image of its name, in any spelling.
+
+        `FROM base AS base` keeps its instructions if `base` is built, because that may be just another service's tag.
+        """
+        number = len(self._stages)
+        extends_built = name == short_name(base.name) and self._contexts.get(name) in self.setting.built
+        stage = _Stage(name, base, [start], is_replaced=name in self._contexts and not extends_built)
+        self._stages.append(stage)
+        self._by_name |= dict.fromkeys(filter(None, (name, str(number))), number)
+        if not stage.is_replaced and isinstance(parent := self._base(number), int):
+            stage.body += self._stages[parent].triggers
+            return
+        source = self._contexts.get(name if stage.is_replaced else short_name(base.name), base.name)
+        if source in self.setting.directories:  # buildah cannot start from one
+            stage.body.append(Instruction(start.line, "COPY", f"--from={source} ", "/ /", []))
+            source = "scratch"
+        stage.base = base._replace(name=source)
+
     def _start_interval(self, number: int) -> float | None:
         stage = self._stages[number]
         check = next((one for one in reversed(stage.body) if one.keyword == "HEALTHCHECK"), None)
@@ -296,7 +375,12 @@ class ParsedDockerfile:
     def _sources(self, stage: _Stage) -> Iterator[tuple[int, BaseImage]]:
         yield stage.body[0].line, stage.base
         for one in stage.body:
-            yield from ((one.line, BaseImage(self._expand(name))) for name in _SOURCE.findall(one.flags))
+            yield from ((one.line, BaseImage(self._source_name(name))) for name in _SOURCE.findall(one.flags))
+
+    def _source_name(self, written: str) -> str:
+        """Return the name in a `--from`, spelled as the additional context that it may stand for."""
+        name = self._expand(written)
+        return self._contexts.get(short_name(name), name)
 
     def _base(self, number: int) -> int | BaseImage:
         """The earlier stage, or the image, that a stage starts from."""
@@ -334,6 +418,51 @@ class ParsedDockerfile:
 
     def error(self, line: int, text: str) -> ConfigurationError:
         return ConfigurationError(f"{self._file}:{line}:1: {text}")
+
+
+def read_dockerfile(
+    text: str, file: str, target: str | None, args: Mapping[str, str], setting: BuildSetting
+) -> ParsedDockerfile:
+    """Parse a Dockerfile. One that cannot be parsed may still be valid for Docker, so nothing is known of it then."""
+    try:
+        return ParsedDockerfile(text, file, target, args, setting)
+    except ConfigurationError as error:
+        unknown = ParsedDockerfile("# syntax=unknown\nFROM scratch", file, None, {}, setting)
+        unknown.problem = error
+        return unknown
+
+
+def find_dockerfile(path: str) -> str:
+    """Return the path, or like Docker that of `dockerfile` if the directory has that instead of a `Dockerfile`."""
+    directory, name = os.path.split(path)
+    with contextlib.suppress(OSError):
+        if name == "Dockerfile" and {name, name.lower()}.intersection(os.listdir(directory or ".")) == {name.lower()}:
+            return os.path.join(directory, name.lower())
+    return path
+
+
+def triggers_may_download(triggers: Iterable[str]) -> bool:
+    """Return whether one of an image's ONBUILD instructions may download something."""
+    lines = (_INSTRUCTION.match(trigger) for trigger in triggers)
+    return any(line and Instruction(0, line[2].upper(), line[3], line[4], []).may_download for line in lines)
+
+
+def _has_dockers_syntax(text: str, args: Mapping[str, str]) -> bool:
+    directive = _FRONTEND.match(text)
+    frontend = args.get("BUILDKIT_SYNTAX") or (directive and directive[1])
+    return not frontend or bool(_DOCKERS_FRONTEND.fullmatch(frontend))
+
+
+def _args_with_defaults(instructions: Iterable[Instruction]) -> set[str]:
+    words = (word for instruction in instructions if instruction.keyword == "ARG" for word in split(instruction.rest))
+    return {word.partition("=")[0] for word in words if "=" in word}
+
+
+def _may_use_ssh(instruction: Instruction, text: str, args: Mapping[str, str]) -> bool:
+    if instruction.keyword != "ADD":
+        return bool(re.search(r"""(?i)type=["']?(ssh|\$)""", instruction.flags))
+    places = [text, *args.values()] if "$" in instruction.rest else [instruction.rest]
+    return any(re.search(r"\w@[\w.-]+\.\w+:|ssh://", place) for place in places)
 
 
 def heredoc_files(instruction: Instruction) -> list[Heredoc]:

@@ -101,8 +101,8 @@ class Translation:
             self._scope.dependencies.add(self._dependencies_of(base))
         self._scopes[number] = self._scope
         if isinstance(base, BaseImage) and base.name == "scratch":
-            given = self._parsed.given_args
-            if (architecture := base.architecture or given.get("TARGETARCH")) != given.get("BUILDARCH"):
+            automatic = self._parsed.setting.automatic_args
+            if (architecture := base.architecture or automatic["TARGETARCH"]) != automatic["BUILDARCH"]:
                 return [f"ARG VAGGA_FOR_{architecture}=1"]  # or buildah would reuse another architecture's steps
         # Docker passes them on to a stage that is built on another.
         return [f"ARG {keyed_argument(self._argument(name))}" for name in self._scope.arguments]

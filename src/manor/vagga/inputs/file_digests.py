@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from manor.config.files import decode_text
 from manor.kernel import rooted_paths
 from manor.kernel.files import write_whole
 from manor.kernel.holes import sha256_of
@@ -229,11 +230,6 @@ class DigestCache:
             return msgspec.msgpack.decode(self._file.read_bytes(), type=dict[str, _CachedDigest]) if self._file else {}
         except (OSError, msgspec.MsgspecError):
             return {}
-
-
-def decode_text(content: bytes) -> str:
-    """Decode UTF-8 with or without a byte order mark, or UTF-16 as Windows PowerShell writes it."""
-    return content.decode("utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", errors="replace")
 
 
 def _times(status: os.stat_result) -> tuple[int, int, int]:

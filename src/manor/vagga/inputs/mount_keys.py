@@ -46,11 +46,13 @@ class MountKeys:
     Attributes:
         counted: the cache inputs of the `!Dockerfile` step.
         images: each base image, under its name in the Dockerfile and under that in buildah's storage.
+        run: new for each build that may download something, and otherwise empty.
     """
 
     counted: Mapping[str, Any]
     context: Sequence[SelectedFile]
     images: Mapping[BaseImage, Dependencies]
+    run: str = ""
 
     def of_image(self, image: BaseImage) -> Dependencies:
         """Return the dependencies of an image, or of the additional context that replaces it."""
@@ -62,6 +64,6 @@ class MountKeys:
     def key(self, mounted: Dependencies) -> str:
         """Return a key that changes whenever the mounted files may. In doubt, it covers all inputs of the build."""
         if not mounted.is_complete:
-            return short_digest(self.counted, [image.digest for image in self.images.values()])
+            return short_digest(self.counted, [image.digest for image in self.images.values()]) + self.run
         reads = ContextPaths(mounted.sources, self.context)
         return short_digest(mounted.digest, [entry for entry in self.counted["files"] if entry[0] in reads])

@@ -13,6 +13,7 @@ import hashlib
 import json
 import os
 import re
+import secrets
 import shutil
 import subprocess
 import sys
@@ -35,12 +36,20 @@ from manor.vagga.image_store.oci_layout import (
     link_as_layout,
     link_for_buildah,
     read_layout,
+    read_triggers,
 )
 from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.buildah_keys import KEY_FORMAT
 from manor.vagga.inputs.context_reads import ContextReads
-from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
+from manor.vagga.inputs.dockerfile_syntax import (
+    BaseImage,
+    BuildSetting,
+    ParsedDockerfile,
+    find_dockerfile,
+    read_dockerfile,
+    triggers_may_download,
+)
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
 from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
@@ -61,9 +70,11 @@ from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, fetch_image, im
 from manor.vagga.steps.step import CacheInputs, Parts, Step, content_fields
 
 if TYPE_CHECKING:
+    from manor.vagga.image_store.build_state import BuildState
     from manor.vagga.steps.build_root import BuildRoot
 
 IMAGE_CONTEXT: Final = "docker-image://"
+DOWNLOADS: Final = "image-downloads"  # in `BuildState.tools`, if a base image's ONBUILD may have downloaded something
 HEREDOCS_SINCE: Final = (1, 33)
 RESULT: Final = "containers-storage:localhost/result"
 # buildah leaves the archive of each layer that it commits in COMMITTED. Those of the result are moved into the kept
@@ -135,7 +146,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         return {
             "format": IMPORT_FORMAT,
             "step keys": KEY_FORMAT,
-            "dockerfile": self.text or files.content(files.behind_links(self.file)),
+            "dockerfile": self.text or files.content(files.behind_links(self._found_file(files))),
             "target": self.target,
             "args": {name: hashlib.sha256(value.encode()).hexdigest() for name, value in self.args.items()},
             "architecture": self.architecture,
@@ -147,6 +158,11 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             "files": content_fields(files, self._select_context(files, parsed)),
             **{f"context {name}": content_fields(files, found) for name, found in self._select_others(files).items()},
         }
+
+    def may_be_outdated(self, files: ProjectFiles, result: BuildState) -> bool:
+        parsed = self._parse(files)
+        bases = self._built(parsed).values()
+        return DOWNLOADS in result.tools or parsed.may_download or any(s.may_be_outdated(files, result) for s in bases)
 
     def fetch(self, fetcher: Fetcher) -> Any:
         """Return the image that Docker has built, or else the base images for buildah."""
@@ -164,11 +180,15 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             if not self._reference(image).startswith("docker://"):
                 problem = "Docker cannot read an image from the project; use `--builder buildah`"
                 return parsed.error(parsed.images[image], problem)
+        for image in filter(parsed.has_stage_like, self._built(parsed)):
+            return parsed.error(parsed.images[image], f"a stage has the name of the image `{image.name}`; rename it")
         return next(filter(None, (step._docker_obstacle(files) for step in self._built(parsed).values())), None)
 
     def _fetch_bases(self, fetcher: Fetcher, files: ProjectFiles) -> list[Any]:
         """Return each base image with its directory, or with the bases from which it is built."""
         parsed = self._parse(files)
+        if parsed.problem:
+            raise parsed.problem
         pulled = {image: str(fetch_image(fetcher, *self._source(image), self.pins)) for image in self._pulled(parsed)}
         built = {image: step._fetch_bases(fetcher, files) for image, step in self._built(parsed).items()}
         return [[*image, place] for image, place in (pulled | built).items()]
@@ -177,7 +197,14 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         import_image(guest, self._built_image(guest), self.architecture, for_lithos=self.lithos_config)
 
     def split(self, guest: BuildRoot) -> Parts:
-        return split_import(self._built_image(guest), self.architecture, for_lithos=self.lithos_config)
+        parts, rest = split_import(self._built_image(guest), self.architecture, for_lithos=self.lithos_config)
+
+        def finish(root: BuildRoot) -> None:
+            rest(root)
+            if DOWNLOADS in guest.state.tools:
+                root.state.tools[DOWNLOADS] = {}
+
+        return parts, finish
 
     def _built_image(self, guest: BuildRoot) -> Path:
         """Return the directory of the built image, which lasts until the step ends."""
@@ -203,7 +230,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         (job / "inputs.json").write_bytes(msgspec.json.encode(inputs))
         context = self._select_context(files, parsed)
         copy_context(files, context, parsed, job / "project")
-        (job / "Dockerfile").write_text(self.text or files.text(self.file))
+        (job / "Dockerfile").write_text(self._text(files))
         (job / "Dockerfile.dockerignore").write_text("# The copy is already filtered.\n")
         options = [f"--platform=linux/{self.architecture or host_architecture()}", f"--file={job}/Dockerfile"]
         options += [f"--target={self.target}"] * bool(self.target)
@@ -328,7 +355,10 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             image: read_layout(place, image.architecture or self.architecture).config for image, place in bases.items()
         }
         staged = StagedContext(job / "project" / context[0].place, job.resolve() / "staged")
-        mount_keys = MountKeys(counted, context, _image_dependencies(names, linked))
+        if any(triggers_may_download(read_triggers(place)) for place in linked.glob("[0-9]*")):
+            guest.state.tools[DOWNLOADS] = {}
+        run = secrets.token_hex(8) if parsed.may_download or DOWNLOADS in guest.state.tools else ""
+        mount_keys = MountKeys(counted, context, _image_dependencies(names, linked), run)
         translation = Translation(parsed, configs, staged, version, mount_keys)
         text = parsed.render(names, prologue=prologue, rewriter=translation)
         (job / "Dockerfile").write_text(text)
@@ -366,12 +396,17 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         for image, step in self._built(parsed).items():
             step._check_unchanged(guest, counted["built"][image.name], inputs["built"][image.name])
 
+    def _found_file(self, files: ProjectFiles) -> str:
+        if self.text or files.exists(self.file):
+            return self.file
+        return os.path.relpath(find_dockerfile(str(files.root / self.file)), files.root)
+
+    def _text(self, files: ProjectFiles) -> str:
+        return self.text or files.text(self._found_file(files))
+
     def _parse(self, files: ProjectFiles) -> ParsedDockerfile:
-        args: dict[str, str] = {}
-        for side, name in (("BUILD", host_architecture()), ("TARGET", self.architecture or host_architecture())):
-            args |= {f"{side}PLATFORM": f"linux/{name}", f"{side}OS": "linux", f"{side}ARCH": name}
-        parsed = ParsedDockerfile(self.text or files.text(self.file), self.file, self.target, args | self.args)
-        parsed.images = {image: line for image, line in parsed.images.items() if image.name not in self.contexts}
+        setting = BuildSetting(self.architecture, None, self.contexts, self.image_contexts, self.built_contexts)
+        parsed = read_dockerfile(self._text(files), self._found_file(files), self.target, self.args, setting)
         for image, line in parsed.images.items():
             if problem := image_problem(self._reference(image)):
                 raise ConfigurationError(f"{self.file}:{line}:1: {problem}")
@@ -396,19 +431,21 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         return self._reference(image), image.architecture or self.architecture
 
     def _docker_pins(self, fetcher: Fetcher, parsed: ParsedDockerfile) -> dict[str, PulledImage]:
-        """Return the base images' pins, except for one used on several platforms: Docker replaces images by name."""
+        """Return the base images' pins, except where a name has several meanings: Docker replaces all of them."""
         from manor.vagga.inputs.registry_tags import pin_for_docker
 
         names = [image.name for image in parsed.images]
         pins = {}
         for image in (image for image in self._pulled(parsed) if names.count(image.name) == 1):
+            if parsed.has_stage_like(image):
+                continue
             if pin := find_pin(self.pins, *self._source(image)) or pin_for_docker(fetcher, *self._source(image)):
                 pins[image.name] = pin
         return pins
 
     def _select_context(self, files: ProjectFiles, parsed: ParsedDockerfile) -> list[SelectedFile]:
         directory = self.context or os.path.dirname(self.file)
-        return select_context(files, directory, f"{self.file}.dockerignore", parsed=parsed)
+        return select_context(files, directory, f"{self._found_file(files)}.dockerignore", parsed=parsed)
 
     def _select_others(self, files: ProjectFiles) -> dict[str, list[SelectedFile]]:
         return {name: select_context(files, path) for name, path in self.contexts.items()}

@@ -19,6 +19,7 @@ from manor.vagga.inputs.file_selection import Selection, parse_rules
 from manor.vagga.redaction import redact_urls
 
 if TYPE_CHECKING:
+    from manor.vagga.image_store.build_state import BuildState
     from manor.vagga.inputs.downloads import Fetcher
     from manor.vagga.steps.build_root import BuildRoot
 
@@ -51,6 +52,10 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     def counts(self, files: ProjectFiles) -> CacheInputs:
         """Return everything that affects the result, as plain data. Raises UnknownVersion for a missing file."""
         return {name: msgspec.to_builtins(getattr(self, name)) for name in self.__struct_fields__}
+
+    def may_be_outdated(self, files: ProjectFiles, result: BuildState) -> bool:
+        """Return whether a cached result depends on more than `counts`, so that each build runs the step again."""
+        return False
 
     def fetch(self, fetcher: Fetcher) -> Any:
         """Do the work that needs the user's credentials, outside of the user namespace. Returns plain data."""
