@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+import msgspec
+
 from manor.client.connection import Connection
 from manor.delivery.origin import Origin
 from manor.http.client import Client, Refused
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.documents import convert_leniently
-from manor.model.release import ReleaseSpec
+from manor.model.release import ReleaseBase, ReleaseSpec
 from manor.model.responses import RoleInfo
 
 
@@ -37,6 +39,12 @@ def fetch_release_file(agent: Client | Connection, project: str, version: str | 
         if error.status != 404:
             raise
         return {}
+
+
+def fetch_base(agent: Client | Connection, project: str, version: str | None = None) -> ReleaseBase:
+    """Return what a release is built on. A connection shares the response with `fetch_release`."""
+    path = f"/v1/delivery/base/{project}" + (f"/{version}" if version else "")
+    return msgspec.convert(agent.get(path), ReleaseBase)
 
 
 def fetch_origins(agent: Client | Connection, role: str) -> dict[str, Origin | None] | None:

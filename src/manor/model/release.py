@@ -133,6 +133,14 @@ class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         return self.with_role(daemons={**daemons, daemon: options})
 
 
+class ReleaseBase(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node tells a deployer about a role: a stored release, and what the next one is built with."""
+
+    release: dict[str, Any]  # empty if no version was named
+    fingerprint_key: str  # to compare secrets with those of that release
+    machine: str  # the node's, as in `uname -m`
+
+
 def _read_services(entries: object) -> dict[str, ServiceRecord]:
     named = entries.items() if isinstance(entries, Mapping) else ()
     return {name: convert_leniently(entry, ServiceRecord) for name, entry in named if isinstance(entry, Mapping)}

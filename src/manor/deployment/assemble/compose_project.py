@@ -52,7 +52,7 @@ from manor.deployment.file_times import mounted_paths
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.node_features import nodes_without
 from manor.deployment.options import DeployOptions
-from manor.deployment.queries import ENABLE, fetch_default_sandbox, fetch_release
+from manor.deployment.queries import ENABLE, fetch_base, fetch_default_sandbox, fetch_release
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.features import Feature
 from manor.http.client import Client
@@ -365,22 +365,22 @@ class ComposeDeployment:
         if default.public_key is None or not (default.roles_from_releases or present != RoleInfo()):
             self.compile()  # errors in the file come first
             raise DeployFailed(f"this cluster does not accept Compose projects yet; an administrator runs `{ENABLE}`")
-        base = agent.get(f"/v1/delivery/base/{self.name}" + (f"/{version}" if version else ""))
-        running = self._running = ReleaseSpec.read(base["release"])
+        base = fetch_base(agent, self.name, version)
+        running = self._running = ReleaseSpec.read(base.release)
         known = self._facts.encryptor.used | (running.encrypted or {})
         self._removed = ReleaseSpec() if running else fetch_release(agent, self.name, present.newest_version)
         pins = fetch_pins(agent, self.project)
         self._facts = _ClusterFacts(
             encryptor=Encryptor(
-                role=self.name, public_key=default.public_key, fingerprint_key=base["fingerprint_key"], known=known
+                role=self.name, public_key=default.public_key, fingerprint_key=base.fingerprint_key, known=known
             ),
-            architecture=None if base["machine"] == os.uname().machine else ARCHITECTURES.get(base["machine"]),
+            architecture=None if base.machine == os.uname().machine else ARCHITECTURES.get(base.machine),
             own_sandbox=self.name in default.own_sandboxes,
             allowances=default.allowances_of(self.name),
             volumes=sorted({*pins, *present.volumes}),
             mounts=known_mounts(pins, running, self._removed),
             kept_hostnames=find_kept_hostnames(agent, self.name, self.project.spec, present, running),
-            current=base["release"],
+            current=base.release,
         )
 
     def _choose_architecture(self, nodes: Mapping[str, NodeInfo], present: RoleInfo, display: Display) -> None:

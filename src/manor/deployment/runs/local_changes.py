@@ -11,7 +11,7 @@ from manor.compose.encryption import Encryptor
 from manor.compose.images import project_root
 from manor.compose.parser.model import Project
 from manor.compose.spec import ServiceSpec
-from manor.deployment.queries import fetch_default_sandbox
+from manor.deployment.queries import fetch_base, fetch_default_sandbox
 from manor.http.client import Client, ClientError
 from manor.model.release import ReleaseSpec, ServiceRecord
 
@@ -22,15 +22,15 @@ def undeployed_settings(agent: Client, project: str, version: str | None, servic
     Empty if the release cannot be read.
     """
     try:
-        base = agent.get(f"/v1/delivery/base/{project}/{version}")
+        base = fetch_base(agent, project, version)
         public_key = fetch_default_sandbox(agent).public_key
     except ClientError:
         return []
-    release = ReleaseSpec.read(base["release"])
+    release = ReleaseSpec.read(base.release)
     source = release.services.get(service, ServiceRecord()).source
     if source is None:
         return []
-    encryptor = Encryptor(role=project, public_key=public_key, fingerprint_key=base["fingerprint_key"])
+    encryptor = Encryptor(role=project, public_key=public_key, fingerprint_key=base.fingerprint_key)
     deployed = release.encrypted or {}
     changed = ["`image`"] if (source.image or "") != spec.image else []
     for name, value in sorted(spec.variables.items()):
