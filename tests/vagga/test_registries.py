@@ -213,6 +213,20 @@ def test_zstd_layers_of_a_docker_manifest_are_pulled_and_verified(registry, pull
 
 @pytest.mark.system
 @pytest.mark.slow
+def test_each_stage_gets_the_platform_that_it_names(project):
+    platforms = {"linux/x86_64": "amd64", "linux/amd64/v3": "amd64/v3", "aarch64": "arm64/v8", "linux/armel": "arm/v6"}
+    with moving_registry(project.home) as registry:
+        push_index(registry, "amd64/v3", "amd64", "arm64/v8", "arm/v7", "arm/v6")
+        stages = [f"FROM --platform={name} {registry.image}\nLABEL a=b\n" for name in platforms]
+        copies = [f"COPY --from={number} /platform /{number}\n" for number in range(len(platforms))]
+        project.write("app/Dockerfile", "".join([*stages, "FROM scratch\n", *copies]))
+        project.config("containers: { c: { setup: [!Dockerfile app/Dockerfile] } }")
+        project.out("_build", "--builder=buildah", "c")
+    assert [(project.image("c") / str(number)).read_text() for number in range(4)] == [*platforms.values()]
+
+
+@pytest.mark.system
+@pytest.mark.slow
 def test_a_base_with_zstd_layers_and_large_ids_is_imported_and_built_on(users_project):
     project = users_project
     with moving_registry(project.home) as registry:

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import subprocess
 from pathlib import Path
 
@@ -71,6 +72,17 @@ def test_the_engine_is_the_default_and_builds_the_recorded_image(build, project)
     config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
     assert observations((root / "observed").read_text(), config) == json.loads(RECORDING.read_text())["observations"]
     assert build(step, "--builder=buildah") == ""
+
+
+def test_files_of_equal_name_size_and_time_in_two_directories_are_kept_apart(build, project):
+    for name in ("shop", "blog"):
+        for directory in ("app", "more"):
+            project.write(f"{name}/{directory}/site.txt", name)
+            os.utime(project.root / name / directory / "site.txt", (1, 1))
+        text = "FROM scratch\nCOPY site.txt /main\nCOPY --from=more site.txt /more"
+        step = {"context": f"{name}/app", "contexts": {"more": f"{name}/more"}, "text": text}
+        build(f"!Dockerfile {json.dumps(step)}")
+        assert [(project.image("c") / file).read_text() for file in ("main", "more")] == [name, name]
 
 
 def test_a_base_is_built_first_and_the_tag_behind_it_is_recorded(build, project, node):
@@ -210,9 +222,8 @@ def test_an_ssh_key_and_an_agent_reach_the_build(build, project):
         assert (project.image("c") / name).read_text().split()[:2] == key.with_suffix(".pub").read_text().split()[:2]
 
 
-@pytest.mark.parametrize("engine", ["containerd"], indirect=True)
 @pytest.mark.targets
-def test_a_rebuild_exports_only_its_new_layer_and_a_damaged_one_can_be_replaced(build, project):
+def test_a_rebuild_writes_only_its_new_layer_and_a_damaged_one_can_be_replaced(build, project):
     cache = project.home / 'a,"cache"'
     cache.mkdir()
     project.settings = json.dumps({"cache-dir": str(cache)})

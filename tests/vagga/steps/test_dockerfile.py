@@ -18,7 +18,7 @@ from tests.vagga.oci_images import busybox_layer, write_layout
 STAGES = """\
 ARG V="3.11" SUFFIX
 FROM unused AS first
-from --platform=linux/arm64 \\
+from --platform=linux/aarch64/v8 \\
   # a comment
   python:${V}${SUFFIX:--slim} as Python
 COPY <<'END' "/a <<B"
@@ -39,7 +39,7 @@ def test_only_the_images_and_stages_of_the_target_are_used(newline):
     assert parsed.render({python: "p", tools: "t"}, str).splitlines()[1:] == [
         "FROM --platform=linux/arm64 p AS stage1",
         *STAGES.splitlines()[5:8],
-        "FROM stage1 AS stage2",
+        "FROM --platform=linux/arm64 stage1 AS stage2",
         "COPY --from=t /a /a",
         "ARG VAGGA_MOUNTED=None",
         "RUN --mount=type=bind,from=stage1,target=/x cmd --from=me",

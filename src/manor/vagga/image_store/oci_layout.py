@@ -13,8 +13,9 @@ from typing import Any, Final
 import msgspec
 
 from manor.vagga.errors import PreparationError
-from manor.vagga.image_store.host import ARCHITECTURES as ARCHITECTURES
-from manor.vagga.image_store.host import host_architecture as host_architecture
+from manor.vagga.image_store.platforms import ARCHITECTURES as ARCHITECTURES
+from manor.vagga.image_store.platforms import Platform, best_match, without_variant
+from manor.vagga.image_store.platforms import host_architecture as host_architecture
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import refuse_link
 
@@ -43,7 +44,7 @@ def _is_oci_layout(place: Path) -> bool:
 
 def read_layout(place: Path, architecture: str | None = None) -> Layout:
     """Read an image that skopeo wrote. PreparationError if it is malformed or for another architecture."""
-    wanted = architecture or host_architecture()
+    wanted = without_variant(architecture or host_architecture())
     try:
         manifest = _read_manifest(place, wanted)
         document = _read(place, manifest["config"])
@@ -52,7 +53,7 @@ def read_layout(place: Path, architecture: str | None = None) -> Layout:
     except (msgspec.MsgspecError, LookupError, TypeError, AttributeError) as error:
         raise PreparationError(f"the image's manifest or config is malformed ({error}); rebuild the image") from None
     system, found = document.get("os") or "linux", document.get("architecture") or wanted
-    if system != "linux" or (ARCHITECTURES.get(found, found) != wanted and (found, wanted) != ("386", "amd64")):
+    if best_match([Platform(str(system), str(found))], wanted) is None:
         raise PreparationError(
             f"the image is for {system}/{found}, not linux/{wanted}; use one built for {wanted}, or set `architecture`"
         )
@@ -72,6 +73,7 @@ def link_for_buildah(
     document = _read(place, manifest["config"])
     config = document.get("config") or {}
     config.pop("Volumes", None)
+    document.pop("variant", None)  # it has been chosen, and buildah would insist on an equal one
     if sum(not entry.get("empty_layer") for entry in document.get("history") or ()) != len(layers):
         document["history"] = [{"created": _EPOCH}] * len(layers)
     trigger_words = re.findall(r"\w+", str(config.get("OnBuild") or ""))
@@ -124,8 +126,8 @@ def _read_manifest(place: Path, wanted: str) -> dict[str, Any]:
     manifest: dict[str, Any] = msgspec.json.decode(top.read_bytes())
     for _ in range(2):  # a layout's index may point to a multi-platform index
         if entries := manifest.get("manifests"):
-            matching = [entry for entry in entries if entry.get("platform", {}).get("architecture") == wanted]
-            manifest = _read(place, (matching or entries)[0])
+            platforms = [msgspec.convert(entry.get("platform", {}), Platform) for entry in entries]
+            manifest = _read(place, entries[best_match(platforms, wanted) or 0])
     return manifest
 
 

@@ -5,13 +5,14 @@ An architecture is a text such as `amd64`. It names a CPU variant only if that i
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
-_SPELLINGS: Final = {
+ARCHITECTURES: Final = {
     "x86_64": "amd64",
     "x86-64": "amd64",
     "aarch64": "arm64",
@@ -32,8 +33,13 @@ class Platform(msgspec.Struct, frozen=True):
     variant: str = ""
 
 
+def host_architecture() -> str:
+    """Return this machine's architecture as images name it."""
+    return normalize_architecture(os.uname().machine)
+
+
 def normalize_architecture(name: str, variant: str = "") -> str:
-    name = _SPELLINGS.get(name.lower(), name.lower())
+    name = ARCHITECTURES.get(name.lower(), name.lower())
     variant = re.sub(r"^v?([0-9]+)(\.0)?$", r"v\1", variant.lower())
     if "/" in name or name == "386" or variant in ("", _DEFAULT_VARIANTS.get(name)):
         return name

@@ -21,7 +21,7 @@ import msgspec
 
 from manor.config.units import parse_duration
 from manor.vagga.errors import ConfigurationError
-from manor.vagga.image_store.host import host_architecture
+from manor.vagga.image_store.platforms import host_architecture, parse_platform, without_variant
 from manor.vagga.inputs.dockerfile_words import MissingVariable, expand, split
 from manor.vagga.inputs.image_references import short_name
 
@@ -39,7 +39,7 @@ _DOCKERS_FRONTEND: Final = re.compile(r"(?:.*/)?docker/dockerfile(?:-upstream)?(
 
 
 class BaseImage(NamedTuple):
-    """An image to fetch. `architecture` is None unless FROM has `--platform`."""
+    """An image to fetch. `architecture` is None unless FROM has `--platform`, and may name a CPU variant."""
 
     name: str
     architecture: str | None = None
@@ -223,6 +223,8 @@ class ParsedDockerfile:
         """
         lines = ["# escape=`"] * (self.escape == "`")
         lines += [f"ARG {one.rest}" for one in self._preamble if rewriter is None]
+        # buildah would carry one stage's platform over to the next.
+        names_platforms = any(self._stages[number].base.architecture for number in self._needed)
         for number in sorted(self._needed):
 
             def rename(source: BaseImage, number: int = number) -> str:
@@ -231,7 +233,7 @@ class ParsedDockerfile:
                 return local_names.get(source, source.name)
 
             stage = self._stages[number]
-            platform = f"--platform=linux/{stage.base.architecture} " if stage.base.architecture else ""
+            platform = f"--platform=linux/{self._architecture(number)} " if names_platforms else ""
             lines += [f"FROM {platform}{rename(stage.base)} AS stage{number}"]
             lines += prologue if any(one.keyword == "RUN" for one in stage.body) else ()
             if rewriter is not None:
@@ -318,10 +320,9 @@ class ParsedDockerfile:
             found = re.fullmatch(r"(?i)(\S+)(?:\s+AS\s+(\S+))?", self._expand(rest))
             if found is None:
                 raise self.error(line, "expected `FROM IMAGE [AS NAME]`; if the image is an ARG, set it in `args`")
-            platform = re.search(r"--platform=linux/(\w+)", self._expand(flags))
-            self._add_stage(
-                instruction, (found[2] or "").lower(), BaseImage(found[1], platform[1] if platform else None)
-            )
+            platform = re.search(r"--platform=(\S+)", self._expand(flags))
+            base = BaseImage(found[1], parse_platform(platform[1]) if platform else None)
+            self._add_stage(instruction, (found[2] or "").lower(), base)
             return
         if self._stages:
             self._stages[-1].body.append(instruction)
@@ -386,6 +387,12 @@ class ParsedDockerfile:
         """The earlier stage, or the image, that a stage starts from."""
         base = self._stages[number].base
         return self._by_name[base.name.lower()] if self._is_stage(base.name, before=number) else base
+
+    def _architecture(self, number: int) -> str:
+        """Return a stage's architecture, without a variant: the images that buildah gets have none."""
+        if isinstance(base := self._base(number), int):
+            return self._architecture(base)
+        return without_variant(base.architecture or self.setting.automatic_args["TARGETARCH"])
 
     def _is_stage(self, name: str, *, before: int) -> bool:
         return self._by_name.get(name.lower(), before) < before

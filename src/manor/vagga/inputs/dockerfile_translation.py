@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final
 
 from manor.vagga.errors import ConfigurationError
+from manor.vagga.image_store.platforms import without_variant
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.inputs import dockerfile_words as words
 from manor.vagga.inputs.buildah_keys import keyed_argument, with_cache_key
@@ -103,7 +104,8 @@ class Translation:
         if isinstance(base, BaseImage) and base.name == "scratch":
             automatic = self._parsed.setting.automatic_args
             if (architecture := base.architecture or automatic["TARGETARCH"]) != automatic["BUILDARCH"]:
-                return [f"ARG VAGGA_FOR_{architecture}=1"]  # or buildah would reuse another architecture's steps
+                # or buildah would reuse another architecture's steps
+                return [f"ARG VAGGA_FOR_{without_variant(architecture)}=1"]
         # Docker passes them on to a stage that is built on another.
         return [f"ARG {keyed_argument(self._argument(name))}" for name in self._scope.arguments]
 

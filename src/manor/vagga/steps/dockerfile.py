@@ -38,6 +38,7 @@ from manor.vagga.image_store.oci_layout import (
     read_layout,
     read_triggers,
 )
+from manor.vagga.image_store.platforms import without_variant
 from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.buildah_keys import KEY_FORMAT
@@ -417,11 +418,12 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
     def _built(self, parsed: ParsedDockerfile) -> dict[BaseImage, Dockerfile]:
         """Return the steps of those `built_contexts` that the Dockerfile uses."""
-        return {
-            image: msgspec.structs.replace(step, architecture=image.architecture or self.architecture, pins=self.pins)
-            for image in parsed.images
-            if (step := self.built_contexts.get(image.name)) is not None
-        }
+        steps = {}
+        for image in (image for image in parsed.images if image.name in self.built_contexts):
+            architecture = without_variant(image.architecture) if image.architecture else self.architecture
+            step = self.built_contexts[image.name]
+            steps[image] = msgspec.structs.replace(step, architecture=architecture, pins=self.pins)
+        return steps
 
     def _reference(self, image: BaseImage) -> str:
         return image_reference(self.image_contexts.get(image.name, image.name))
