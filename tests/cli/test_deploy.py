@@ -21,9 +21,9 @@ from manor.cli.clusters import Cluster, ClusterFile
 from manor.cli.projects import deploy
 from manor.client.conditions.rollout_status import Progress, summarize
 from manor.client.connection import Connection
+from manor.client.push import read_release
 from manor.config.errors import ManorError
 from manor.delivery.progress import JsonDisplay, LinesDisplay
-from manor.delivery.push import read_release
 from manor.deployment.assemble import build_images
 from manor.deployment.change import preload_steps
 from manor.deployment.deprecated import start_rollbacks

@@ -115,7 +115,7 @@ def test_a_native_role(cluster, tmp_path):
 
 @pytest.mark.parametrize("manifest", ["{}", "roles: {shop: {image: app}}"])
 def test_a_cluster_without_a_majority_names_its_missing_nodes(cluster, monkeypatch, tmp_path, manifest):
-    monkeypatch.setattr("manor.deployment.assemble.preflight._PEERS_FOUND_WITHIN_S", 0)
+    monkeypatch.setattr("manor.client.conditions.nodes.REJOINS_WITHIN_S", 0)
     (tmp_path / "manor.yaml").write_text(manifest)
     cluster.responses["/v1/nodes?brief=1"] = {"node1": NodeInfo(is_self=True), "node2": NodeInfo(state="dead")}
     cluster.responses["/v1/status"] = Status(partition=Partition(total=2, majority=False))

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli.project import ProjectRole
+from manor.client.push import encode_release
 from manor.config.errors import ConfigError
 from manor.config.loader import load_data
 from manor.delivery.progress import LinesDisplay
-from manor.delivery.push import encode_release
 from manor.deployment.assemble.from_images import release_of
 from manor.deployment.assemble.sandbox_check import declare_role
 from manor.deployment.release import DeployFailed

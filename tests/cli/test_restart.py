@@ -49,5 +49,5 @@ def test_a_completed_service_that_has_left_its_node_is_run_again(monkeypatch):
 
 
 def test_restarting_a_project_names_what_it_skips(monkeypatch):
-    warning = "not restarted: `web` has no instances (waits for migrate)"
+    warning = "not restarted: `web` has no instances (waits for migrate); `manor status` says what it needs"
     assert run(monkeypatch, [], ["db", "web", "migrate"]) == [warning, "db"]

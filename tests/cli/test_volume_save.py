@@ -13,6 +13,7 @@ from manor.cli.deprecated.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.deployment.execute import replicated_volumes
 from manor.model.reports import NodeReport
+from manor.model.responses import NodeInfo
 from manor.model.views.storage import ReplicatedVolume
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import VolumePin
@@ -48,7 +49,7 @@ def save(tmp_path, target, sizes, *, is_old=False, error=None):
             return Volume(volume).can_spool()
 
     report = NodeReport(id="a", hostname="node1", at=0, features=None if is_old else ["spool"])
-    agent = SimpleNamespace(get=lambda *_: {"node1": SimpleNamespace(state="alive", report=report)})
+    agent = SimpleNamespace(get=lambda *_: {"node1": NodeInfo(state="alive", report=report)})
     with target.open("wb") as output:
         LocalTransfer(None, agent, print).save("shop/data", "node1", output)
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import manor
 
-PACKAGES = ("cli", "client", "deployment", "provision", "volume_operations")
+PACKAGES = ("cli", "client", "delivery", "deployment", "provision", "volume_operations")
 SLEEPS = re.compile(r"\bsleep\(|import .*\bsleep\b")
 
 # By file name.
@@ -13,6 +13,8 @@ MAY_SLEEP = {
     "wait.py": "the loop",
     "connection.py": "the loop's pause, if a node has no long polling",
     "administration.py": "gives the loop its own pauses",
+    "spread.py": "gives the loop its own pauses",
+    "receiver.py": "runs on a node, and tells live uploads from abandoned ones",
     "rollout.py": "a released class in `deprecated/`",
     "logs.py": "follows output until Ctrl-C",
     "status.py": "refreshes the screen until Ctrl-C",

@@ -5,12 +5,15 @@ import math
 import pytest
 
 from manor.client.conditions.services import project_stopped, restarted
+from manor.client.conditions.target_ports import TargetsOpen
+from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Failed, Unknown
 from manor.config.errors import ManorError
 from manor.deployment.execute.scaling import send_counts
 from manor.deployment.execute.verifier import verify_services
 from manor.features import Feature
+from manor.model.ingress.routes import declared_routes
 from manor.provision.clusters import Cluster
 from tests.cli.test_commands import nodes, schedule
 from tests.client.test_troubles import cluster as cluster
@@ -87,7 +90,27 @@ def test_kill_sends_no_signal_to_a_node_that_would_restart_the_service(cluster):
     cluster.stop_verwalter(WORKER)
     assert cluster.manor("kill app") == 1
     assert cluster.signals == []
-    assert cluster.output.endswith("verwalter on n3 does not report, so app may still run there; see `manor status`")
+    assert cluster.output.endswith(
+        "verwalter on n3 does not report, so app may still run there; "
+        "run `systemctl start verwalter` on n3, or see `manor doctor`"
+    )
+
+
+def test_a_one_way_partition_names_the_node_whose_response_is_missing(cluster):
+    lines = []
+    began_at = cluster.time
+    connection = Connection(agent(), lambda line: lines.append((cluster.time - began_at, line)))
+    cluster.deaf.add(WORKER)
+    with pytest.raises(ManorError, match=f"{WORKER} does not respond"):
+        connection.wait(TargetsOpen(declared_routes("shop/app", {"domains": ["shop.test:80"]}), [WORKER]), within_s=0)
+    assert lines == [(6, f"waiting for {WORKER} to respond")]
+
+
+def test_a_restart_on_a_dead_node_says_where_the_remedy_is(cluster):
+    cluster.powered_off.add(WORKER)
+    cluster.advance(600)
+    assert cluster.manor("restart app") == 1
+    assert cluster.output.endswith("`manor status` says what it needs") and not cluster.changes
 
 
 def test_a_restart_that_never_ends_has_a_deadline(cluster):
@@ -102,8 +125,10 @@ def test_a_restart_is_not_over_because_its_project_is_missing_or_removed():
 
     with pytest.raises(Unknown, match="no longer lists `shop`"):
         outcome({})
-    assert outcome({"shop": {}}) == Failed("`shop` was removed meanwhile")
-    assert outcome({"shop": {"restart_error": "it crashed"}}) == Failed("the restart was rolled back: it crashed")
+    assert outcome({"shop": {}}) == Failed("`shop` was removed meanwhile; see `manor ps`")
+    assert outcome({"shop": {"restart_error": "it crashed"}}) == Failed(
+        "the restart was rolled back: it crashed; see `manor logs shop/web`"
+    )
 
 
 def test_a_removed_project_does_not_wait_for_another_in_its_sandbox():

@@ -1,33 +1,52 @@
 """Every command that waits for the cluster, in every trouble. A new command fails here until it has a row.
 
-Whatever happens, a command ends, says within 10 s what it waits for, exits with 0 only if it has had its effect, says
-after a failure whether it has changed something, and can be repeated.
+Whatever happens, a command ends, says within 10 s what it waits for and on which node, exits with 0 only if it has
+had its effect, says after a failure whether it has changed something and what to do, in a Compose user's words, and
+can be repeated.
 """
 
-from collections.abc import Callable
-from dataclasses import dataclass
+import math
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
 from pkgutil import resolve_name
 
 import pytest
 
 from manor import cli
 from manor.cli.runner import INTERRUPTED
+from manor.model.allowed_domains import read_allowed_domains
 from tests.client.troubled_cluster import LEADER, QUERIED, WORKER, TroubledCluster
-from tests.client.troubled_nodes import VOLUME, add_ingress, add_room, add_volume, serves_on
+from tests.client.troubled_nodes import (
+    VOLUME,
+    add_backups,
+    add_ingress,
+    add_machines,
+    add_room,
+    add_volume,
+    pin_of_volume,
+    serves_on,
+)
 
 SAYS_WITHIN_S = 10
+FAILS = object()  # any exit status but 0
+INTERNALS = re.compile(r"\brole\b|verwalter-ctl|cantal|127\.0\.0\.1|192\.0\.2\.")
 
 
 @dataclass(frozen=True)
 class Row:
     arguments: str
     has_effect: Callable[[TroubledCluster], bool]
-    says_changed: str | None = None  # in its output after a failure, if it has changed something
+    says_changed: str | None = None  # a pattern for its output after a failure, if it has changed something
     after: str = ""  # the command that comes first
     prepare: Callable[[TroubledCluster], object] = lambda _: None
     needs_worker: bool = True  # it cannot succeed while verwalter is stopped on the services' node
     needs_root: bool = False
     says_waiting: str = "waiting"
+    has_changed: Callable[[TroubledCluster], object] = lambda cluster: cluster.changes  # unless it undoes them
+    statuses: Mapping[str, object] = field(default_factory=dict)  # by trouble, where it differs from other commands
+    is_repeatable: bool = True  # after it has had its effect
 
 
 def runs(**states):
@@ -74,6 +93,63 @@ def stop_soon(cluster):
     cluster.at(cluster.time + 20, lambda: cluster.play.act(role="shop", action="scale", daemon="app", count=0))
 
 
+def has_left(cluster):
+    return WORKER not in {*cluster.view().nodes, *cluster.members}
+
+
+def lose_worker(cluster):
+    cluster.lost.add(WORKER)
+    cluster.powered_off.add(WORKER)
+
+
+def mode_of_worker(cluster):
+    return cluster.view().nodes[WORKER].mode.mode
+
+
+def then(*steps):
+    """Return a preparation of several steps. A text is a command."""
+
+    def prepare(cluster):
+        for step in steps:
+            if isinstance(step, str):
+                assert cluster.manor(step) == 0, cluster.output
+            else:
+                step(cluster)
+        cluster.advance(60)
+
+    return prepare
+
+
+def begin_move(cluster, copy_s=100):
+    cluster.copy_s = copy_s
+    cluster.before_sleep = lambda: interrupt(cluster)
+    assert cluster.manor(f"volumes move {VOLUME} {LEADER}") == INTERRUPTED
+
+
+def is_cancelled(cluster):
+    return cluster.manor(f"volumes wait {VOLUME}") == 1 and "has failed, and nothing was changed" in cluster.output
+
+
+def serves_volume(cluster):
+    return serves_on(cluster, "db") == [(WORKER, "ready")]
+
+
+def is_replaced(cluster):
+    return cluster.swaps > 0 and serves_volume(cluster)
+
+
+def allows_domain(cluster):
+    return "a.shop.test" in read_allowed_domains(cluster.play.schedule)
+
+
+def unaffected_by(*troubles):
+    return dict.fromkeys(troubles, 0)
+
+
+DOES_NOT_WAIT = unaffected_by("the leader is lost", "a stopped verwalter", "Ctrl-C while it waits")
+OVER_SSH = unaffected_by("no leader", "the leader is lost", "a stopped verwalter", "a viewer's token")
+NEEDS_THE_MAJORITY = {"the queried node is cut off": FAILS, "the queried node loses power": FAILS}
+
 ROWS = {
     "deploy": Row("--no-build", runs_image("image2"), "the rollout of shop", says_waiting=f"starting on {WORKER}"),
     "rollback": Row(
@@ -87,7 +163,7 @@ ROWS = {
     "stop": Row("", runs(app=[], queue=[]), "shop/app is marked as stopped"),
     "start": Row("app", runs(app=["ready"]), "shop/app is set to the file's count", after="stop app"),
     "kill": Row("app", runs(app=[]), "shop/app is marked as stopped", needs_root=True),
-    "restart": Row("app", is_restarted, "the restart of shop/app continues"),
+    "restart": Row("app", is_restarted, "the restart of shop/app continues", is_repeatable=False),
     "down": Row("--yes", runs(app=[], queue=[]), "shop is removed from the schedule"),
     "remove": Row("shop", runs(app=[], queue=[]), "shop is removed from the schedule"),
     "wait": Row("app", runs(app=[]), prepare=stop_soon),
@@ -101,18 +177,139 @@ ROWS = {
         says_waiting=f"copying the data ({LEADER}, {WORKER})",
         needs_root=True,
     ),
+    "node activate": Row(
+        WORKER,
+        lambda cluster: mode_of_worker(cluster) == "active",
+        f"{WORKER} is active",
+        prepare=then(add_room, f"node drain {WORKER}"),
+        statuses=DOES_NOT_WAIT,
+    ),
+    "node reboot": Row(
+        f"{WORKER} --yes",
+        lambda cluster: cluster.boots > 1 and mode_of_worker(cluster) == "active",
+        f"{WORKER} (takes no instances|was told to reboot|is rebooted)",
+        prepare=add_machines,
+        needs_root=True,
+        has_changed=lambda cluster: "reboot" in cluster.changes or mode_of_worker(cluster) != "active",
+        statuses=NEEDS_THE_MAJORITY,
+    ),
+    "node start-services": Row(
+        f"{WORKER} --yes",
+        lambda cluster: not cluster.holds_services,
+        f"{WORKER} no longer waits for a schedule",
+        prepare=add_machines,
+        needs_root=True,
+        statuses=OVER_SSH,
+    ),
+    "node remove": Row(
+        f"{WORKER} --yes",
+        lambda cluster: has_left(cluster) and [node for node, _ in serves_on(cluster, "app")] == [LEADER],
+        f"{WORKER} (takes no instances|(may have|has) left the cluster)",
+        prepare=add_machines,
+        needs_root=True,
+        needs_worker=False,
+        statuses=NEEDS_THE_MAJORITY,
+    ),
+    "node forget": Row(
+        f"{WORKER} --yes",
+        has_left,
+        f"{WORKER} (may have|has) left the cluster",
+        prepare=then(add_machines, lose_worker),
+        needs_worker=False,
+        needs_root=True,
+    ),
+    "volumes wait": Row(VOLUME, is_moved, prepare=then(add_volume, begin_move), says_waiting="copying the data"),
+    "volumes cancel": Row(
+        VOLUME,
+        is_cancelled,
+        f"the operation is cancelled|{VOLUME}: the nodes go on with",
+        prepare=then(add_volume, lambda cluster: begin_move(cluster, math.inf)),
+        needs_worker=False,
+        says_waiting="giving up",
+    ),
+    "volumes load": Row(
+        f"{VOLUME} data.tar --yes",
+        is_replaced,
+        "the nodes go on with a load|a load is complete",
+        prepare=add_volume,
+        needs_root=True,
+    ),
+    "volumes save": Row(
+        f"{VOLUME} data.tar.gz",
+        lambda cluster: Path("data.tar.gz").exists() and serves_volume(cluster),
+        f"the services of {VOLUME} are stopped|data.tar.gz is saved",
+        prepare=add_volume,
+        needs_root=True,
+        # A second change is the end of the stop.
+        has_changed=lambda cluster: len(cluster.changes) == 1 or Path("data.tar.gz").exists(),
+        is_repeatable=False,
+    ),
+    "volumes promote": Row(
+        f"{VOLUME} {WORKER} --yes",
+        serves_volume,
+        f"the copy of {VOLUME} on {WORKER} is the live one",
+        prepare=then(
+            add_volume, f"volumes move {VOLUME} {LEADER}", lambda cluster: setattr(cluster, "disks", {WORKER})
+        ),
+    ),
+    "volumes remove": Row(
+        f"{VOLUME} --yes",
+        lambda cluster: not cluster.disks and pin_of_volume(cluster) is None,
+        f"the cluster has forgotten {VOLUME}|the copy of {VOLUME} on {WORKER}",
+        prepare=then(add_volume, "remove store"),
+        needs_worker=False,
+        statuses=unaffected_by("the leader is lost"),
+        needs_root=True,
+        is_repeatable=False,
+    ),
+    "backup now": Row(
+        VOLUME, lambda cluster: "new" in cluster.backups, prepare=add_backups, needs_root=True, statuses=OVER_SSH
+    ),
+    "backup drill": Row(
+        VOLUME, lambda cluster: cluster.drills, prepare=add_backups, needs_root=True, statuses=OVER_SSH
+    ),
+    "backup remove": Row(
+        f"{VOLUME} 0ld --yes",
+        lambda cluster: not cluster.backups,
+        "the backup 0ld of .* is deleted",
+        prepare=add_backups,
+        needs_root=True,
+        statuses=OVER_SSH | DOES_NOT_WAIT,
+        is_repeatable=False,
+    ),
+    "backup restore": Row(
+        f"{VOLUME} --all --yes",
+        is_replaced,
+        "the nodes go on with a restore|a restore is complete",
+        prepare=add_backups,
+        needs_root=True,
+        says_waiting="copying the data",
+    ),
+    "sandbox allow": Row("shop --domain a.shop.test", allows_domain, "a.shop.test is allowed", statuses=DOES_NOT_WAIT),
+    "sandbox revoke": Row(
+        "shop --domain a.shop.test",
+        lambda cluster: not allows_domain(cluster),
+        "a.shop.test is revoked",
+        after="sandbox allow shop --domain a.shop.test",
+        statuses=DOES_NOT_WAIT,
+    ),
+    "certificate": Row(
+        "remove shop.test",
+        lambda cluster: cluster.served[LEADER] == cluster.served[WORKER] == 2,
+        "the change is stored",
+        prepare=add_ingress,
+    ),
     "maintenance": Row("on app", shows_maintenance, "shop: maintenance is set to on", prepare=add_ingress),
 }
 
 # Any other command needs a row. A name covers its subcommands.
 WITHOUT_A_ROW = {
     "need no cluster": "init, up, config, package, demo, completion",
-    "do not wait for the cluster": "releases, ps, logs, exec, top, cp, tunnel, pages, status, doctor, login, encrypt,"
-    " node list, node activate",
-    "need programs on the nodes, and are tested with real ones": "setup, storage, backup, token, key, sandbox,"
-    " push, alerts, node reboot, node start-services, node remove, node forget, volumes save, volumes promote,"
-    " volumes remove",
-    "share the waits of `volumes move` or of `maintenance`": "volumes load, volumes wait, volumes cancel, certificate",
+    "neither wait for the cluster nor change it": "releases, ps, logs, exec, top, cp, tunnel, pages, status, doctor,"
+    " encrypt, node list, backup list, sandbox list, sandbox show",
+    "work over SSH without a leader; tests/provision has their troubles": "setup, login, token, key, alerts,"
+    " backup enable, backup disable",
+    "need Ceph, or nodes that receive images; tests/storage and tests/delivery have their troubles": "storage, push",
 }
 
 
@@ -133,7 +330,6 @@ class Trouble:
     names_worker: bool = False  # by 10 s, or else in its error
 
 
-FAILS = object()
 TROUBLES = {
     "none": Trouble(lambda _: None, lambda _: 0),
     "no leader": Trouble(lambda cluster: setattr(cluster, "has_leader", False), lambda _: FAILS),
@@ -195,10 +391,13 @@ def test_a_command_in_trouble(cluster, command, trouble_name):
     status = cluster.manor(words)
 
     output = cluster.output
-    assert status != 0 if trouble.status(row) is FAILS else status == trouble.status(row), output
+    wanted = row.statuses.get(trouble_name, trouble.status(row))
+    assert status != 0 if wanted is FAILS else status == wanted, output
+    assert not INTERNALS.search(output)
     early = "\n".join(line for at, line in cluster.lines if at <= SAYS_WITHIN_S)
     if cluster.took_s > SAYS_WITHIN_S:
         assert "waiting" in early or row.says_waiting in early, f"it is silent: {cluster.lines}"
+        assert re.search(r"\bn[123]\b", early), f"it names no node: {cluster.lines}"
     if trouble.names_worker and (status != 0 or cluster.took_s > 60):
         assert WORKER in early, f"it does not name the node: {cluster.lines}"
     if status == 0:
@@ -207,14 +406,19 @@ def test_a_command_in_trouble(cluster, command, trouble_name):
     if trouble_name in REFUSALS:
         assert cluster.changes == []
     if row.says_changed:
-        assert (row.says_changed in output) == bool(cluster.changes), output
+        assert bool(re.search(row.says_changed, output)) == bool(row.has_changed(cluster)), output
+    if status != INTERRUPTED and trouble_name not in ("a viewer's token", "no root"):
+        assert "`manor " in "\n".join(output.splitlines()[-2:]), f"it has no remedy: {output}"
+        assert re.search(r"\bn[123]\b", "\n".join(output.splitlines()[-2:])), f"its error names no node: {output}"
 
     if trouble_name == "a stopped verwalter":
         assert cluster.manor(words) != 0, f"its repetition succeeds: {cluster.output}"
+        if command == "volumes wait":  # the move that it reports on has failed for good
+            return
     midway(cluster, lambda: None)
     cluster.heal()
     cluster.advance(60)
-    if not (command == "restart" and row.has_effect(cluster)):  # each restart is another one
+    if row.is_repeatable or not row.has_effect(cluster):
         assert cluster.manor(words) == 0, cluster.output
     assert row.has_effect(cluster), cluster.output
 

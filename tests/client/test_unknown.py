@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.client.push import _Push
 from manor.config.errors import ManorError
-from manor.delivery.push import _Push
 from manor.model.responses import NodeInfo
 from manor.model.views.volumes import take_inventory
 from manor.volume_operations.lookup import find_volume
@@ -30,7 +30,7 @@ def test_only_a_node_with_a_leader_says_that_something_does_not_exist(cluster, w
     assert cluster.manor(words) == 1 and absent in cluster.output
     cluster.has_leader = False
     assert cluster.manor(words) == 1 and absent not in cluster.output
-    assert "no leader, so it is unknown whether that exists" in cluster.output
+    assert "unknown whether that exists: no leader is known to n" in cluster.output
 
 
 @pytest.mark.parametrize("words", ["ps", "ps --status running", "top queue"])

@@ -49,6 +49,16 @@ def test_a_long_list_of_nodes_is_cut_short():
     assert str(Waiting("web", list("abcdefgh"))) == "web on a, b, c, d, e, and 3 more"
 
 
+def test_only_an_action_that_no_majority_has_stored_yet_is_sent_again(virtual_clock):
+    errors = [Refused("no round", 504, {}), Refused("no majority", 504, {"code": "unconfirmed"})]
+
+    def send():
+        raise errors.pop()
+
+    with pytest.raises(Refused, match="no round"):
+        wait.retry(send)
+
+
 def test_a_check_that_blocks_is_announced_meanwhile(virtual_clock):
     def check(_waited_s):
         virtual_clock.sleep(30)

@@ -21,10 +21,12 @@ from manor.features import Feature
 from manor.model.health import snapshot as health
 from manor.model.health.problems import find_problems
 from manor.model.responses import Leader, NodeOffer, Status
-from manor.model.schedule import hash_of
+from manor.model.rules.majority import describe_lost_majority
+from manor.model.schedule import found_at, hash_of
 from manor.model.views.listings import describe_nodes, describe_roles
+from manor.provision.calls import Call
 from manor.provision.clusters import Cluster, ClusterFile, Host
-from manor.provision.remote import Remote, RootRefused
+from manor.provision.remote import Remote, RemoteFailed, RootRefused
 from manor.verwalter.default_sandbox import DefaultSandbox
 from tests.client.clock import VirtualClock
 from tests.verwalter.scheduler.simulated_cluster import edit_input, simulate
@@ -62,6 +64,9 @@ class TroubledCluster(VirtualClock):
         self.crashes_after_s = math.inf  # of instances that start from now on
         self.features = [feature.value for feature in Feature]
         self.after_change = self.before_sleep = lambda: None
+        self.lost = set()  # nodes that never come back
+        self.scripts = {}  # by its text or the name of its call: what it does, given the node and the request
+        self.posts = {}  # by path: what a request other than an action does on the leader
         self.heal()
         self._directory = directory
         self._capsys = capsys
@@ -70,6 +75,7 @@ class TroubledCluster(VirtualClock):
         self._began_at = 0.0
         self._running = {node: {} for node in NODES}  # instance -> its life, until it has exited
         self._next_round_at = 0.0
+        self._nodes = {}
         self.play = simulate("schema: 1\nroles: {}", "nodes: {n1: {}, n2: {}, n3: {labels: {work: true}}}")
         self._epoch_ms = self.play.now
         edit_input(self.play, self._report)
@@ -81,8 +87,9 @@ class TroubledCluster(VirtualClock):
     def heal(self):
         self.has_leader = True
         self.may_act = self.has_root = True
-        self.powered_off = set()
+        self.powered_off = set(self.lost)
         self.unmanaged = set()  # verwalter is stopped there
+        self.deaf = set()  # these report, but the requests that are forwarded to them get lost
         self._stale = {}  # node -> the schedule that it had when it was cut off
 
     def cut_off(self, node):
@@ -198,11 +205,12 @@ class TroubledCluster(VirtualClock):
                 del running[instance]
             instances = {instance: self._describe(life) for instance, life in running.items()}
             node["report"] |= {"instances": instances, "features": self.features, "commands": {}}
-            if name in self.unmanaged:
-                node |= {"state": "unmanaged", "report": self._nodes[name]["report"]}
-            elif name in self._stale or name in self.powered_off:
+            if name in self._stale or name in self.powered_off:
                 node["state"] = "dead"
-        self._nodes = document["nodes"]
+            elif name in self.unmanaged and name in self._nodes:
+                node |= {"state": "unmanaged", "report": self._nodes[name]["report"]}
+        forgotten = found_at(self.play.schedule, "state", "_cluster", "forgotten") or ()
+        self._nodes = {name: node for name, node in document["nodes"].items() if name not in forgotten}
 
     def stop_verwalter(self, node):
         self.unmanaged.add(node)
@@ -224,6 +232,12 @@ class TroubledCluster(VirtualClock):
             raise Response(403, "`ann` is a viewer; this needs an operator")
         if route == "/v1/action":
             return self._act(node, json.loads(body))
+        if method == "POST" and route in self.posts:
+            self._require_leader(node)
+            return self.posts[route](json.loads(body))
+        if query.get("node") in self.deaf:
+            self.sleep(20)
+            raise Response(503, f"{query['node']} does not respond")
         if "compare" in query:
             return self._compare(route.rpartition("/")[2], body)
         if route == "/v1/next-schedule":
@@ -242,7 +256,9 @@ class TroubledCluster(VirtualClock):
 
         def nodes():
             alone = {"state": "dead" if node in self._stale else "alive", "report": None}
-            seen = {name: own if is_led or name == node else own | alone for name, own in self._nodes.items()}
+            seen = {
+                name: own if is_led or name in (node, *self.lost) else own | alone for name, own in self._nodes.items()
+            }
             return describe_nodes(seen | {node: seen[node] | {"state": "alive"}}, schedule)
 
         def roles():
@@ -260,6 +276,7 @@ class TroubledCluster(VirtualClock):
         releases = self.play.runtime.get("shop", {})
         return {
             "/v1/health": dict,
+            "/v1/whoami": lambda: {"name": "ann", "role": "operator" if self.may_act else "viewer"},
             "/v1/status": lambda: {
                 "hostname": node,
                 "leader": {"hostname": LEADER} if is_led else None,
@@ -280,13 +297,17 @@ class TroubledCluster(VirtualClock):
     def _is_led(self, node):
         return self.has_leader and node not in self._stale
 
-    def _act(self, node, action):
+    def _require_leader(self, node):
         if not self._is_led(node):
-            raise Response(503, "this node is not the leader; no leader is known", code="not-leader")
+            missing = set(NODES) - {node} if node in self._stale else ()
+            raise Response(503, describe_lost_majority(missing, node), code="not-leader")
+
+    def _act(self, node, action):
+        self._require_leader(node)
         self.play.act(**action)
         (response,) = self._round().answers.values()
-        if response["ok"]:
-            self._note_change(action)
+        if response["ok"] and action["action"] != "check_volume_move":
+            self.note_change(action)
         return response
 
     def _compare(self, version, body):
@@ -303,16 +324,22 @@ class TroubledCluster(VirtualClock):
         self._round()
         return releases
 
-    def _note_change(self, change):
+    def note_change(self, change):
         self.changes.append(change)
         self.after_change()
 
     # SSH.
 
     def run_script(self, node, script, *arguments):
-        """Stand in for `Remote.run`."""
+        """Stand in for `Remote.run`, and for a `Call` by its name."""
+        if node in self.powered_off:
+            self._read_output()
+            self.advance(10)
+            raise RemoteFailed(f"{node}: ssh: connect to host {node}: Connection timed out")
         if not self.has_root:
             raise RootRefused(f"{node}: sudo: a password is required; log in as root")
+        if script in self.scripts:
+            return self.scripts[script](node, *arguments)
         running = self._running[node]
         killed = [name for name in arguments if name in running] if "lithos_ps --pid" in script else []
         for name in killed:
@@ -320,21 +347,22 @@ class TroubledCluster(VirtualClock):
             running[name]["ends"] = self.time if running[name]["ends"] < math.inf else math.inf  # else it is restarted
         if killed:
             self._round()
-            self._note_change(killed)
+            self.note_change(killed)
         return "\n".join(killed)
 
     def _install(self, monkeypatch):
         hosts = tuple(Host(login=node, name=node, address=f"192.0.2.{node[1]}") for node in NODES)
-        saved = Cluster("live", self._directory, ClusterFile(hosts=hosts, ssh="no-ssh"))
+        self.saved = Cluster("live", self._directory, ClusterFile(hosts=hosts, ssh="no-ssh"))
         (self._directory / "token").write_text("ann.secret")
         monkeypatch.chdir(self._directory)
         for name, value in {"XDG_STATE_HOME": self._directory, "COMPOSE_PROJECT_NAME": "shop", "CI": "true"}.items():
             monkeypatch.setenv(name, str(value))
         monkeypatch.setattr(wait, "clock", self)
-        monkeypatch.setattr(Cluster, "open", lambda *_, **__: saved)
+        monkeypatch.setattr(Cluster, "open", lambda *_, **__: self.saved)
         monkeypatch.setattr("manor.cli.project.kept", lambda: ["default"])
         monkeypatch.setattr("manor.http.client.tunnel", lambda command, *_: _Socket(self, command[-1]))
         monkeypatch.setattr(Remote, "run", lambda remote, *words, **_: self.run_script(remote.login, *words))
+        monkeypatch.setattr(Call, "__call__", lambda call, remote, request: remote.run(call.name, request))
         monkeypatch.setattr(upload, "deliver_all", self._deliver)
 
 

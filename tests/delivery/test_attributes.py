@@ -6,11 +6,11 @@ import shutil
 
 import pytest
 
+from manor.client.push import Options, push
 from manor.delivery.attributes import ATTRIBUTES_FILE, Attributes, read_attributes
 from manor.delivery.errors import DeliveryError, ImageMalformed
 from manor.delivery.manifest import build, parse
 from manor.delivery.progress import LinesDisplay
-from manor.delivery.push import Options, push
 from manor.http.client import Client
 from manor.http.errors import HttpProblem
 from manor.http.service import Service, start

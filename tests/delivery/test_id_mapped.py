@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from manor.client.push import send
 from manor.delivery.id_mapped import open_id_map
 from manor.delivery.manifest import build, hash_file
-from manor.delivery.push import send
 from manor.delivery.receiver import Place, Receiver
 from manor.delivery.rsync import RsyncTransport
 from manor.delivery.source import find_source

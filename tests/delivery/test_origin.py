@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
+from manor.client.push import encode_release
 from manor.delivery.errors import NameTaken
 from manor.delivery.origin import Origin
-from manor.delivery.push import encode_release
 from manor.delivery.releases import Releases
 
 WEB = {"daemons": {"web": {"image": "web.1"}}}

@@ -1,7 +1,7 @@
 """The progress display on a terminal."""
 
+from manor.client.spread import report_down
 from manor.delivery.progress import LinesDisplay, QuietDisplay, TerminalDisplay
-from manor.delivery.spread import report_down
 
 
 def test_brackets_in_build_output_are_shown_as_text(capsys):

@@ -3,17 +3,15 @@
 import contextlib
 import dataclasses
 import shutil
-import time
-from types import SimpleNamespace
 
 import pytest
 
+from manor.client import wait
 from manor.client.connection import Connection
-from manor.delivery import spread
+from manor.client.push import DEFAULT_TRANSPORT, Options, push
 from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.delivery.manifest import build
 from manor.delivery.progress import LinesDisplay
-from manor.delivery.push import DEFAULT_TRANSPORT, Options, push
 from manor.deployment.execute import upload
 from manor.deployment.plan.release_diff import differs
 from manor.http.client import Client, NoConnection
@@ -196,7 +194,7 @@ def test_a_layer_that_is_collected_during_the_upload_is_sent_again(cluster, tmp_
 def test_the_sender_does_not_sleep_while_an_image_spreads(cluster, tmp_path, monkeypatch):
     _, entry, _ = settle(cluster)
     image, pauses = make_image(tmp_path, 5, "awake"), []
-    monkeypatch.setattr(spread, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
+    monkeypatch.setattr(wait.clock, "sleep", pauses.append)
     assert push_with_faults(cluster, entry, image, "v23", {}) == 0
     assert pauses == []
     assert_delivered(cluster, image, "v23")

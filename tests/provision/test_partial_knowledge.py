@@ -34,6 +34,18 @@ def two_nodes(monkeypatch):
     monkeypatch.setattr(Client, "get", lambda _, path: responses[path])
 
 
+def test_a_removal_that_no_node_could_record_is_refused_before_it_begins(tmp_path, monkeypatch):
+    machines = Machines("a", "b", "c")
+    computer = Computer(machines)
+    computer.setup("a", "b", "c")
+    monkeypatch.setattr(members, "SshNodes", lambda *_: machines)
+    cluster = Cluster("test", tmp_path, computer.file)
+    machines.down = {"a", "b", "c"}
+    members.refresh_members(cluster, removed=["a", "b", "c"])  # no record is left to change
+    with pytest.raises(SetupFailed):
+        members.refresh_members(cluster, removed=["c"])
+
+
 def test_a_cluster_named_by_one_node_has_all_its_members(monkeypatch):
     machines = Machines("a", "b", "c")
     Computer(machines).setup("a", "b", "c")

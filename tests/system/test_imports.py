@@ -12,7 +12,7 @@ import manor.deployment
 from manor.vagga import standby
 
 UNNEEDED = {
-    "manor.cli.projects.deploy": "asyncio manor.delivery.push manor.deployment.execute.follow "
+    "manor.cli.projects.deploy": "asyncio manor.client.push manor.deployment.execute.follow "
     "manor.vagga.image_store.store manor.deployment.plan.planner "
     "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.model.rules.role "
     "manor._aliases manor.lithos.process_config manor.model.health.problems manor.provision.record "

@@ -108,7 +108,7 @@ def kill_without_verwalter(operator):
     compose = operator.directory / "compose.yaml"
     compose.write_text(COMPOSE.replace("grace_period: 1s", "grace_period: 2s"))
     refusal = operator.manor("deploy", status=1).stderr
-    assert "nothing was deployed: verwalter does not respond on node3, where shop runs db" in refusal
+    assert "nothing was deployed: verwalter on node3 does not report, where shop runs db" in refusal
     compose.write_text(COMPOSE)
     options = {"cwd": operator.directory, "env": operator.environment, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(["manor", "kill", "db"], **options) as kill:

@@ -1,12 +1,9 @@
 """The saved clusters of `manor.provision`, as the commands use them."""
 
 from manor.provision.clusters import (
-    ASK_AGAIN_S,
-    BACK_WITHIN_S,
     CANTAL_PORT,
     DEFAULT,
     LEADERLESS_MAX,
-    LED_AGAIN_WITHIN_S,
     NAME,
     QUICK_S,
     SSH_VARIABLE,
@@ -24,12 +21,9 @@ from manor.provision.clusters import (
 )
 
 __all__ = [
-    "ASK_AGAIN_S",
-    "BACK_WITHIN_S",
     "CANTAL_PORT",
     "DEFAULT",
     "LEADERLESS_MAX",
-    "LED_AGAIN_WITHIN_S",
     "NAME",
     "QUICK_S",
     "SSH_VARIABLE",

@@ -184,12 +184,11 @@ def _run(command: Callable[[Context], int | None], context: Context) -> int:
     """Return a command's exit status. A node without a leader cannot know that something does not exist."""
     try:
         return command(context) or 0
-    except NotFound as error:
-        from manor.model.responses import Status
+    except NotFound:
+        if "agent" in vars(context):
+            from manor.client.snapshot import Snapshot
 
-        if "agent" in vars(context) and context.agent.get("/v1/status", Status).leader is None:
-            text = "the cluster has no leader, so it is unknown whether that exists; see `manor status`"
-            raise ManorError(text) from error
+            Snapshot(context.agent).require_leader("it is unknown whether that exists")
         raise
 
 

@@ -12,8 +12,24 @@ from urllib.parse import urlencode
 from manor.client import wait as waiting
 from manor.client.changes import may_have_arrived
 from manor.client.snapshot import ClusterView, Snapshot
-from manor.client.wait import EVERY_S, QUICK_S, QUIET_S, Done, Outcome, Say, Unknown, now, poll, retry, to_stderr
-from manor.delivery.retry import RESTART_WITHIN_S, is_temporary, is_unconfirmed
+from manor.client.timeouts import RESTART_WITHIN_S
+from manor.client.wait import (
+    EVERY_S,
+    QUICK_S,
+    QUIET_S,
+    Done,
+    Outcome,
+    Say,
+    Unknown,
+    awaited_response,
+    is_temporary,
+    is_unconfirmed,
+    now,
+    poll,
+    queried_node,
+    retry,
+    to_stderr,
+)
 from manor.http.client import Client, ClientError, NoAnswer, NoConnection, Refused
 from manor.model.responses import CurrentSchedule
 
@@ -42,9 +58,7 @@ class Connection:
 
     def view(self, *, needs_leader: bool = False) -> ClusterView:
         """Return the cluster. A command that changes it needs a leader's view, which has all reports."""
-        if needs_leader:
-            return self.wait(lambda snapshot: Done(snapshot.view), within_s=0)
-        return ClusterView.fetch(self.agent)
+        return self.wait(lambda snapshot: Done(snapshot.view), within_s=0, needs_leader=needs_leader)
 
     def act(self, **action: Any) -> dict[str, Any]:
         """Send an action to the scheduler, and return its response once a majority of the nodes has stored it.
@@ -94,8 +108,10 @@ class Connection:
             wake_on_schedule: a new schedule cuts the pause short.
         """
         self._responses.clear()
+        snapshot = Snapshot(self.agent)
 
         def check(waited_s: float) -> Outcome[T]:
+            nonlocal snapshot
             snapshot = Snapshot(self.agent, now(), waited_s)
             try:
                 outcome = condition(snapshot)
@@ -116,6 +132,7 @@ class Connection:
             unknown_within_s=unknown_within_s,
             error=error,
             pause=self._wait_for_schedule if wake_on_schedule else None,
+            queried=lambda: snapshot.forwarded_to or queried_node(self.agent),
         )
 
     def leave(self) -> None:
@@ -132,7 +149,7 @@ class Connection:
                 self._leave_after(failure)
                 raise
 
-        return retry(attempt, self.say)
+        return retry(attempt, self.say, self.agent)
 
     def _leave_after(self, failure: ClientError) -> None:
         if isinstance(failure, Unknown | NoConnection) or (isinstance(failure, Refused) and failure.status == 503):
@@ -145,7 +162,7 @@ class Connection:
         query = urlencode({"hash": self._schedule_hash, "timeout": round(at_most_s * 1000)})
         briefly = replace(self.agent, answer_within_s=at_most_s + QUICK_S)
         try:
-            with waiting.announce_if_slow(say=self.say):
+            with waiting.announce_if_slow(awaited_response(queried_node(self.agent)), self.say):
                 self._schedule_hash = briefly.get(f"/v1/next-schedule?{query}", CurrentSchedule).hash
         except NoAnswer:
             self.leave()

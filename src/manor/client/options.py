@@ -49,5 +49,5 @@ def read_token(file: Path | None) -> str | None:
 
 def _checked(token: str, source: str) -> str:
     if not token or len(token) > TOKEN_BYTES_MAX or any(not 0x21 <= ord(letter) <= 0x7E for letter in token):
-        raise BadUsage(f"{source}: not a token; expected one line as `verwalter-ctl token create` prints it")
+        raise BadUsage(f"{source}: not a token; expected one line as `manor token create` prints it")
     return token

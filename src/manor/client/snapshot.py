@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from functools import cached_property
 from types import SimpleNamespace
 from typing import Any, cast
+from urllib.parse import quote
 
 import msgspec
 
@@ -34,8 +35,8 @@ class ClusterView(ClusterServices, frozen=True):
 
     @classmethod
     def fetch(cls, agent: Client) -> ClusterView:
-        schedule = schedule_of(retry(lambda: agent.get("/v1/schedule")))
-        return cls(schedule, retry(lambda: agent.get("/v1/nodes", dict[str, NodeInfo])))
+        """Return the view of one snapshot, whether or not the node has a leader."""
+        return retry(lambda: Snapshot(agent).view, agent=agent)
 
 
 class Snapshot:
@@ -44,6 +45,7 @@ class Snapshot:
     def __init__(self, agent: Client, now: float = 0.0, waited_s: float = 0.0) -> None:
         self.now = now
         self.waited_s = waited_s
+        self.forwarded_to: str | None = None  # while that node has not responded
         self._agent = agent
         self._responses: dict[tuple[str, Any], Any] = {}
         self._is_led = False  # as shown by a part that has been read
@@ -61,6 +63,13 @@ class Snapshot:
         if (path, into) not in self._responses:
             self._responses[path, into] = self._agent.get(path) if into is Any else self._agent.get(path, into)
         return self._responses[path, into]
+
+    def get_from(self, node: str, path: str, into: Any) -> Any:
+        """Return the response of another node, to which the queried one forwards the request."""
+        self.forwarded_to = node
+        response = self.get(f"{path}?node={quote(node)}", into)
+        self.forwarded_to = None
+        return response
 
     @cached_property
     def view(self) -> ClusterView:
@@ -101,14 +110,19 @@ class Snapshot:
         status: Status = self.get("/v1/status", Status)
         return status
 
-    def require_leader(self) -> None:
+    def require_leader(self, consequence: str = "") -> None:
         """Raise NoLeader unless the node that responds has one. It sends no request if another part shows that."""
-        if self._is_led or self.status.leader is not None:
-            return
+        if not self._is_led and self.status.leader is None:
+            raise self.explain_no_leader(consequence)
+
+    def explain_no_leader(self, consequence: str = "") -> NoLeader:
+        """Return the error of a node without a leader: it names those that a majority lacks, or else that node."""
         nodes = {} if self.status.partition.majority else self.brief_nodes
-        missing = [name for name, node in nodes.items() if node.state != "alive" and not node.is_self]
-        what = f"a leader, which needs {', '.join(sorted(missing))}" if missing else "a leader"
-        raise NoLeader(what, text=describe_lost_majority(missing))
+        missing = sorted(name for name, node in nodes.items() if node.state != "alive" and not node.is_self)
+        queried = self.status.hostname
+        what = f"a leader, which needs {', '.join(missing)}" if missing else f"{queried} to find a leader"
+        cause = describe_lost_majority(missing, queried)
+        return NoLeader(what, text=f"{consequence}: {cause}" if consequence else cause)
 
     def _get_nodes(self, path: str) -> dict[str, NodeInfo]:
         nodes: dict[str, NodeInfo] = self.get(path, dict[str, NodeInfo])

@@ -16,9 +16,9 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 import msgspec
 
+from manor.client.timeouts import RESTART_WITHIN_S
 from manor.config.errors import ManorError, visible
-from manor.delivery.retry import RESTART_WITHIN_S, is_temporary
-from manor.http.client import ClientError, Refused
+from manor.http.client import Client, ClientError, NoConnection, Refused
 
 EVERY_S: Final = 0.5
 QUIET_S: Final = 3.0  # a shorter wait is not worth a line
@@ -26,6 +26,7 @@ QUICK_S: Final = 5.0  # timeout of a request that only shows whether a node resp
 _BLOCKED_S: Final = 6.0  # a check that takes this long is announced while it runs
 _PAUSE_MAX_S: Final = 3.0  # a node that responds slowly needs its CPU, so the pause is as long as the check
 _NODES_NAMED: Final = 5
+_ANY_NODE: Final = "the cluster"
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -101,7 +102,6 @@ class Clock:
 
 
 clock = Clock()
-_A_RESPONSE: Final = Waiting("the cluster to respond")
 
 
 def now() -> float:
@@ -112,9 +112,23 @@ def to_stderr(text: str) -> None:
     print(f"{text}\n", end="", file=sys.stderr, flush=True)  # in one write: several threads print
 
 
-def is_unavailable(error: Exception) -> bool:
+def queried_node(agent: object) -> str:
+    """Return where a client sends its requests, as the user knows that machine."""
+    return (isinstance(agent, Client) and agent.login) or _ANY_NODE
+
+
+def is_unconfirmed(error: Exception) -> bool:
+    """Return whether the leader has applied an action, but no majority has stored it."""
+    return isinstance(error, Refused) and error.document.get("code") == "unconfirmed"
+
+
+def is_temporary(error: Exception) -> bool:
     """Return whether a request has failed because a node is down or restarts, or the leader changes."""
-    return isinstance(error, ClientError) and is_temporary(error)
+    if is_unconfirmed(error):  # the other nodes are slow, or have elected another leader
+        return True
+    if isinstance(error, Refused):  # a node without a cluster key never forwards: it names the address to use
+        return error.status == 503 and error.document.get("code") != "no-key" and not error.document.get("address")
+    return isinstance(error, NoConnection)
 
 
 def poll(
@@ -125,9 +139,10 @@ def poll(
     every_s: float = EVERY_S,
     quiet_s: float = QUIET_S,
     unknown_within_s: float = RESTART_WITHIN_S,
-    is_unknown: Callable[[Exception], bool] = is_unavailable,
+    is_unknown: Callable[[Exception], bool] = is_temporary,
     error: Callable[[str], Exception] | None = None,
     pause: Callable[[float], None] | None = None,
+    queried: Callable[[], str] = lambda: _ANY_NODE,
 ) -> T:
     """Repeat a check, which gets the seconds waited so far, until it is done. Return its value.
 
@@ -136,21 +151,22 @@ def poll(
             The last one is then raised.
         error: makes the exception from its text, instead of WaitFailed or DeadlineExceeded.
         pause: runs between two checks, instead of a sleep.
+        queried: names the node whose response a check is waiting for, or has not got.
     """
     began_at = progressed_at = now()
     unknown_since = math.inf
     stages: set[Hashable] = {None}
-    announcer = _Announcer(say)
+    announcer = _Announcer(say, queried)
     while True:
         checked_at = now()
         try:
-            with clock.alarm(_BLOCKED_S, announcer.announce):
+            with clock.alarm(_BLOCKED_S, announcer.announce_blocked):
                 outcome = check(now() - began_at)
         except Exception as failure:
             unknown_since = min(unknown_since, now())
             if not (isinstance(failure, Unknown) or is_unknown(failure)) or now() - unknown_since >= unknown_within_s:
                 raise
-            announcer.waiting = _waiting_after(failure)
+            announcer.waiting = _waiting_after(failure, queried())
             if now() - began_at >= QUIET_S:
                 announcer.announce()
             clock.sleep(max(every_s, EVERY_S))
@@ -174,35 +190,57 @@ def poll(
             (pause or clock.sleep)(max(every_s, min(now() - checked_at, _PAUSE_MAX_S)))
 
 
-def retry(request: Callable[[], T], say: Say = to_stderr) -> T:
-    """Repeat an idempotent request while its node, or the leader, is unavailable. Raises the last ClientError."""
-    return poll(lambda _: Done(request()), within_s=0, say=say)
+def retry(request: Callable[[], T], say: Say = to_stderr, agent: Client | None = None, *, extra_s: float = 0.0) -> T:
+    """Repeat an idempotent request to `agent` while its node, or the leader, is unavailable.
+
+    Raises the last ClientError. `extra_s` is for a request that may outlast the client's timeout.
+    """
+    return poll(
+        lambda _: Done(request()),
+        within_s=0,
+        say=say,
+        unknown_within_s=RESTART_WITHIN_S + extra_s,
+        queried=lambda: queried_node(agent),
+    )
 
 
 @contextlib.contextmanager
-def announce_if_slow(waiting: Waiting = _A_RESPONSE, say: Say = to_stderr) -> Iterator[None]:
+def announce_if_slow(waiting: Waiting, say: Say = to_stderr) -> Iterator[None]:
     """Say what a blocking call waits for, if it takes long."""
-    with clock.alarm(_BLOCKED_S, _Announcer(say, waiting).announce):
+    with clock.alarm(_BLOCKED_S, lambda: say(f"waiting for {waiting}")):
         yield
 
 
-def _waiting_after(failure: Exception) -> Waiting:
+def awaited_response(node: str) -> Waiting:
+    return Waiting(f"{node} to respond")
+
+
+def _waiting_after(failure: Exception, node: str) -> Waiting:
     if isinstance(failure, Unknown):
         return failure.waiting
     if isinstance(failure, Refused) and failure.document.get("code") == "not-leader":
-        return Waiting("a leader")
-    return _A_RESPONSE
+        return Waiting(f"{node} to find a leader")
+    return awaited_response(node)
 
 
 class _Announcer(msgspec.Struct):
     """Says what is awaited, each line once: a flapping node would otherwise fill the screen."""
 
     say: Say
-    waiting: Waiting = _A_RESPONSE
+    queried: Callable[[], str]
+    waiting: Waiting | None = None
     _said: set[str] = set()
 
     def announce(self) -> None:
-        line = f"waiting for {self.waiting}"
-        if line not in self._said and not self.waiting.is_shown:
+        if self.waiting is not None and not self.waiting.is_shown:
+            self._say_once(self.waiting)
+
+    def announce_blocked(self) -> None:
+        self.announce()
+        self._say_once(awaited_response(self.queried()))
+
+    def _say_once(self, waiting: Waiting) -> None:
+        line = f"waiting for {waiting}"
+        if line not in self._said:
             self._said.add(line)
             self.say(line)

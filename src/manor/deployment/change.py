@@ -13,7 +13,7 @@ from manor.deployment.execute.verifier import report_unverified, verify
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change, make_plans
 from manor.deployment.plan.review import review_plans
-from manor.deployment.plan.steps import Plan
+from manor.deployment.plan.steps import Action, Plan
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
@@ -49,6 +49,8 @@ def apply_changes(
         if plan.release is not None and not (options.dry_run or options.no_follow):
             outcome = "nothing was deployed" if change.built else "nothing was rolled back"
             require_managed_nodes(session.reads, plan.project, change.state.nodes, outcome)
+        elif (restarted := plan.services_to(Action.RESTART)) and plan.release is None:
+            require_managed_nodes(session.reads, plan.project, change.state.nodes, "nothing was restarted", restarted)
     review_plans(session, changes, plans, options, unconfirmed)
     if options.dry_run:
         return {}
@@ -76,7 +78,7 @@ def _verify(session: Session, changes: Sequence[Change], plans: Sequence[Plan], 
             raise DeployFailed("\n".join([str(error), *advice])) from error
         raise
     changed = [goal.project for goal in goals if goal.version or goal.counts or goal.ready]
-    warn_of_silent_nodes(session.agent, changed, session.warn)
+    warn_of_silent_nodes(session.connection, changed, session.warn)
 
 
 def _advise_after_failure(agent: Client, state: ProjectState, plan: Plan) -> list[str]:

@@ -89,11 +89,12 @@ class Failover:
     def __init__(self, login: str, choose: Callable[[], str]) -> None:
         self._login: str | None = login
         self._choose = choose
+        self.last_login = login  # also after it has failed
 
     def login(self) -> str:
         """Return the destination for the next connection. Raises NoConnection if none responds."""
         login = self._login or self._choose()
-        self._login = login
+        self._login = self.last_login = login
         return login
 
     def note_failure(self) -> None:
@@ -130,6 +131,15 @@ class Client:
     def pinned(self) -> Client:
         """Return a client that always connects to `through`, for requests that concern that node."""
         return replace(self, failover=None)
+
+    @property
+    def login(self) -> str | None:
+        """The ssh destination of the latest request, if requests are tunnelled."""
+        return self.through if self.failover is None else self.failover.last_login
+
+    def _describe(self, path: str) -> str:
+        """Name a request in an error. Through ssh, a loopback address is only the far end of the tunnel."""
+        return self.login if self.login and self._parts[1] == "127.0.0.1" else f"{self.url}{path}"
 
     def at(self, address: str) -> Client:
         """Return a client with the same settings for another `HOST:PORT`."""
@@ -173,13 +183,13 @@ class Client:
         try:
             return msgspec.json.decode(answer.body, type=into) if answer.body else None
         except msgspec.MsgspecError as error:
-            raise ClientError(f"{self.url}{path}: not a response from a manor agent: {error}") from error
+            raise ClientError(f"{self._describe(path)}: not a response from a manor agent: {error}") from error
 
     def check(self, method: str, path: str, answer: Answer) -> None:
         if 200 <= answer.status < 300:
             return
         problem = answer.problem
-        text = f"{self.url}{path}: {problem.get('error') or f'{method} returned HTTP status {answer.status}'}"
+        text = f"{self._describe(path)}: {problem.get('error') or f'{method} returned HTTP status {answer.status}'}"
         if answer.status == 401 and self.token is None and self.token_remedy:
             raise NotAuthorised(f"this needs a token; {self.token_remedy}")
         if answer.status in (401, 403):
@@ -204,11 +214,11 @@ class Client:
                 response = connection.getresponse()
                 received = response.read(ANSWER_BYTES_MAX + 1)
             except TimeoutError as error:
-                raise NoAnswer(f"{self.url}{path}: no answer within {self.answer_within_s:g} s") from error
+                raise NoAnswer(f"{self._describe(path)}: no answer within {self.answer_within_s:g} s") from error
             except (OSError, http.client.HTTPException) as error:
-                raise NoConnection(f"{self.url}{path}: {reason(error)}") from error
+                raise NoConnection(f"{self._describe(path)}: {reason(error)}") from error
             if len(received) > ANSWER_BYTES_MAX:
-                raise ClientError(f"{self.url}{path}: the response exceeds {ANSWER_BYTES_MAX >> 20} MiB")
+                raise ClientError(f"{self._describe(path)}: the response exceeds {ANSWER_BYTES_MAX >> 20} MiB")
         return Answer(response.status, {name.lower(): value for name, value in response.getheaders()}, received)
 
     @property

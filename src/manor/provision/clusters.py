@@ -22,9 +22,8 @@ import msgspec
 
 from manor.client.options import read_token
 from manor.client.wait import QUICK_S as QUICK_S
-from manor.client.wait import Done, announce_if_slow, poll
+from manor.client.wait import Waiting, announce_if_slow, retry
 from manor.config.errors import ManorError
-from manor.delivery.retry import RESTART_WITHIN_S
 from manor.http.client import Client, ClientError, Failover, NoConnection
 from manor.kernel.files import write_whole
 from manor.ports import CANTAL_PORT as CANTAL_PORT
@@ -36,10 +35,7 @@ from manor.provision.wireguard_peer import WireguardPeer as WireguardPeer
 
 DEFAULT: Final = "default"
 SSH_VARIABLE: Final = "MANOR_SSH_COMMAND"
-LED_AGAIN_WITHIN_S: Final = RESTART_WITHIN_S
-ASK_AGAIN_S: Final = 0.5
 LEADERLESS_MAX: Final = 3
-BACK_WITHIN_S: Final = 60.0
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")  # valid for both daemons, and safe as a directory name
 
 
@@ -146,7 +142,7 @@ class Cluster:
 
     def any_agent(self, port: int = VERWALTER_PORT) -> Client:
         """Return a client for a node that responds. If it loses that node, its later requests go to another one."""
-        with announce_if_slow():
+        with announce_if_slow(Waiting("a response", [host.login for host in self.file.hosts])):
             host = self._responding_host(port)
         client = self.agent(host, port)
         logins = {other.login for other in self.file.hosts}
@@ -187,7 +183,7 @@ class Cluster:
 
         Kept for existing callers: commands use `Connection.leave`.
         """
-        return poll(lambda _: Done(self.any_agent()), within_s=0, every_s=ASK_AGAIN_S, unknown_within_s=BACK_WITHIN_S)
+        return retry(self.any_agent)
 
 
 def home() -> Path:

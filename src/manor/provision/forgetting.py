@@ -7,14 +7,18 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
-from manor.client.wait import Waiting
+from manor.client import changes
+from manor.client.connection import Connection
+from manor.client.snapshot import Snapshot
+from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.config.errors import ManorError
-from manor.http.client import Client, ClientError, NoConnection, Refused
-from manor.model.responses import NodeInfo, Status
+from manor.http.client import Client, ClientError, NoConnection, NotAuthorised, Refused
+from manor.model.responses import NodeInfo
 from manor.provision.clusters import CANTAL_PORT, Cluster
 from manor.provision.errors import SetupFailed
-from manor.provision.joining import wait_until
+from manor.provision.joining import wait_on_node, wait_until
 from manor.provision.removal_plan import ClusterView
 from manor.volumes.pin import read_pins
 
@@ -39,19 +43,42 @@ def view_of(nodes: Mapping[str, NodeInfo], schedule: object) -> ClusterView:
 def forget_nodes(survivors: Cluster, agent: Client, names: Collection[str], *, recover: bool) -> None:
     """Return once a leader no longer counts these nodes. With `recover`, the survivors may elect one without them."""
 
-    def attempt() -> bool:
-        status: Status = agent.get("/v1/status", Status)
-        if status.leader is None:
-            if recover:
-                _give_up(survivors, names)
-            return False
-        members = sorted(agent.get("/v1/nodes?brief=1").keys() & set(names))
-        for name in members:  # refused while the leader still considers it alive
-            agent.send_action({"role": "_cluster", "action": "forget_node", "node": name})
-        return not members and status.schedule_id is not None
-
     awaited = Waiting(f"a leader that has forgotten {', '.join(names)}", remedy="see `manor status`")
-    wait_until(attempt, awaited, FORGOTTEN_WITHIN_S)
+
+    def attempt() -> Outcome[None]:
+        snapshot = Snapshot(agent)
+        if snapshot.status.leader is None:
+            if recover:
+                for name in names:
+                    note_departure(name)
+                _give_up(survivors, names)
+            error = snapshot.explain_no_leader()
+            Connection(agent).leave()  # only this node may be cut off
+            return replace(error.waiting, remedy=str(error))
+        members = sorted(snapshot.brief_nodes.keys() & set(names))
+        for name in members:  # refused while the leader still considers it alive
+            try:
+                with changes.attempt(membership_of(name), _describe_departure(name)):
+                    agent.send_action({"role": "_cluster", "action": "forget_node", "node": name})
+            except NotAuthorised as error:
+                return Failed(str(error))
+        return awaited if members or snapshot.status.schedule_id is None else Done(None)
+
+    wait_on_node(attempt, awaited, FORGOTTEN_WITHIN_S)
+
+
+def membership_of(node: str) -> str:
+    """Return the subject under which a command records whether a node has left."""
+    return f"membership of {node}"
+
+
+def note_departure(node: str) -> None:
+    changes.forget(node)  # its mode no longer matters
+    changes.made(membership_of(node), _describe_departure(node))
+
+
+def _describe_departure(node: str) -> str:
+    return f"{node} may have left the cluster; repeat the command to complete that"
 
 
 def _give_up(survivors: Cluster, names: Collection[str]) -> None:

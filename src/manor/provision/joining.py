@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from manor.client.timeouts import LEADER_WITHIN_S
 from manor.client.wait import Done, Outcome, Say, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
@@ -19,7 +20,6 @@ from manor.provision.errors import SetupFailed, WireguardUnusable
 T = TypeVar("T")
 
 JOINED_WITHIN_S: Final = 180.0
-LEADER_WITHIN_S: Final = 180.0
 FAILURE_DETECTED_WITHIN_S: Final = 20.0
 
 

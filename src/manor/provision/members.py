@@ -12,13 +12,17 @@ from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import publish, survey_cluster
 
 
-def refresh_members(cluster: Cluster, leaving: Collection[str] = ()) -> None:
+def refresh_members(cluster: Cluster, leaving: Collection[str] = (), *, removed: Collection[str] = ()) -> None:
     """Update the saved hosts and keys from the nodes. They stay as they are if no node with a record can be read.
 
     The nodes named in `leaving` are not contacted. After the last node's removal, the saved keys are the only copy.
+    Raises SetupFailed if `record_removal` would fail for the hosts in `removed`, as it does without root.
     """
     survey = survey_cluster(SshNodes(cluster, _named(cluster.file.hosts, leaving)), cluster.file)
     if all(state.record is None for state in survey.configured.values()):
+        has_survivors = any(host.name not in removed for host in cluster.file.hosts)
+        if removed and has_survivors and cluster.file.id is not None:
+            survey.require_record()
         return
     record = survey.require_record()
     # With the cluster's id, setup trusts the saved tokens. So those of an older release, maybe revoked, must go first.

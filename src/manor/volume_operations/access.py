@@ -11,11 +11,13 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import IO, Any, Final
 
+from manor.client import changes
 from manor.client.conditions.volumes import (
     services_stopped,
     volume_pinned,
 )
 from manor.client.connection import Connection, act
+from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import require_attached
@@ -28,6 +30,7 @@ from manor.provision.remote import Remote
 from manor.volume_operations.node_streams import Watch, run_on
 from manor.volume_operations.runs import await_runs
 from manor.volume_operations.submission import Operations
+from manor.volumes.coordinator import LEASE_MS
 from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.request import FileOperation, VolumeRequest
 
@@ -39,7 +42,6 @@ _VOLUME: Final[Call[VolumeRequest, str]] = Call(
     timeout_s=None,
 )
 RENEW_EVERY_S: Final = 20.0
-STOP_WITHIN_S: Final = 300.0
 _EVERY_S: Final = 0.2  # the services are down meanwhile
 
 
@@ -152,7 +154,9 @@ class VolumeAccess:
         try:
             self.say(f"stopping the services of {', '.join(keys)}")
             for key in keys:
-                self.act("lock_volume", key, reason=reason)
+                effect = f"the services of {key} are stopped for up to {LEASE_MS // 1000} s more"
+                with changes.attempt(f"lock of {key}", effect):
+                    self.act("lock_volume", key, reason=reason)
             threading.Thread(target=keep_renewing, daemon=True).start()
             self._wait_stopped(keys)
             yield
@@ -162,15 +166,20 @@ class VolumeAccess:
                 raise
             for key in keys:
                 with contextlib.suppress(ManorError):
-                    self.act("unlock_volume", key)
+                    self.unlock(key)
             raise
         finally:
             done.set()
 
+    def unlock(self, key: str, **fields: str) -> None:
+        """Let the services of a stopped volume start again."""
+        self.act("unlock_volume", key, **fields)
+        changes.forget(f"lock of {key}")
+
     def _wait_stopped(self, keys: Sequence[str]) -> None:
-        self.connection.wait(partial(services_stopped, keys, self.id), within_s=STOP_WITHIN_S, every_s=_EVERY_S)
+        self.connection.wait(partial(services_stopped, keys, self.id), within_s=SETTLES_WITHIN_S, every_s=_EVERY_S)
 
     def pin_shipped(self, key: str, node: str) -> VolumePin:
         """Give a node to a volume with shipped files that nothing has written to yet, and return its pin."""
         self.on_node(node, "keep-shipped", key)
-        return self.connection.wait(partial(volume_pinned, key, node), within_s=STOP_WITHIN_S, every_s=_EVERY_S)
+        return self.connection.wait(partial(volume_pinned, key, node), within_s=SETTLES_WITHIN_S, every_s=_EVERY_S)

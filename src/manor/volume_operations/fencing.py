@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from manor.client import changes
+from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature
@@ -16,7 +17,6 @@ from manor.provision.remote import RemoteFailed, RootRefused
 from manor.volume_operations.access import VolumeAccess
 from manor.volumes.fence import FenceRequest
 
-_REACHED_WITHIN_S: Final = 20.0
 _FENCE: Final[Call[FenceRequest, str]] = Call(
     name="fence", response=str, needs=Feature.FENCES, older=lambda _: [], timeout_s=120.0
 )
@@ -82,7 +82,7 @@ def probe_node(access: VolumeAccess, node: str) -> Unfenced | None:
     """Return None if a node responds over SSH, or else why it does not."""
     try:
         with announce_if_slow(Waiting("SSH", [node]), access.say):
-            access.remote(node).run("true", timeout_s=_REACHED_WITHIN_S)
+            access.remote(node).run("true", timeout_s=SSH_RESPONDS_WITHIN_S)
     except RootRefused:  # which is a response
         return None
     except RemoteFailed as error:

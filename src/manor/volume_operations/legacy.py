@@ -44,7 +44,7 @@ def move(access: VolumeAccess, sources: Mapping[str, str], target: str) -> None:
         access.on_node(source, "retire", key)
         access.act("renew_volume_lock", key)
         access.on_node(target, "activate", key)
-        access.act("unlock_volume", key, node=target)
+        access.unlock(key, node=target)
         changes.made(key, f"{key} is on {target}")
     for key, source in sources.items():
         access.on_node(source, "discard-retired", key)
@@ -137,7 +137,7 @@ def swap_in(
                 "or go on with a volume's old content by moving it to its own node with `manor volumes move`"
             ) from error
     for key, host in hosts.items():
-        access.act("unlock_volume", key, node=host, filled="yes")
+        access.unlock(key, node=host, filled="yes")
 
 
 def _hide_all(access: VolumeAccess, hosts: Mapping[str, str]) -> set[str]:

@@ -17,6 +17,7 @@ from manor.client.conditions.volumes import (
     copies_unlisted,
 )
 from manor.client.connection import Connection
+from manor.client.timeouts import RESTART_WITHIN_S, SLOW_POLL_S
 from manor.client.wait import Done, Failed, Outcome, Waiting, poll
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import fetch_storage, wait_until_unlisted
@@ -33,8 +34,6 @@ from manor.volumes.replication import volume_of
 
 RIGHT: Final = "a token with `--delete-volumes`"
 DELETED_WITHIN_S: Final = 140.0  # longer than a node waits for a forwarded request
-RETRY_FOR_S: Final = 60.0  # the node may not have the schedule without the volume yet
-RETRY_EVERY_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -236,9 +235,9 @@ class VolumeRemoval:
             except Refused as error:
                 if error.status in (404, 405):
                     require_feature(agent, Feature.DELETE_VOLUME, "to delete volumes for a token")
-                if error.status not in (409, 503) or waited_s > RETRY_FOR_S:
+                if error.status not in (409, 503) or waited_s > RESTART_WITHIN_S:
                     return Failed(f"{host}: {error.document.get('error') or error}")
                 return Waiting(f"the deletion of {self._key}", [host])
             return Done(None)
 
-        poll(attempt, within_s=math.inf, every_s=RETRY_EVERY_S)
+        poll(attempt, within_s=math.inf, every_s=SLOW_POLL_S)

@@ -9,13 +9,13 @@ from typing import Final
 
 from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.deployment.runs.one_off import runs_on_volumes
 from manor.http.client import Client
 from manor.volumes.pin import read_pins
 
 JOB_ENDS_WITHIN_S: Final = 300.0
-_RUN_REPORTED_WITHIN_S: Final = 10.0  # one that has just ended is still reported
 
 
 def await_runs(agent: Client, volumes: Collection[str], say: Callable[[str], None]) -> None:
@@ -31,7 +31,7 @@ def runs_ended(volumes: Collection[str], snapshot: Snapshot) -> Outcome[None]:
         return Done(None)
     project, _, name = runs[0].partition("/")
     kind = "one-off container" if by_hand else "job"
-    limit_s = _RUN_REPORTED_WITHIN_S if by_hand else JOB_ENDS_WITHIN_S
+    limit_s = REPORT_ARRIVES_WITHIN_S if by_hand else JOB_ENDS_WITHIN_S
     if snapshot.waited_s >= limit_s:
         remedy = f"wait for it, or run `manor stop -p {project} {name}`"
         return Failed(f"the {kind} {name} uses the data, so nothing was changed; {remedy}")

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Final
 
+from manor.client import changes
 from manor.client.wait import retry
 from manor.config.errors import ManorError
 from manor.deployment.node_features import nodes_without
@@ -65,6 +66,7 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
                 write_archive(access, volume.name, source.node, output)
     except CaptureFailed as error:
         raise ManorError(f"nothing was saved from {source.node}: {error}") from error
+    changes.made(str(path), f"{path} is saved")
     if not request.last_backup:
         place = f"{socket.gethostname()}:{path.name}"
         with contextlib.suppress(ManorError):  # an older leader keeps no such record
@@ -108,12 +110,12 @@ def write_archive(access: VolumeAccess, key: str, node: str, output: IO[bytes]) 
     with contextlib.closing(chunks):
         with access.stopped([key], "`manor volumes save`"):
             write_locally([next(chunks, b"")] if is_spooled else chunks, output)
-        access.act("unlock_volume", key)
+        access.unlock(key)
         write_locally(chunks, output)
 
 
 def _can_spool(access: VolumeAccess, key: str, node: str) -> bool:
-    if node in retry(lambda: nodes_without(access.agent, Feature.SPOOL)):
+    if node in retry(lambda: nodes_without(access.agent, Feature.SPOOL), access.say, access.agent):
         return False
     return access.on_node(node, "can-spool", key) == "yes"
 

@@ -163,7 +163,9 @@ class Coordinator:
         if all(pin.lock is not None and pin.lock.stopped for pin in self._pins_of(operation).values()):
             return self._enter(operation, Phase.SEALING)
         if self._is_older(operation, STOP_WITHIN_MS):
-            return self._abort(operation, "its services did not stop; is a job running, or the node in maintenance?")
+            nodes = ", ".join(sorted({pin.host for pin in self._pins_of(operation).values()}))
+            remedy = "a job may be running, or the node in maintenance; see `manor status`"
+            return self._abort(operation, f"its services did not stop on {nodes}; {remedy}")
         return operation
 
     # The decision.

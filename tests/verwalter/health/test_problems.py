@@ -7,7 +7,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.cantal import command as cantal
 from manor.model.health.instance_history import observe
 from manor.model.health.problems import find_problems
 from manor.model.health.snapshot import Snapshot
@@ -177,7 +176,7 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("no_failover warning - n3", "not enabled there", lambda w: (w.replicate(), w.reports["n3"].pop("storage"))),
     ("version_skew warning - n2", "1.0 on n1 and n3; 0.9 on n2", lambda w: w.reports["n2"].update(version="0.9")),
     ("data_missing warning - -", "n1, n2 and n3 have not", lambda w: [n.update(report=None) for n in w.nodes.values()]),
-    ("data_missing warning - n2", "cantal on n2", lambda w: w.usage.missing.add("n2.lan")),
+    ("data_missing warning - n2", "no metrics arrive from n2", lambda w: w.usage.missing.add("n2.lan")),
     ("data_missing warning - -", "cannot query the leader",
      lambda w: (w.status.update(leader={"hostname": "n2"}), w.nodes["n3"].update(state="unmanaged", report=None))),
 ]  # fmt: skip
@@ -192,8 +191,9 @@ def test_a_cause_gives_exactly_its_problem(expected, message, cause):
     assert f"{problem.kind} {problem.severity} {problem.role or '-'} {problem.node or '-'}" == expected
     assert message in problem.message
     program, *words = shlex.split(problem.command or "none")
-    if tool := {"verwalter-ctl": ctl, "cantal": cantal}.get(program):
-        tool._parser(names=True).parse_args([*words, "--cluster", "shop"])  # exits if the suggestion is invalid
+    assert "cantal" not in f"{problem.message} {problem.remedy} {program}"
+    if program == "verwalter-ctl":
+        ctl._parser(names=True).parse_args([*words, "--cluster", "shop"])  # exits if the suggestion is invalid
 
 
 @pytest.mark.parametrize(

@@ -14,10 +14,8 @@ from manor.cli.data.backup_list import backed_up_name, list_backups, remove_back
 from manor.cli.data.backup_restore import parse_time, restore
 from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.client import changes
-from manor.client.conditions.volumes import (
-    BACKUP_LISTED_WITHIN_S,
-    backups_listed,
-)
+from manor.client.conditions.volumes import backups_listed
+from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.config.errors import ManorError, NotFound
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes, is_selected
@@ -51,7 +49,7 @@ def _now(context: Context) -> int:
             if snapshot is not None:
                 taken[key] = snapshot.time
     listed = partial(backups_listed, taken)  # by `manor volumes`
-    nodes.transfer.connection.wait(listed, within_s=math.inf, quiet_s=BACKUP_LISTED_WITHIN_S, needs_leader=False)
+    nodes.transfer.connection.wait(listed, within_s=math.inf, quiet_s=REPORT_ARRIVES_WITHIN_S, needs_leader=False)
     return status
 
 

@@ -16,6 +16,7 @@ from manor.backup.protocol import Request
 from manor.backup.restore_plan import is_selected
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Context
+from manor.client import changes
 from manor.config.errors import ManorError
 from manor.model.backup_status import VolumeBackupStatus
 from manor.volume_operations.backup_nodes import BackupNodes
@@ -156,5 +157,6 @@ def remove_backups(context: Context, nodes: BackupNodes) -> None:
         confirm(refusal="this deletes these backups for good; confirm it with --yes")
     for snapshot in doomed:
         node = snapshot.node if snapshot.method == STORED else nodes.nearest()
-        nodes.call(node, Request(operation="remove", snapshot=snapshot))
+        with changes.attempt(snapshot.id, f"the backup {short_id(snapshot)} of {snapshot.volume} is deleted"):
+            nodes.call(node, Request(operation="remove", snapshot=snapshot))
     print("deleted")

@@ -15,11 +15,11 @@ from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.client import changes
 from manor.client.conditions.nodes import reports_arrived
 from manor.client.connection import Connection
+from manor.client.snapshot import Snapshot
 from manor.client.tables import print_json
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import fetch_storage, wait_for_attachment_error, wait_until_unlisted
 from manor.http.client import Client
-from manor.model.responses import Status
 from manor.model.views.storage import ReplicatedVolume, StorageOverview
 from manor.provision.storage_nodes import open_storage_nodes
 from manor.provision.storage_plan import current_config, obsolete_nodes, without_obsolete
@@ -31,8 +31,7 @@ _NOT_ENABLED: Final = "replicated storage is not enabled; see `manor storage ena
 
 def _fetch(context: Context) -> StorageOverview:
     """Return the state of replicated storage. Raises ManorError without a leader: the schedule may lack a volume."""
-    if context.agent.get("/v1/status", Status).leader is None:
-        raise ManorError("the cluster has no leader, so the state of its storage is unknown; see `manor status`")
+    Snapshot(context.agent).require_leader("the state of the storage is unknown")
     Connection(context.agent).wait(reports_arrived, within_s=math.inf)
     return fetch_storage(context.agent)
 

@@ -152,6 +152,10 @@ class Volumes:
         volume = find_volume(self._inventory, options.name)
         if options.node not in volume.copies:
             require_report(self._inventory, options.node)
+            if options.node == volume.node and not volume.lost:  # as when an interrupted command is repeated
+                print(f"the copy of {volume.name} on {options.node} is the live one already")
+                verify_volume(self._access, volume.name)
+                return
             raise ManorError(f"{options.node} has no stale copy of {volume.name}")
         if volume.replicated:
             load = f"manor volumes load {volume.name} {options.node}:{default_local_path(volume.name)}"

@@ -3,7 +3,7 @@
 from manor.cli.projects.down import remove
 from manor.cli.projects.restart import main as restart
 from manor.cli.runner import INTERRUPTED
-from manor.client.conditions.services import SETTLES_WITHIN_S as STOP_WITHIN_S
+from manor.client.timeouts import SETTLES_WITHIN_S as STOP_WITHIN_S
 from manor.client.wait import EVERY_S as POLL_S
 
 __all__ = ["INTERRUPTED", "POLL_S", "STOP_WITHIN_S", "remove", "restart"]

@@ -12,6 +12,7 @@ from manor.client.conditions.reports import require_reports
 from manor.client.conditions.services import SETTLED_STATES
 from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.client.wait import Done, Outcome, Say, Waiting, to_stderr
 from manor.deployment.nodes.drain import Resident, residents
 from manor.deployment.services import ClusterView
@@ -24,7 +25,7 @@ from manor.provision.errors import SetupFailed
 from manor.volumes.pin import read_pins
 
 _OBSTACLE_LASTS_S: Final = 15.0  # before it counts, because the move of another service may end it
-_STORED_WITHIN_S: Final = 10.0
+_SEE_STATUS: Final = "see `manor status`"
 
 
 def wait_for_view(
@@ -34,7 +35,7 @@ def wait_for_view(
 
     def check(snapshot: Snapshot) -> Outcome[ClusterView]:
         missing = awaited(snapshot.view)
-        return Done(snapshot.view) if missing is None else Waiting(missing)
+        return Done(snapshot.view) if missing is None else Waiting(missing, remedy=_SEE_STATUS)
 
     return Connection(agent, say).wait(check, within_s=within_s, unknown_within_s=within_s, error=SetupFailed)
 
@@ -69,7 +70,7 @@ class Evacuated:
         view = snapshot.view
         node = self.node
         if mode := awaited_mode(view, node, "drain"):
-            return Waiting(mode)
+            return Waiting(mode, remedy=_SEE_STATUS)
         snapshot.require_leader()
         require_reports(view, [node], "it may keep its instances")
         staying = list(residents(view, node))
@@ -78,12 +79,10 @@ class Evacuated:
         else:
             blocked = self._blocked(staying, snapshot.now)
             leaving = [resident.name for resident in staying if resident.tie is None and resident.name not in blocked]
-        missing = (
-            f"{', '.join(leaving)} to leave {node} (see `manor status`)" if leaving else _awaited_volume(view, node)
-        )
+        missing = f"{', '.join(leaving)} to leave {node}" if leaving else _awaited_volume(view, node)
         if missing is None:
             return Done(staying)
-        return Waiting(missing, within_s=self.within_s or drains_within_s(view.projects.values()))
+        return Waiting(missing, remedy=_SEE_STATUS, within_s=self.within_s or drains_within_s(view.projects.values()))
 
     def _blocked(self, staying: list[Resident], now: float) -> set[str]:
         """Return the services whose obstacle has lasted."""
@@ -111,12 +110,12 @@ def _awaited_volume(view: ClusterView, node: str) -> str | None:
             project, _, name = qualified_name.partition("/")
             service = view.services(project).get(name) if project in view.projects else None
             if service is not None and service.state not in SETTLED_STATES:
-                return f"{qualified_name} to be ready on {volume.node} (see `manor status`)"
+                return f"{qualified_name} to be ready on {volume.node}"
     return None
 
 
 def rebalancing_notice(agent: Client, activated: str) -> str | None:
-    view = wait_for_view(agent, _STORED_WITHIN_S, lambda view: awaited_mode(view, activated, "active"))
+    view = wait_for_view(agent, REPORT_ARRIVES_WITHIN_S, lambda view: awaited_mode(view, activated, "active"))
     services = found_at(view.schedule, "state", "_cluster", "rebalancing", "daemons")
     if services and isinstance(services, list):
         return f"replicas of {', '.join(services)} share a node; rebalancing starts in {STABLE_MS // 60_000} minutes"

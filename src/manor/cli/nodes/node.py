@@ -7,8 +7,9 @@ import contextlib
 from msgspec import Struct, to_builtins
 
 from manor.cli.nodes.drain import rebalancing_notice, wait_for_moves
-from manor.cli.nodes.removal import DRAINED_WITHIN_S, NodeRemoval, find_host, node_action, require_host
+from manor.cli.nodes.removal import NodeRemoval, find_host, node_action, require_host
 from manor.cli.runner import Command, Context, Parser
+from manor.client.conditions.nodes import drains_within_s
 from manor.config.errors import ManorError
 from manor.deployment.execute.silent_nodes import describe_silence
 from manor.deployment.nodes.drain import Tie, describe_residents, host_writers, runs_on
@@ -116,7 +117,8 @@ def _reboot(context: Context) -> None:
     cluster = context.cluster
     refresh_members(cluster)
     hosts = [require_host(cluster, name) for name in options.nodes] or cluster.file.hosts
-    RollingReboot(cluster, context.display, options.timeout, confirmed=options.yes, force=options.force).run(hosts)
+    within_s = options.timeout or drains_within_s(context.connection.view().projects.values())
+    RollingReboot(cluster, context.display, within_s, confirmed=options.yes, force=options.force).run(hosts)
 
 
 def _start_services(context: Context) -> None:
@@ -129,14 +131,14 @@ def _start_services(context: Context) -> None:
 
 def _remove(context: Context) -> None:
     options = context.options
-    refresh_members(context.cluster)
+    refresh_members(context.cluster, removed=[_node_name(context, options.node)])
     removal = NodeRemoval(context.cluster, context.display, options.yes, options.abandon_volumes)
     removal.remove(require_host(context.cluster, options.node))
 
 
 def _forget(context: Context) -> None:
     names = list(dict.fromkeys(_node_name(context, name) for name in context.options.nodes))
-    refresh_members(context.cluster, leaving=names)
+    refresh_members(context.cluster, leaving=names, removed=names)
     NodeRemoval(context.cluster, context.display, context.options.yes).forget(names)
 
 
@@ -155,8 +157,8 @@ def _reboot_arguments(parser: Parser) -> None:
     parser.add_argument("--yes", action="store_true", help="do not ask before services pause")
     text = "also interrupt jobs and updates, pause what finds no room, and move services that write to host paths"
     parser.add_argument("--force", action="store_true", help=text)
-    text = "how long each step may take (default: 600)"
-    parser.add_argument("--timeout", type=float, default=DRAINED_WITHIN_S, metavar="SECONDS", help=text)
+    text = "how long each step may take (default: 600, or more if services start or stop slowly)"
+    parser.add_argument("--timeout", type=float, metavar="SECONDS", help=text)
 
 
 def _start_arguments(parser: Parser) -> None:

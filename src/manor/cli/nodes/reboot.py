@@ -16,6 +16,8 @@ from manor.cli.confirmation import confirm
 from manor.cli.nodes.drain import awaited_mode, rebalancing_notice, wait_for_moves, wait_for_view
 from manor.cli.nodes.removal import node_action
 from manor.client import changes
+from manor.client.snapshot import Snapshot
+from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Say, Waiting, poll
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
@@ -23,7 +25,6 @@ from manor.deployment.nodes import reboot_plan
 from manor.deployment.nodes.drain import describe_residents, residents
 from manor.deployment.services import ClusterView
 from manor.http.client import Client, ClientError
-from manor.model.responses import Status
 from manor.model.views.storage import describe_storage
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
@@ -35,7 +36,6 @@ from manor.shell import shell_script
 from manor.volumes.replication import PoolHealth
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-_ANSWER_WITHIN_S: Final = 20.0
 
 
 @dataclass(frozen=True)
@@ -65,10 +65,11 @@ class RollingReboot:
     def _plan(self, chosen: Sequence[Host]) -> list[Host]:
         """Refuse what cannot work, say what will pause, and return the hosts in order."""
         agent = self.cluster.any_agent()
-        leader = agent.get("/v1/status", Status).leader
+        snapshot = Snapshot(agent)
+        leader = snapshot.status.leader
         if leader is None:
-            raise SetupFailed("the cluster has no leader, so no node can be drained; see `manor status`")
-        view = ClusterView.fetch(agent)
+            raise SetupFailed(str(snapshot.explain_no_leader("no node was rebooted")))
+        view = snapshot.view
         hosts = {host.name: host for host in chosen}
         for host in hosts.values():
             self._check(view, host.name)
@@ -204,7 +205,7 @@ class RollingReboot:
                 waiting = Waiting(f"{host.name} to come back", remedy=str(error), progress="down")
             if witness is not None and _end_maintenance(witness, host.name):
                 witness = None
-            if refusal and waited_s > _ANSWER_WITHIN_S:
+            if refusal and waited_s > SSH_RESPONDS_WITHIN_S:
                 changes.pending(_reboot_of(host), f"{host.name} was not rebooted")
                 return Failed(f"{host.name}: it has not shut down: {refusal.splitlines()[-1]}")
             return waiting
@@ -220,7 +221,7 @@ class RollingReboot:
         return self.cluster.agent(others[0]) if len(others) > 1 else None
 
     def _boot_id(self, host: Host) -> str:
-        return self.cluster.remote(host).run(f"cat {_BOOT_ID}", timeout_s=_ANSWER_WITHIN_S).strip()
+        return self.cluster.remote(host).run(f"cat {_BOOT_ID}", timeout_s=SSH_RESPONDS_WITHIN_S).strip()
 
     def _awaited_work(self, view: ClusterView, node: str) -> str | None:
         return None if self.force else reboot_plan.awaited_work(view, node)

@@ -27,14 +27,20 @@ from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Outcome, Waiting, announce_if_slow, poll
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
-from manor.deployment import services
 from manor.deployment.nodes.drain import runs_on
 from manor.http.client import Client, ClientError
 from manor.provision import wireguard
 from manor.provision.clusters import Cluster, Host, RemoteFailed
 from manor.provision.errors import SetupFailed
 from manor.provision.fault_tolerance import fault_tolerance
-from manor.provision.forgetting import FORGOTTEN_WITHIN_S, forget_in_gossip, forget_nodes, read_view
+from manor.provision.forgetting import (
+    FORGOTTEN_WITHIN_S,
+    forget_in_gossip,
+    forget_nodes,
+    membership_of,
+    note_departure,
+    read_view,
+)
 from manor.provision.joining import FAILURE_DETECTED_WITHIN_S
 from manor.provision.members import record_removal
 from manor.provision.removal_plan import ClusterView, Risk
@@ -93,14 +99,14 @@ class NodeRemoval:
     abandon_volumes: bool = False  # leave them, and the backups, on the machine
 
     def remove(self, host: Host) -> None:
-        changes.pending(_membership(host.name), f"{host.name} was not removed")
+        changes.pending(membership_of(host.name), f"{host.name} was not removed")
         is_reachable = self._is_reachable(host)
         survivors = self._without([host.name])
         if survivors.file.hosts:
             self._leave_cluster(host, survivors, is_reachable=is_reachable)
         elif is_reachable:
             self._check_last_node(host)
-        _note_departure(host.name)
+        note_departure(host.name)
         if is_reachable:
             self.display.node(host.login, "stopping its daemons")
             keeps_backups = self.abandon_volumes or not survivors.file.hosts
@@ -123,11 +129,9 @@ class NodeRemoval:
         members = [name for name in names if name in view.nodes]
         if members:
             for name in members:
-                changes.pending(_membership(name), f"{name} was not forgotten")
+                changes.pending(membership_of(name), f"{name} was not forgotten")
             self._confirm(view.risks_of_forgetting(members))
             self._fence(agent, view, members)
-            for name in members:
-                _note_departure(name)
             forget_nodes(survivors, agent, members, recover=not view.has_majority)
         for name in names:
             self._drop_member(name, survivors, leaving=names)
@@ -174,7 +178,7 @@ class NodeRemoval:
                 return
         elif name not in view.running:
             self._confirm(view.risks_of_forgetting([name]))
-        _note_departure(name)
+        note_departure(name)
         if is_reachable:
             self.cluster.remote(host).run(STOP)
         forget_nodes(survivors, agent, [name], recover=True)
@@ -232,7 +236,7 @@ class NodeRemoval:
             return False
         with contextlib.suppress(ClientError):  # an older leader that has removed itself refuses the repetition
             node_action(agent, "remove_node", name, abandon_volumes=self.abandon_volumes)
-        _note_departure(name)
+        note_departure(name)
         within_s = FORGOTTEN_WITHIN_S
         Connection(agent).wait(
             partial(node_left, name), within_s=within_s, unknown_within_s=within_s, error=SetupFailed
@@ -252,7 +256,7 @@ class NodeRemoval:
                     f"{host.name} is the last node and has volume {', '.join(volumes)}; add another node first, "
                     f"or leave the data on its disk with `manor node remove {host.name} --abandon-volumes`"
                 )
-            has_runs = bool(runs_on(services.ClusterView.fetch(self.cluster.agent(host)), host.name))
+            has_runs = bool(runs_on(Snapshot(self.cluster.agent(host)).view, host.name))
         if has_runs:
             self._wait_for_runs(self.cluster.agent(host), host)
 
@@ -283,15 +287,6 @@ class NodeRemoval:
         if host is not None:
             record_removal(self.cluster, host.name, leaving)
             wireguard.leave_mesh(self.cluster, host, self.display)
-
-
-def _membership(node: str) -> str:
-    return f"membership of {node}"
-
-
-def _note_departure(node: str) -> None:
-    changes.forget(node)  # its mode no longer matters
-    changes.made(_membership(node), f"{node} may have left the cluster; repeat the command to complete that")
 
 
 def _runs_ended(node: str, snapshot: Snapshot) -> Outcome[None]:

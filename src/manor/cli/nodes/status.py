@@ -19,7 +19,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.client.health_snapshot import fetch_usage
 from manor.client.problems import fetch_problems, format_remedy
 from manor.client.tables import plain
-from manor.client.wait import announce_if_slow, retry
+from manor.client.wait import announce_if_slow, awaited_response, queried_node, retry
 from manor.config.errors import visible
 from manor.http.client import Client, ClientError, Refused
 from manor.model.health import usage
@@ -41,8 +41,9 @@ def _run(context: Context) -> int:
         with contextlib.suppress(KeyboardInterrupt):
             _watch(context)
         return 0
-    with announce_if_slow(say=context.warn):
-        overview = fetch_overview(context.cluster, context.agent, brief=not context.options.json)
+    agent = context.agent
+    with announce_if_slow(awaited_response(queried_node(agent)), context.warn):
+        overview = fetch_overview(context.cluster, agent, brief=not context.options.json)
     _print(overview, context.options)
     return 1 if overview["problems"] else 0
 

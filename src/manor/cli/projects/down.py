@@ -13,8 +13,9 @@ from manor.cli.develop.local import add_local_option, local_run
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
-from manor.client.conditions.services import SETTLES_WITHIN_S, project_stopped, settles_within_s
+from manor.client.conditions.services import project_stopped, settles_within_s
 from manor.client.connection import Connection
+from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.compose.local.background import BackgroundRun
 from manor.compose.mounts import external_volumes
 from manor.config.errors import ManorError
@@ -161,7 +162,7 @@ def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> N
     connection.wait(partial(project_stopped, role), within_s=settles_within_s(before))
     wait_for_withdrawal(agent, _warn)
     print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
-    warn_of_silent_nodes(agent, [role], _warn)
+    warn_of_silent_nodes(connection, [role], _warn)
 
 
 def _is_removed(schedule: Mapping[str, Any], project: str) -> bool:

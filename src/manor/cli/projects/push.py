@@ -1,4 +1,4 @@
-"""`manor push`: the command line for image uploads, which `manor.delivery.push` performs."""
+"""`manor push`: the command line for image uploads, which `manor.client.push` performs."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from manor.cli.project import choose_cluster
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.client.options import URL, read_token
+from manor.client.push import Options, push
 from manor.config.units import parse_duration, parse_size
-from manor.delivery.push import Options, push
 from manor.delivery.rsync import RsyncTransport
 from manor.delivery.source import find_source, shared_layers
 from manor.deployment.execute.upload import COMMIT_WITHIN_S, open_upload_channel

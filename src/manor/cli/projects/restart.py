@@ -8,7 +8,7 @@ from manor.client import changes
 from manor.config.errors import ManorError
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
-from manor.deployment.services import ClusterView, ServiceStatus, long_running
+from manor.deployment.services import ServiceStatus, long_running
 from manor.deployment.state import read_state
 
 
@@ -31,18 +31,9 @@ def _run(context: Context) -> None:
         for reason in skipped:
             context.warn(f"not restarted: {reason}")
         names = running
-        _require_managed(view, [service for service in services if service.service in names])
     for name in names:
         changes.pending(f"{project}/{name}", f"{project}/{name} was not restarted")
     change_services(context, Change(read_state(view, project), Wanted(restarted=tuple(names))))
-
-
-def _require_managed(view: ClusterView, services: list[ServiceStatus]) -> None:
-    """Refuse a restart that could not end, and would hold up the project's deployments."""
-    hosts = {instance.node for service in services for instance in service.instances}
-    stopped = [host for host, node in view.nodes.items() if host in hosts and node.state == "unmanaged"]
-    if stopped:
-        raise ManorError(f"nothing was restarted: verwalter does not run on {', '.join(stopped)}; see `manor status`")
 
 
 def _can_restart(service: ServiceStatus) -> bool:
@@ -53,7 +44,8 @@ def _can_restart(service: ServiceStatus) -> bool:
 def _describe_skipped(service: ServiceStatus) -> str:
     if service.manual_count == 0:
         return f"`{service.service}` is stopped (use `manor start {service.project}/{service.service}`)"
-    return f"`{service.service}` has no instances ({service.error or 'see `manor ps`'})"
+    cause = f" ({service.error})" if service.error else ""
+    return f"`{service.service}` has no instances{cause}; `manor status` says what it needs"
 
 
 main = Command(

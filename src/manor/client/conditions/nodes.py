@@ -7,11 +7,23 @@ from typing import Final
 
 from manor.client.conditions.services import settles_within_s
 from manor.client.snapshot import Snapshot
-from manor.client.wait import Done, Outcome, Waiting
-from manor.model.responses import NodeInfo, RoleInfo
+from manor.client.timeouts import REJOINS_WITHIN_S, REPORT_ARRIVES_WITHIN_S
+from manor.client.wait import Done, Failed, Outcome, Waiting
+from manor.model.responses import NodeInfo, RoleInfo, Status
 
 DRAINED_WITHIN_S: Final = 600.0
-_REPORTED_WITHIN_S: Final = 10.0
+
+
+def may_elect(status: Status) -> bool:
+    return status.leader is not None or status.partition.majority or status.partition.minority_allowed
+
+
+def has_majority(snapshot: Snapshot) -> Outcome[None]:
+    """Enough nodes are connected to elect a leader. A verwalter that has just started has heard from none."""
+    if may_elect(snapshot.status):
+        return Done(None)
+    error = snapshot.explain_no_leader()
+    return error.waiting if snapshot.waited_s < REJOINS_WITHIN_S else Failed(str(error))
 
 
 def due_to_report(nodes: Mapping[str, NodeInfo]) -> list[str]:
@@ -22,7 +34,7 @@ def due_to_report(nodes: Mapping[str, NodeInfo]) -> list[str]:
 def reports_arrived(snapshot: Snapshot) -> Outcome[None]:
     """Give the nodes a moment to report to a new leader."""
     unreported = due_to_report(snapshot.brief_nodes)
-    if unreported and snapshot.waited_s < _REPORTED_WITHIN_S:
+    if unreported and snapshot.waited_s < REPORT_ARRIVES_WITHIN_S:
         return Waiting("a report", unreported)
     return Done(None)
 

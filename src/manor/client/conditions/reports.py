@@ -6,12 +6,12 @@ cut off, or whose verwalter is stopped, keeps its instances.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
-import msgspec
-
-from manor.client.snapshot import ClusterView
-from manor.client.wait import Unknown
+from manor.client.snapshot import ClusterView, Snapshot
+from manor.client.timeouts import REJOINS_WITHIN_S
+from manor.client.wait import Done, Outcome, Unknown, Waiting
+from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, NodeInfo
 from manor.model.views.services import role_state
 
@@ -40,27 +40,47 @@ def unreported_nodes(view: ClusterView, project: str) -> list[str]:
 def require_reports(view: ClusterView, hosts: Collection[str], consequence: str) -> None:
     """Raise Unknown if one of these nodes is neither dead nor reporting. The text ends with `consequence`."""
     nodes = {host: node for host, node in view.nodes.items() if host in hosts and node.state != "dead"}
-    silent = sorted(host for host, node in nodes.items() if is_silent(node))
+    silent = [host for host, node in nodes.items() if is_silent(node)]
     if silent:
-        text = f"verwalter on {', '.join(silent)} does not report, so {consequence}; see `manor status`"
-        raise Unknown("verwalter to report", silent, text=text)
+        stopped = unmanaged_nodes(nodes)
+        remedy = unmanaged_remedy(stopped) if stopped else "see `manor status`"
+        raise Unknown("verwalter to report", silent, text=f"{describe_silent(silent)}, so {consequence}; {remedy}")
 
 
-class StateAges(msgspec.Struct):
-    """Tells how long instances have been in their states. A report shows that only up to the time it was sent."""
-
-    _entered_at: dict[tuple[str, str], tuple[tuple[str, int], float]] = {}
-
-    def seconds(self, view: ClusterView, instance: InstanceInfo, now: float) -> float:
-        """Return the age of an instance's state. Call it for every snapshot, or a change may be missed."""
-        key = instance.node, instance.name
-        state = instance.state, instance.restarts
-        if key not in self._entered_at or self._entered_at[key][0] != state:
-            self._entered_at[key] = state, now - _reported_age_s(view, instance)
-        return now - self._entered_at[key][1]
+def unmanaged_nodes(nodes: Mapping[str, NodeInfo]) -> set[str]:
+    """Return the nodes whose verwalter is stopped, except those in maintenance: no update waits for these."""
+    return {host for host, node in nodes.items() if node.state == "unmanaged" and node.mode.mode != "maintenance"}
 
 
-def _reported_age_s(view: ClusterView, instance: InstanceInfo) -> float:
+def describe_silent(hosts: Collection[str]) -> str:
+    return f"verwalter on {name_nodes(hosts)} does not report"
+
+
+def unmanaged_remedy(hosts: Collection[str]) -> str:
+    return f"run `systemctl start verwalter` on {name_nodes(hosts)}, or see `manor doctor`"
+
+
+def unmanaged_services(
+    project: str, services: Collection[str] | None, snapshot: Snapshot
+) -> Outcome[dict[str, set[str]]]:
+    """Give verwalter the time to restart. Done with those of the services, or of all, that are still without it."""
+    unmanaged = unmanaged_nodes(snapshot.nodes)
+    snapshot.require_leader()  # a follower cannot tell
+    hosts: dict[str, set[str]] = {}
+    for instance in snapshot.view.instances:
+        if (
+            instance.role == project
+            and instance.node in unmanaged
+            and (services is None or instance.daemon in services)
+        ):
+            hosts.setdefault(instance.daemon, set()).add(instance.node)
+    if hosts and snapshot.waited_s < REJOINS_WITHIN_S:
+        return Waiting("verwalter to report", set().union(*hosts.values()))
+    return Done(hosts)
+
+
+def reported_age_s(view: ClusterView, instance: InstanceInfo) -> float:
+    """Return how long an instance had been in its state when its node last reported."""
     report = view.nodes[instance.node].report if instance.node in view.nodes else None
     if report is None or instance.since is None:
         return 0.0

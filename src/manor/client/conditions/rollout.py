@@ -10,18 +10,16 @@ from typing import Final
 
 import msgspec
 
-from manor.client.conditions.managed_nodes import describe_unmanaged, unmanaged_remedy
 from manor.client.conditions.progress_rows import WAIT_SHOWN_AFTER_S, Row, RowLog, ServiceRows
+from manor.client.conditions.reports import describe_silent, unmanaged_remedy
 from manor.client.conditions.rollout_status import Progress, format_problems, is_rolling_back, summarize
 from manor.client.conditions.settling import Attempts, CutoverWait
+from manor.client.timeouts import REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
 from manor.config.structs import DataStruct
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
 
 FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress, unless `up-timeout` is longer
-LEADER_WITHIN_S: Final = 180.0
-ROLLED_BACK_WITHIN_S: Final = 180.0
-_MANAGED_WITHIN_S: Final = 45.0  # without progress; an upgrade restarts verwalter sooner
 _EXPLAINED_AFTER_S: Final = 15.0  # a new volume or image often holds up a placement for a moment
 _BESIDE_SERVICES_AFTER_S: Final = 30.0  # the project's wait is then shown although a service's row shows one
 
@@ -128,7 +126,7 @@ class _Project:
         yield from self._obstacles.find_new(role, problems, failed_jobs, seen.now, is_retried=is_retried)
         if state.done:
             self.result = state.text
-        elif unmanaged and seen.now - self._progressed_at >= _MANAGED_WITHIN_S:
+        elif unmanaged and seen.now - self._progressed_at >= REPORTED_WITHIN_S:
             yield self._describe_blockade(unmanaged)
         else:
             is_explained = self._services.is_waiting and not unmanaged
@@ -217,7 +215,7 @@ class _Project:
 
     def _awaited(self, role: RoleInfo, unmanaged: Collection[str]) -> str | None:
         if unmanaged:
-            return f"verwalter on {name_nodes(unmanaged)}, which does not respond"
+            return f"verwalter on {name_nodes(unmanaged)}, which does not report"
         if self._cutover.nodes:
             return f"{name_nodes(self._cutover.nodes)} to apply the new routes"
         if workers := _old_workers(role):
@@ -238,9 +236,9 @@ class _Project:
             yield from self._row.show(f"{'rolling back to' if self._is_rollback else 'deploying'} {self.version}")
 
     def _describe_blockade(self, unmanaged: Collection[str]) -> Trouble:
-        cause = f"{self.version} is not in force everywhere: {describe_unmanaged(unmanaged)}"
+        cause = f"{self.version} is not in force everywhere: {describe_silent(unmanaged)}"
         command = f"`manor rollback -p {self.name} {self.version}`" if self._is_rollback else "The same command"
-        remedy = f"{unmanaged_remedy(unmanaged)} The cluster then goes on by itself. {command} follows it."
+        remedy = f"First {unmanaged_remedy(unmanaged)}. The cluster then goes on by itself. {command} follows it."
         return Trouble(self.name, cause, remedy=remedy, is_final=True)
 
     def describe_stall(self, seen: Observation) -> Trouble:

@@ -14,8 +14,8 @@ import msgspec
 from manor.client.conditions.ingress import CONFIRMED_WITHIN_S, has_routes_applied, is_stuck
 from manor.client.conditions.service_routing import RoutingApplied
 from manor.client.conditions.target_ports import ClosedTarget, TargetsOpen
-from manor.client.conditions.updates import SCHEDULED_WITHIN_S
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import SCHEDULED_WITHIN_S
 from manor.client.wait import Done, Outcome, Waiting
 from manor.features import Feature, has_feature
 from manor.model.health.port_warnings import port_warnings

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from manor.client.conditions.reports import StateAges, require_reports
+from manor.client.conditions.reports import require_reports
 from manor.client.conditions.services import awaited_start, changing_nodes, combine, is_stuck, settles_within_s
+from manor.client.conditions.settling import StateAges
 from manor.client.snapshot import ClusterView, Snapshot
 from manor.client.wait import EVERY_S, Done, Failed, Outcome, Waiting
 from manor.model.rules.starts import STARTED_AFTER_MS
@@ -58,7 +59,8 @@ class DependenciesUp:
 
     def _has_had_its_time(self, snapshot: Snapshot, service: ServiceStatus) -> bool:
         starting = [instance for instance in service.instances if instance.state == "starting"]
-        ages_s = [self._ages.seconds(snapshot.view, instance, snapshot.now) for instance in starting]
+        keys = [self._ages.observe_instance(snapshot.view, instance, snapshot.now) for instance in starting]
+        ages_s = [self._ages.seconds(key, snapshot.now) for key in keys]
         return service.service in self.only_started and max(ages_s, default=0) * 1000 >= STARTED_AFTER_MS
 
 

@@ -11,11 +11,11 @@ from typing import Final
 import msgspec
 
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import SCHEDULED_WITHIN_S
 from manor.client.wait import Done, Outcome, Waiting
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import NetworkPart, ServicePart, network_part
 
-_LISTED_WITHIN_S: Final = 3.0  # a service that is unhealthy or complete is never listed as ready
 _APPLIED_WITHIN_S: Final = 20.0
 
 
@@ -33,7 +33,7 @@ class RoutingApplied(msgspec.Struct):
         if self._generation is None:
             network = network_part(snapshot.schedule)
             starting = sorted(service for service in self.services if _is_starting(network, service))
-            if starting and waited_s < _LISTED_WITHIN_S:
+            if starting and waited_s < SCHEDULED_WITHIN_S:
                 return Waiting(f"the routes to {', '.join(starting)}")
             if network.generation is None or network.generation == network.confirmed_generation:
                 return Done([])

@@ -8,21 +8,19 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.client.conditions.reports import StateAges, require_reports, unreported_nodes
+from manor.client.conditions.reports import require_reports, unreported_nodes
+from manor.client.conditions.settling import StateAges
 from manor.client.snapshot import ClusterView, Snapshot
+from manor.client.timeouts import REPORTED_WITHIN_S, SCHEDULED_WITHIN_S, SETTLES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.model.responses import NodeInfo, RoleInfo
 from manor.model.schedule_parts import sandbox_of
 from manor.model.views.services import ServiceStatus
 
 SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
-SETTLES_WITHIN_S: Final = 300.0
 PLACED_WITHIN_S: Final = 30.0  # a node may first have to fetch the image
-REPORTED_WITHIN_S: Final = 45.0  # enough for an election, and for the new leader to declare a node dead
-STAYS_UP_S: Final = 3.0  # an update's default `min-age`
 _BEYOND_UP_TIMEOUT_S: Final = 180.0  # so that the scheduler, which knows the cause, gives up first
 _WAITS_NAMED: Final = 3
-_SCHEDULED_WITHIN_S: Final = 3.0  # the queried node's schedule may be behind the leader's
 
 
 def settles_within_s(role: RoleInfo) -> float:
@@ -61,10 +59,7 @@ def combine(parts: Sequence[Waiting]) -> Waiting:
 
 
 class ServicesSettled(msgspec.Struct):
-    """Services have their counts, and their instances are ready and stay up. Done with the services of `counts`.
-
-    An instance without a health check is ready as soon as it starts, even if it is about to crash.
-    """
+    """Services have their counts, and their instances are ready and stay up. Done with the services of `counts`."""
 
     project: str
     counts: Mapping[str, int | None] = {}  # set by hand; None is the file's count
@@ -99,7 +94,7 @@ class ServicesSettled(msgspec.Struct):
         return service.manual_count == self.counts.get(service.service, service.manual_count)
 
     def _has_failed(self, snapshot: Snapshot, service: ServiceStatus) -> bool:
-        may_be_outdated = service.service not in self.counts and snapshot.waited_s < _SCHEDULED_WITHIN_S
+        may_be_outdated = service.service not in self.counts and snapshot.waited_s < SCHEDULED_WITHIN_S
         if may_be_outdated or not self._has_count(service):
             return False
         looping = [instance for instance in service.instances if instance.crash_loop]
@@ -115,11 +110,9 @@ class ServicesSettled(msgspec.Struct):
         if not self._has_count(service):
             text = f"the count of {self.project}/{name} was changed meanwhile; see `manor ps`"
             raise Unknown(f"the new count of {name}", text=text)
-        unproven = [
-            instance.node
-            for instance in service.instances
-            if self._ages.seconds(view, instance, snapshot.now) < STAYS_UP_S and not instance.exited
-        ]
+        running = [instance for instance in service.instances if not instance.exited]
+        keys = {self._ages.observe_instance(view, instance, snapshot.now): instance.node for instance in running}
+        unproven = [node for key, node in keys.items() if not self._ages.has_stayed_up(key, snapshot.now)]
         is_ready = name not in self.counts and 0 < service.wanted == service.ready
         if not (is_ready or service.state in SETTLED_STATES):
             nodes = changing_nodes(view, service)
@@ -140,12 +133,13 @@ def restarted(project: str, service: str, snapshot: Snapshot) -> Outcome[None]:
     if role is None:  # a leader that has just restarted lists none
         raise Unknown(f"the cluster to list {project}", text=f"the cluster no longer lists `{project}`; see `manor ps`")
     update = role.update
+    logs = f"see `manor logs {project}/{service}`"
     if update is None:
         if role.restart_error:
-            return Failed(f"the restart was rolled back: {role.restart_error}")
-        return Done(None) if role.version else Failed(f"`{project}` was removed meanwhile")
+            return Failed(f"the restart was rolled back: {role.restart_error}; {logs}")
+        return Done(None) if role.version else Failed(f"`{project}` was removed meanwhile; see `manor ps`")
     if update.direction == "backward" or update.paused:
-        return Failed(f"the restart was stopped: {update.reason or 'by an operator'}")
+        return Failed(f"the restart was stopped: {update.reason or 'by an operator'}; {logs}, and `manor status`")
     if update.overdue == service and service in role.given_up:
         return Failed(f"{service} {role.given_up[service]}; `manor rollback -p {project}` ends the restart")
     view = snapshot.view
@@ -156,7 +150,7 @@ def restarted(project: str, service: str, snapshot: Snapshot) -> Outcome[None]:
     return Waiting(
         what,
         nodes - set(what.replace(",", " ").split()),
-        remedy=f"see `manor logs {project}/{service}`, or end the restart with `manor rollback -p {project}`",
+        remedy=f"see `manor status`, or end the restart with `manor rollback -p {project}`",
         within_s=settles_within_s(role),
         progress=None if status is None else frozenset((each.node, each.name) for each in status.instances),
     )

@@ -1,20 +1,46 @@
-"""Decide how a rollout ends once the scheduler has nothing left to do for it. No I/O; times are monotonic seconds."""
+"""Decide how a change ends once the scheduler has nothing left to do for it. No I/O; times are monotonic seconds."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from manor.client.conditions.reports import reported_age_s
+from manor.client.snapshot import ClusterView
+from manor.client.timeouts import RESTART_WITHIN_S, STAYS_UP_S
 from manor.model.health.instance_history import STABLE_AFTER_MS
-from manor.model.responses import Cutover, Kind, Problem, RoleInfo
+from manor.model.responses import Cutover, InstanceInfo, Kind, Problem, RoleInfo
 
 _LINGERS_S: Final = 3.0  # `keepalive_time` plus `keepalive_timeout` of the ingress
-_APPLIED_WITHIN_S: Final = 60.0  # a node that is off counts as dead much sooner
 _WORKERS_EXIT_WITHIN_S: Final = 3600.0  # lithos kills them after their grace period, unless it is down
-_STAYS_UP_S: Final = 3.0  # an update's default `min-age`
 _RETRIED_FOR_S: Final = 20.0
 _RETRIED_BESIDE_OTHERS_FOR_S: Final = 60.0  # a database without a health check counts as ready while it initialises
+
+
+@dataclass
+class StateAges:
+    """Tells how long things have been in their states. Give it every snapshot, or a change may be missed."""
+
+    _entered_at: dict[Hashable, tuple[object, float]] = field(default_factory=dict)
+
+    def observe(self, key: Hashable, state: object, entered_at: float) -> None:
+        """Record a state. `entered_at` counts only if it is a new one."""
+        if key not in self._entered_at or self._entered_at[key][0] != state:
+            self._entered_at[key] = state, entered_at
+
+    def observe_instance(self, view: ClusterView, instance: InstanceInfo, now: float) -> Hashable:
+        """Record an instance's state, and return its key. A report shows the age only up to the time it was sent."""
+        key = instance.node, instance.name
+        self.observe(key, (instance.state, instance.restarts), now - reported_age_s(view, instance))
+        return key
+
+    def seconds(self, key: Hashable, now: float) -> float:
+        return now - self._entered_at[key][1]
+
+    def has_stayed_up(self, key: Hashable, now: float) -> bool:
+        """A process without a port or a check is ready as soon as it starts, even if it is about to crash."""
+        return self.seconds(key, now) >= STAYS_UP_S
 
 
 @dataclass
@@ -43,7 +69,7 @@ class CutoverWait:
         return now - self._began_at > _WORKERS_EXIT_WITHIN_S
 
     def is_overdue(self, now: float) -> bool:
-        return bool(self.nodes) and now - self._began_at > _APPLIED_WITHIN_S
+        return bool(self.nodes) and now - self._began_at > RESTART_WITHIN_S
 
 
 @dataclass
@@ -55,8 +81,8 @@ class Attempts:
     _failures: tuple[object, ...] = ()
     _failed_at: float = 0.0
     _blocked_since: float | None = None
-    _unproven: dict[str, int] = field(default_factory=dict)
-    _unproven_since: float = 0.0
+    _unproven: Collection[str] = ()
+    _ages: StateAges = field(default_factory=StateAges)
 
     def observe(self, role: RoleInfo, failed_runs: Sequence[str], problems: Sequence[Problem], now: float) -> None:
         """Record the role's failures.
@@ -67,9 +93,9 @@ class Attempts:
         if self._inherited is None:
             self._inherited = restarts if role.update else {}  # otherwise they are this very release's
             self._began_at = now
-        if role.unproven != self._unproven or role.ready < role.wanted:
-            self._unproven = role.unproven
-            self._unproven_since = now
+        self._unproven = role.unproven
+        for daemon, restart_count in role.unproven.items():
+            self._ages.observe(daemon, (restart_count, role.ready, role.wanted), now)
         is_refused = any(problem.kind in (Kind.RENDER_FAILED, Kind.ROLE_FROZEN) for problem in problems)
         if is_refused or (restarts, failed_runs) != self._failures:
             self._failures = restarts, failed_runs
@@ -91,11 +117,7 @@ class Attempts:
         return self._failed_at - max(self._blocked_since, progressed_at) >= patience_s
 
     def has_stayed_up(self, now: float) -> bool:
-        """Return whether the unproven instances have run long enough.
-
-        A process without a port or a check is ready as soon as it starts, even if it is about to crash.
-        """
-        return not self._unproven or now - self._unproven_since >= _STAYS_UP_S
+        return all(self._ages.has_stayed_up(daemon, now) for daemon in self._unproven)
 
     def has_only_old_loops(self, role: RoleInfo, now: float) -> bool:
         """Return whether all is up, and nothing has crashed since the rollout began.

@@ -8,11 +8,11 @@ from typing import Final
 import msgspec
 
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import RESTART_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
 from manor.volumes.pin import read_pins
 
-_REPORTED_WITHIN_S: Final = 60.0
 _ERROR_LASTS_S: Final = 30.0
 _TAKEOVER_WITHIN_S: Final = 360.0  # the previous node may take that long to stop the services
 _SEE_STATUS: Final = "see `manor storage status`"
@@ -36,7 +36,7 @@ def images_unlisted(is_deleted: Callable[[str], bool], snapshot: Snapshot) -> Ou
     """Give the nodes the time to stop reporting the deleted RBD images."""
     storage = storage_of(snapshot)
     listed = [] if storage.pool is None else list(filter(is_deleted, storage.pool.images))
-    if listed and snapshot.waited_s < _REPORTED_WITHIN_S:
+    if listed and snapshot.waited_s < RESTART_WITHIN_S:
         return Waiting(f"a report without {', '.join(listed)}", storage.servers)
     return Done(None)
 
@@ -55,7 +55,7 @@ def attachment_failed(key: str, snapshot: Snapshot) -> Outcome[ReplicatedVolume]
         return Failed(f"Ceph is unavailable, so nothing was changed; {_SEE_STATUS}")
     if volume.error and volume.node not in (*storage.unreachable, *storage.pool.down):
         return Done(volume)
-    if snapshot.waited_s > _REPORTED_WITHIN_S:
+    if snapshot.waited_s > RESTART_WITHIN_S:
         return Failed(f"{key} is still {volume.pending} on {volume.node}; {_SEE_STATUS}")
     return Waiting(f"an attempt to attach {key}", [volume.node])  # each node that gets a try starts without an error
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
-from urllib.parse import quote
 
 import msgspec
 
@@ -89,7 +88,7 @@ class TargetsOpen(msgspec.Struct):
         for (role, node), instances in placed.items():
             if all(len(open_ports[service]) >= _SAMPLE_SIZE for service in instances.values()):
                 continue
-            response = snapshot.get(f"/v1/listeners/{role}?node={quote(node)}", dict[str, OpenPorts])
+            response = snapshot.get_from(node, f"/v1/listeners/{role}", dict[str, OpenPorts])
             for name in instances.keys() & response.keys():
                 open_ports[instances[name]].append(response[name])
                 hosts[instances[name]].add(node)

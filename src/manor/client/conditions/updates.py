@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import SCHEDULED_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.model.responses import RoleInfo
 from manor.model.role_state import Slot
@@ -16,7 +17,6 @@ from manor.model.versions import version_key
 from manor.model.views.migrations import pending_jobs
 from manor.model.views.services import role_state
 
-SCHEDULED_WITHIN_S: Final = 3.0  # the queried node's schedule may be behind the leader's
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
 UPDATE_WITHIN_S: Final = 1800.0  # of another deployment
 

@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from manor.client.conditions.rollout import ROLLED_BACK_WITHIN_S
 from manor.client.conditions.rollout_status import is_rolling_back
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import ROLLED_BACK_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.config.errors import visible
 from manor.http.client import Client, Refused

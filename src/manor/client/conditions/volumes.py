@@ -9,16 +9,14 @@ from typing import Final
 from manor.client.conditions.nodes import due_to_report
 from manor.client.conditions.reports import is_silent, require_reports
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S, RESTART_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.model.responses import NodeInfo
 from manor.model.views.volumes import take_inventory
 from manor.volumes.operation import Operation, Phase, Step, read_operations
 from manor.volumes.pin import VolumePin, read_pins
 
-_REPORTED_WITHIN_S: Final = 60.0
-_VISIBLE_WITHIN_S: Final = 60.0
 UNLISTED_WITHIN_S: Final = 30.0
-BACKUP_LISTED_WITHIN_S: Final = 10.0
 _ACTIVITIES: Final[dict[int, str]] = {
     Phase.PREPARING: "copying the data",
     Phase.STOPPING: "stopping the services",
@@ -48,7 +46,7 @@ def participants_report(
         holders = {pins[step.volume].host for step in steps if step.volume in pins}
         participants = {*holders, *(step.target for step in steps), *backup_nodes}
         require_reports(snapshot.view, participants, "no volume was changed")
-    if (due := due_to_report(nodes)) and snapshot.waited_s < _REPORTED_WITHIN_S:
+    if (due := due_to_report(nodes)) and snapshot.waited_s < RESTART_WITHIN_S:
         return Waiting("verwalter to report", due)
     return Done(nodes)
 
@@ -62,7 +60,7 @@ class OperationEnded:
 
     def __call__(self, snapshot: Snapshot) -> Outcome[Operation]:
         operation = read_operations(snapshot.schedule).get(self.id)
-        if operation is None and snapshot.waited_s - self._seen_at_s >= _VISIBLE_WITHIN_S:
+        if operation is None and snapshot.waited_s - self._seen_at_s >= RESTART_WITHIN_S:
             return Failed("the leader no longer knows the operation; see `manor volumes`, and repeat the command")
         if operation is None:
             return Waiting("the leader to list the operation")
@@ -80,7 +78,7 @@ def services_stopped(keys: Collection[str], lock_id: str, snapshot: Snapshot) ->
     if not in_use:
         return Done(None)
     nodes = [pins[key].host for key in in_use if key in pins]
-    remedy = "is a job running, or the node in maintenance?"
+    remedy = "a job may be running, or the node in maintenance; see `manor status`"
     return Waiting(f"the services of {', '.join(in_use)} to stop", nodes, remedy=remedy)
 
 
@@ -106,6 +104,6 @@ def backups_listed(taken: Mapping[str, int], snapshot: Snapshot) -> Outcome[None
     pins = read_pins(snapshot.schedule)
     listed = {key: pin.off_site.ts for key, pin in pins.items() if pin.off_site is not None}
     behind = [key for key, at in taken.items() if listed.get(key, 0) < at]
-    if behind and snapshot.waited_s < BACKUP_LISTED_WITHIN_S:
+    if behind and snapshot.waited_s < REPORT_ARRIVES_WITHIN_S:
         return Waiting("a report of the backups", [pins[key].host for key in behind if key in pins])
     return Done(None)

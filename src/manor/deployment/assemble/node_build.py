@@ -21,6 +21,7 @@ from urllib.parse import quote
 import msgspec
 import pyrage
 
+from manor.client.spread import Spread
 from manor.compose.secret_files import secret_files
 from manor.compose.yaml_output import Tagged, dump
 from manor.delivery import build_protocol as protocol
@@ -28,7 +29,6 @@ from manor.delivery.batches import BatchQueue, read_batch
 from manor.delivery.names import check_image_name
 from manor.delivery.progress import Display, say_detail, show_row
 from manor.delivery.source import shared_layers
-from manor.delivery.spread import Spread
 from manor.deployment.assemble.build_context import IMAGE_FILES, BuildContext
 from manor.deployment.assemble.build_images import LAST_LINES, show_progress
 from manor.deployment.assemble.compose_project import ARCHITECTURES, ComposeDeployment

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from manor.client.conditions.managed_nodes import (
+from manor.client.conditions.nodes import (
     has_majority,
     may_elect,
 )
@@ -38,7 +38,6 @@ from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeOffer, RoleInfo, Status
 from manor.model.rules.releases import declared_role
 
-_PEERS_FOUND_WITHIN_S: Final = 15.0  # a verwalter that has just started has heard from nobody
 _COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("deploy", "resources", "reservations")}
 
 
@@ -86,7 +85,7 @@ def require_majority(reads: Connection) -> None:
     """Raise DeployFailed, naming the missing nodes, if too few are left to elect a leader."""
     status: Status = reads.get("/v1/status", Status)
     if not may_elect(status):
-        reads.wait(partial(has_majority, _PEERS_FOUND_WITHIN_S), within_s=math.inf, error=_refusal, needs_leader=False)
+        reads.wait(has_majority, within_s=math.inf, error=_refusal, needs_leader=False)
 
 
 def _refusal(cause: str) -> DeployFailed:

@@ -48,9 +48,7 @@ def require_declarable(
             say(f"{name}: roles.yaml declares this role, so `role:` in {release.role.release} is ignored")
         return False
     if not fetch_default_sandbox(agent).roles_from_releases:
-        problem = (
-            f"{name}: the cluster has no such role; add it to roles.yaml, or let releases declare roles: `{ENABLE}`"
-        )
+        problem = f"{name}: the cluster runs only what its roles.yaml declares; add it there, or run `{ENABLE}`"
         if declares:
             raise DeployFailed(problem)
         say(problem)  # a custom scheduler may list a role only once it has a release

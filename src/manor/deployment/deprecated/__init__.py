@@ -10,8 +10,8 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from manor.client.conditions.reports import unreported_nodes
-from manor.client.conditions.services import REPORTED_WITHIN_S
 from manor.client.snapshot import ClusterView
+from manor.client.timeouts import REPORTED_WITHIN_S
 from manor.client.wait import Waiting, now
 from manor.delivery.progress import Display
 from manor.deployment.change import apply_changes

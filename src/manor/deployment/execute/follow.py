@@ -8,10 +8,11 @@ from collections.abc import Mapping
 from typing import Final
 
 from manor.client import changes
-from manor.client.conditions.managed_nodes import unmanaged_nodes
 from manor.client.conditions.progress_rows import Row
-from manor.client.conditions.rollout import LEADER_WITHIN_S, Observation, Rollout, Trouble
+from manor.client.conditions.reports import unmanaged_nodes
+from manor.client.conditions.rollout import Observation, Rollout, Trouble
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import LEADER_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting, now
 from manor.config.errors import visible
 from manor.delivery.progress import JsonDisplay, end_rows, show_results, show_row, show_transient

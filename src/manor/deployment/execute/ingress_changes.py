@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from manor.client.conditions.ingress import CONFIRMED_WITHIN_S as CONFIRMED_WITHIN_S
 from manor.client.conditions.ingress import (
@@ -19,6 +19,7 @@ from manor.client.conditions.ingress import has_routes_applied as has_routes_app
 from manor.client.conditions.ingress import is_stuck as is_stuck
 from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import FAST_POLL_S
 from manor.client.wait import Outcome, to_stderr
 from manor.config.errors import visible
 from manor.deployment.release import DeployFailed
@@ -26,8 +27,6 @@ from manor.http.client import Client, ClientError
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.model.ingress.routes import Route, sandbox_problem
 from manor.model.names import name_nodes
-
-POLL_S: Final = 0.1
 
 T = TypeVar("T")
 
@@ -63,7 +62,9 @@ def describe_unknown(error: ClientError) -> str:
 
 
 def _wait(agent: Client, condition: Callable[[Snapshot], Outcome[T]]) -> T:
-    return Connection(agent).wait(condition, within_s=math.inf, every_s=POLL_S, unknown_within_s=CONFIRMED_WITHIN_S)
+    return Connection(agent).wait(
+        condition, within_s=math.inf, every_s=FAST_POLL_S, unknown_within_s=CONFIRMED_WITHIN_S
+    )
 
 
 def _require_applied(unconfirmed: Unconfirmed) -> None:

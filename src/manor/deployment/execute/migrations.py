@@ -9,6 +9,7 @@ from typing import Final
 from manor.client import changes
 from manor.client.conditions.updates import UPDATE_WITHIN_S, MigrationsOver
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import SLOW_POLL_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_row
@@ -19,7 +20,6 @@ from manor.deployment.session import Session
 from manor.model.responses import RoleInfo
 
 _CLOCK_SKEW_MS: Final = 5_000
-_RETRY_EVERY_S: Final = 1.0
 
 
 def start_migrations(session: Session, project: str, version: str) -> None:
@@ -39,7 +39,7 @@ def start_migrations(session: Session, project: str, version: str) -> None:
         return Done(None)
 
     session.connection.wait(
-        try_to_start, within_s=UPDATE_WITHIN_S, every_s=_RETRY_EVERY_S, error=DeployFailed, needs_leader=False
+        try_to_start, within_s=UPDATE_WITHIN_S, every_s=SLOW_POLL_S, error=DeployFailed, needs_leader=False
     )
 
 

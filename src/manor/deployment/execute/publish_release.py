@@ -6,10 +6,10 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote
 
+from manor.client.push import report_publication
 from manor.client.wait import retry
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import Display
-from manor.delivery.push import report_publication
 from manor.delivery.releases import encode_release
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, Refused

@@ -13,9 +13,10 @@ from manor.client import changes
 from manor.client.conditions.updates import slot_in_force
 from manor.client.connection import Connection
 from manor.client.snapshot import schedule_of
+from manor.client.timeouts import FAST_POLL_S
 from manor.delivery.progress import Display, show_row
 from manor.deployment.execute.shipped_updates import fetch_shipped_notices
-from manor.deployment.execute.updates import SEEN_POLL_S, roll_back, send_action, send_checked_action
+from manor.deployment.execute.updates import roll_back, send_action, send_checked_action
 from manor.deployment.release import DeployFailed
 from manor.http.client import Client, ClientError
 from manor.model.responses import Kind, NodeInfo, RoleInfo
@@ -51,7 +52,7 @@ def start_rollback(
 def report_rollback(agent: Client, name: str, version: str, began_at: float, display: Display) -> None:
     """Name the shipped files that a finished rollback has skipped, and the jobs that it has left running."""
     condition = partial(slot_in_force, name, version)
-    slot = Connection(agent, display.say).wait(condition, within_s=math.inf, every_s=SEEN_POLL_S, needs_leader=False)
+    slot = Connection(agent, display.say).wait(condition, within_s=math.inf, every_s=FAST_POLL_S, needs_leader=False)
     if slot and any(setup.shipped_volumes for setup in (*slot.daemons.values(), *slot.commands.values())):
         for notice in fetch_shipped_notices(agent, name, began_at):
             display.say(notice)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Final
 
 from manor.client.conditions.routes import RouteReport, RoutesServed
 from manor.client.connection import Connection
 from manor.client.snapshot import schedule_of
+from manor.client.timeouts import FAST_POLL_S
 from manor.config.errors import visible
 from manor.deployment.release import DeployFailed
 from manor.deployment.routes import describe_routes
@@ -16,8 +16,6 @@ from manor.http.client import Client
 from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.names import name_nodes
 from manor.model.schedule_parts import network_part
-
-POLL_S: Final = 0.1
 
 
 def describe_served(
@@ -54,7 +52,7 @@ def check_served(agent: Client, role: str, warn: Callable[[str], None], daemons:
 def _observe(connection: Connection, routes: Sequence[Route]) -> RouteReport:
     if not routes:
         return RouteReport()
-    return connection.wait(RoutesServed(routes), within_s=math.inf, every_s=POLL_S)
+    return connection.wait(RoutesServed(routes), within_s=math.inf, every_s=FAST_POLL_S)
 
 
 def _require_served(report: RouteReport) -> None:

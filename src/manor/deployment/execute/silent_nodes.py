@@ -5,15 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Final
 
-from manor.client.conditions.managed_nodes import (
-    describe_unmanaged,
+from manor.client.conditions.reports import (
+    describe_silent,
+    is_silent,
+    project_nodes,
     unmanaged_nodes,
     unmanaged_remedy,
     unmanaged_services,
 )
-from manor.client.conditions.reports import is_silent, project_nodes
 from manor.client.connection import Connection
 from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView
@@ -21,33 +21,41 @@ from manor.http.client import Client
 from manor.model.names import name_nodes
 from manor.model.responses import NodeInfo
 
-_RESTARTS_WITHIN_S: Final = 15.0  # as in an upgrade
 
-
-def require_managed_nodes(reads: Connection, project: str, nodes: Mapping[str, NodeInfo], outcome: str) -> None:
+def require_managed_nodes(
+    connection: Connection,
+    project: str,
+    nodes: Mapping[str, NodeInfo],
+    outcome: str,
+    restarted: Collection[str] | None = None,
+) -> None:
     """Raise DeployFailed if an instance of the project is on a node whose verwalter is stopped. No update could end.
 
-    `nodes` are those that were read for the plan, if any. `outcome` says what has therefore not happened.
+    Args:
+        nodes: those that were read for the plan, if any.
+        outcome: what has therefore not happened.
+        restarted: the services that matter, if the release stays.
     """
-    if not unmanaged_nodes(nodes or reads.get("/v1/nodes?brief=1", dict[str, NodeInfo])):
+    if not unmanaged_nodes(nodes or connection.get("/v1/nodes?brief=1", dict[str, NodeInfo])):
         return
-    services = reads.wait(partial(unmanaged_services, project, _RESTARTS_WITHIN_S), within_s=math.inf)
+    services = connection.wait(partial(unmanaged_services, project, restarted), within_s=math.inf)
     if services:
         hosts = set[str]().union(*services.values())
+        alternative = "" if restarted else "; --no-follow begins on the other nodes at once"
         raise DeployFailed(
-            f"{outcome}: {describe_unmanaged(hosts)}, where {project} runs {', '.join(sorted(services))}\n"
-            f"{unmanaged_remedy(hosts)} Then repeat this command; --no-follow begins on the other nodes at once."
+            f"{outcome}: {describe_silent(hosts)}, where {project} runs {', '.join(sorted(services))}\n"
+            f"First {unmanaged_remedy(hosts)}. Then repeat this command{alternative}."
         )
 
 
-def warn_of_silent_nodes(agent: Client, projects: Collection[str], warn: Callable[[str], None]) -> None:
+def warn_of_silent_nodes(agent: Client | Connection, projects: Collection[str], warn: Callable[[str], None]) -> None:
     """Name the nodes that may still run what a change has stopped or replaced. Raises ClientError."""
     if not projects:
         return
-    nodes = Connection(agent).get("/v1/nodes?brief=1", dict[str, NodeInfo])
-    if not any(map(is_silent, nodes.values())):
+    connection = agent if isinstance(agent, Connection) else Connection(agent)
+    if not any(map(is_silent, connection.get("/v1/nodes?brief=1", dict[str, NodeInfo]).values())):
         return
-    view = ClusterView.fetch(agent)
+    view = connection.view()
     for project in projects:
         warning = describe_silence(view, project_nodes(view, project))
         if warning is not None:

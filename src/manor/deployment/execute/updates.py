@@ -5,24 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from manor.client import changes
-from manor.client.conditions.services import SETTLES_WITHIN_S, restarted
+from manor.client.conditions.services import restarted
 from manor.client.conditions.updates import other_update_over, release_listed
 from manor.client.connection import Connection, act
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import FAST_POLL_S, ROLLED_BACK_WITHIN_S, SETTLES_WITHIN_S, SLOW_POLL_S
 from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFailed, Waiting
 from manor.delivery.progress import Display
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, Refused
 from manor.model.responses import RoleInfo, Update
-
-SEEN_POLL_S: Final = 0.1
-UPDATE_POLL_S: Final = 1.0
-ROLLBACK_WITHIN_S: Final = 180.0
 
 
 def begin(agent: Client, release: BuiltRelease, display: Display) -> None:
@@ -31,7 +28,7 @@ def begin(agent: Client, release: BuiltRelease, display: Display) -> None:
     role = _wait_until_listed(connection, release)
     start = _UpdateStart(agent, release, display, role.version)
     if not isinstance(start.attempt(role), Done):
-        connection.wait(start, within_s=ROLLBACK_WITHIN_S, every_s=UPDATE_POLL_S, error=DeployFailed)
+        connection.wait(start, within_s=ROLLED_BACK_WITHIN_S, every_s=SLOW_POLL_S, error=DeployFailed)
 
 
 class _UpdateStart(msgspec.Struct):
@@ -81,7 +78,7 @@ def seen_release(agent: Client, release: BuiltRelease) -> Mapping[str, Any]:
 
 def _wait_until_listed(connection: Connection, release: BuiltRelease) -> RoleInfo:
     listed = partial(release_listed, release.name, release.version)
-    return connection.wait(listed, within_s=math.inf, every_s=SEEN_POLL_S, needs_leader=False, wake_on_schedule=True)
+    return connection.wait(listed, within_s=math.inf, every_s=FAST_POLL_S, needs_leader=False, wake_on_schedule=True)
 
 
 def start_update(agent: Client, role: str, version: str, display: Display) -> None:

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.client import changes
+from manor.client.push import Options, push
 from manor.client.wait import retry
 from manor.delivery.batches import BATCH_BYTES_MAX
 from manor.delivery.manifest import read_cached_hashes
 from manor.delivery.progress import Display
-from manor.delivery.push import Options, push
 from manor.delivery.rsync import RsyncTransport
 from manor.delivery.source import shared_layers
 from manor.deployment.execute.publish_release import publish_release

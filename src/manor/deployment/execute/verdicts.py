@@ -5,17 +5,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 from functools import partial
-from typing import Final
 
 from manor.client import changes
-from manor.client.conditions.rollout import LEADER_WITHIN_S
 from manor.client.conditions.verdict import Judged, NotWorse
+from manor.client.timeouts import LEADER_WITHIN_S, SLOW_POLL_S
 from manor.client.wait import now
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.http.client import ClientError
-
-_EVERY_S: Final = 1.0
 
 
 def check_verdicts(session: Session, targets: Mapping[str, str]) -> None:
@@ -23,7 +20,7 @@ def check_verdicts(session: Session, targets: Mapping[str, str]) -> None:
     for name, version in targets.items():
         with contextlib.suppress(ClientError):  # the deployment itself has succeeded
             lines = session.connection.wait(
-                NotWorse(name, version), within_s=0, every_s=_EVERY_S, unknown_within_s=0, error=partial(_fail, name)
+                NotWorse(name, version), within_s=0, every_s=SLOW_POLL_S, unknown_within_s=0, error=partial(_fail, name)
             )
             for line in lines:
                 session.display.say(line)
@@ -36,7 +33,7 @@ def await_verdicts(session: Session, targets: Mapping[str, str], watch_s: Mappin
         lines = session.connection.wait(
             Judged(name, version, watch_s.get(name), began_at),
             within_s=0,
-            every_s=_EVERY_S,
+            every_s=SLOW_POLL_S,
             quiet_s=0,
             unknown_within_s=LEADER_WITHIN_S,
             error=partial(_fail, name),

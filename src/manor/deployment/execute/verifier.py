@@ -10,9 +10,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from manor.client.conditions.services import SETTLES_WITHIN_S, STAYS_UP_S, ServicesSettled
+from manor.client.conditions.services import ServicesSettled
 from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
+from manor.client.timeouts import SETTLES_WITHIN_S, STAYS_UP_S
 from manor.client.wait import QUIET_S, DeadlineExceeded, Outcome, Say, WaitFailed, retry, to_stderr
 from manor.config.errors import ManorError, visible
 from manor.deployment.execute.ingress_changes import wait_for_withdrawal
@@ -109,7 +110,7 @@ def _check_replication(session: Session, projects: Collection[str]) -> None:
     if not projects:
         return
     agent = session.agent
-    scheduled = schedule_of(retry(lambda: agent.get("/v1/schedule"))).get("roles") or {}
+    scheduled = schedule_of(retry(lambda: agent.get("/v1/schedule"), session.note, agent)).get("roles") or {}
     parts = [part for name, part in scheduled.items() if name in projects]
     keys = [f"{part['sandbox']}/{name}" for part in parts for name in part.get("volume_options", ())]
     if not keys:

@@ -28,7 +28,8 @@ def require_rebootable(view: ClusterView, node: str) -> None:
     down = sorted(name for name, info in view.nodes.items() if info.state != "alive")
     remaining = len(view.nodes) - len(down) - 1
     if down and 2 * remaining <= len(view.nodes):
-        raise ManorError(f"without {node} the cluster would have no majority; first bring back {', '.join(down)}")
+        remedy = f"first bring back {', '.join(down)}, which `manor doctor` examines"
+        raise ManorError(f"without {node} the cluster would have no majority; {remedy}")
 
 
 def require_harmless(view: ClusterView, node: str) -> None:

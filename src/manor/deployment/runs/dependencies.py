@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
 from manor.client.conditions.runs import DependenciesUp
-from manor.client.conditions.services import SETTLES_WITHIN_S
 from manor.client.connection import Connection
+from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import DeadlineExceeded
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError

@@ -8,19 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from msgspec.structs import replace
 
 from manor.client.conditions.runs import setup_finished, volumes_pinned
-from manor.client.conditions.services import SETTLES_WITHIN_S
 from manor.client.connection import Connection
+from manor.client.timeouts import RESTART_WITHIN_S, SETTLES_WITHIN_S
 from manor.deployment.queries import fetch_release
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.model.release import ReleaseSpec
-
-_PINNED_WITHIN_S: Final = 60.0
 
 
 def started_services(agent: Client, view: ClusterView, project: str) -> list[str]:
@@ -66,4 +64,4 @@ def wait_for_jobs(agent: Client, project: str, version: str | None, say: Callabl
 
 def wait_for_pins(agent: Client, project: str, volumes: Collection[str]) -> ClusterView:
     """Wait until a majority has stored the node of each volume. Raises ManorError."""
-    return Connection(agent).wait(partial(volumes_pinned, project, volumes), within_s=_PINNED_WITHIN_S)
+    return Connection(agent).wait(partial(volumes_pinned, project, volumes), within_s=RESTART_WITHIN_S)

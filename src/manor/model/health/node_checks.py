@@ -22,11 +22,12 @@ CLOCK_CRITICAL_S: Final = 60.0  # signed requests are refused beyond it; also mo
 DRAINED_MS: Final = 86_400_000
 CRITICAL_DOMAINS: Final = ("scheduler", "renderer", "disk")
 
+_RELIEVE: Final = "Limit or move what uses most, or add a node. `manor top` lists a project's processes."
 _RESOURCES: Final = (
     ("disk", Kind.DISK_FULL, "disk space is low", "Delete files or enlarge the disk."),
     ("inodes", Kind.DISK_FULL, "inodes are running out", "Delete files that are no longer needed."),
-    ("memory", Kind.MEMORY_LOW, "memory is low", "Limit or move what uses most, or add a node."),
-    ("cpu", Kind.CPU_HIGH, "CPU is saturated (5-minute average)", "Limit or move what uses most, or add a node."),
+    ("memory", Kind.MEMORY_LOW, "memory is low", _RELIEVE),
+    ("cpu", Kind.CPU_HIGH, "CPU is saturated (5-minute average)", _RELIEVE),
 )
 
 
@@ -187,15 +188,16 @@ def _missing_data(snapshot: Snapshot) -> Iterator[Problem]:
         )
     hosts = sorted(set(_hostnames(snapshot, usage.missing)).intersection(alive))
     if usage.error is not None or hosts:
-        cause = usage.error or f"cantal on {name_nodes(hosts)} does not respond"
         leader = snapshot.status.hostname
         yield snapshot.problem(
             Kind.DATA_MISSING,
             "warning",
-            f"disk, memory and CPU usage are unknown: {cause}",
+            f"disk, memory and CPU usage are unknown: no metrics arrive from {name_nodes(hosts or [leader])}",
             subject="metrics",
             nodes=hosts or [leader],
-            remedy=f"On {min(hosts, default=leader)}, run `systemctl status cantal`.",
+            errors=None if usage.error is None else {leader: usage.error},
+            remedy="If this lasts, check that the node's daemons run, and that the other nodes reach them.",
+            command=("manor", "doctor"),
         )
 
 
@@ -213,7 +215,6 @@ def _resources(snapshot: Snapshot) -> Iterator[Problem]:
             subject=query,
             nodes=hosts,
             remedy=remedy,
-            command=() if kind is Kind.DISK_FULL else ("cantal", "top", "--node", worst.node),
         )
 
 

@@ -78,9 +78,9 @@ def _releases(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem
         yield snapshot.problem(
             Kind.UPDATE_ROLLED_BACK,
             "warning",
-            RoleError.DECLARATION_ROLLED_BACK.value,
+            "the change of its settings was rolled back",
             role=name,
-            remedy="Find the cause in its output.",
+            remedy=f"Find the cause in its output and fix it, or try again with `manor restart -p {name}`.",
             command=logs_command(snapshot, name),
         )
     elif role.error is not None and not awaits_first_release:

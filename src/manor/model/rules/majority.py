@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 
-def describe_lost_majority(missing: Iterable[str]) -> str:
+def describe_lost_majority(missing: Iterable[str], queried: str = "this node") -> str:
+    """Return why the node `queried` has no leader, and the remedy. `missing` is empty if it reaches a majority."""
     names = sorted(missing)
-    problem = "no leader is known, and one needs a majority of the nodes"
     if not names:
-        return f"{problem}; see `manor status`"
+        remedy = "`manor doctor` tests the nodes and the network between them"
+        return f"no leader is known to {queried}, and one needs a majority that can reach each other; {remedy}"
+    problem = "no leader is known, and one needs a majority of the nodes"
     forget = f"manor node forget {' '.join(names)}"
     return f"{problem}; start or reconnect {', '.join(names)}, or if gone for good, run `{forget}`"

@@ -210,7 +210,8 @@ def was_forwarded(request: Request) -> bool:
 def not_leader(node: Node) -> HttpProblem:
     """Build a follower's 503 response, which names the leader."""
     address = node.api_address(node.election.leader)
-    cause = f"{address} is" if address else describe_lost_majority(_missing_for_majority(node))
+    hostname = node.identity.hostname
+    cause = f"{address} is" if address else describe_lost_majority(_missing_for_majority(node), hostname)
     text = f"this node is not the leader; {cause}"
     return HttpProblem(503, text, code="not-leader", details={"leader": address})
 

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.client.timeouts import RESTART_WITHIN_S
 from manor.config.program_errors import first_errors
 from manor.delivery.batches import IN_FLIGHT, BatchQueue
 from manor.delivery.errors import BadUsage, Busy, DeliveryError, DiskFailed, ImageMalformed, NameTaken, NotBegun
-from manor.delivery.retry import RESTART_WITHIN_S
 from manor.delivery.rsync_daemon import fetch_command
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.peer_client import PeerClient, UnknownRoute

@@ -49,7 +49,11 @@ class NodeActions:
             raise ActionRefused(f"{node.host} is not drained")
         others = [other for other in self.nodes.values() if other is not node]
         if 2 * sum(other.state == "alive" for other in others) <= len(others):
-            raise ActionRefused(f"without {node.host}, no majority of the nodes is alive; forget the dead ones first")
+            down = [other.host for other in others if other.state != "alive"]
+            remedy = f"start {', '.join(down)}, or if gone for good, run `manor node forget {' '.join(down)}`"
+            raise ActionRefused(
+                f"without {node.host}, no majority of the nodes is alive; {remedy if down else 'add a node'}"
+            )
         self.cluster.forget(node.names, self.now)
         return f"{node.host} is removed"
 

@@ -8,8 +8,8 @@ Every request is idempotent and is retried, so any node may restart at any step.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -20,6 +20,9 @@ from urllib.parse import quote, urlsplit
 
 from msgspec.structs import replace
 
+from manor.client.spread import Spread, report_down
+from manor.client.timeouts import FAST_POLL_S, REPORT_ARRIVES_WITHIN_S
+from manor.client.wait import Done, Outcome, Waiting, poll, queried_node, retry
 from manor.config.errors import ManorError
 from manor.delivery import rsync
 from manor.delivery.attributes import runs_without_attributes
@@ -30,12 +33,10 @@ from manor.delivery.manifest import Manifest, build
 from manor.delivery.names import check_image_name, check_role_version, check_sandbox_name, flat
 from manor.delivery.packs import write_packs
 from manor.delivery.privileges import PRIVILEGES_FILE
-from manor.delivery.progress import Display, say_detail
+from manor.delivery.progress import Display, say_detail, say_once
 from manor.delivery.releases import encode_release, read_release
-from manor.delivery.retry import retrying
 from manor.delivery.scratch import remove_abandoned_scratch, scratch_directory
 from manor.delivery.source import Source, find_source
-from manor.delivery.spread import Spread, report_down
 from manor.delivery.times import format_times
 from manor.delivery.upload import object_opener, upload_objects, wanted_ranges
 from manor.http.client import Client, ClientError, NoConnection, Refused
@@ -43,8 +44,6 @@ from manor.http.client import Client, ClientError, NoConnection, Refused
 TRIES: Final = 3  # uploads to one node that make no progress; also nodes tried, if their disks fail
 PARALLEL: Final = 8  # nodes contacted at once
 S_PER_FILE: Final = 0.002  # allowed for a commit on a slow disk
-REPORTS_WITHIN_S: Final = 5.0
-REPORTS_POLL_S: Final = 0.2
 
 DEFAULT_TRANSPORT: Final = rsync.RsyncTransport()
 
@@ -139,15 +138,16 @@ class _Push:
 
     def _nodes_with_reports(self) -> Mapping[str, Any]:
         """Just after an election, the leader does not yet know which nodes have the sandbox."""
-        read = partial(self.agent.get, "/v1/nodes")
-        nodes: Mapping[str, Any] = retrying(read) if self.options.has_responded else read()
-        deadline = time.monotonic() + REPORTS_WITHIN_S
-        while time.monotonic() < deadline and any(
-            not one["report"] and one.get("state") == "alive" for one in nodes.values()
-        ):
-            time.sleep(REPORTS_POLL_S)
-            nodes = retrying(read)
-        return nodes
+        if not self.options.has_responded:
+            self.agent.get("/v1/health")  # a wrong address is not worth a wait
+
+        def reported(waited_s: float) -> Outcome[Mapping[str, Any]]:
+            nodes = self.agent.get("/v1/nodes")
+            due = [name for name, node in nodes.items() if not node["report"] and node.get("state") == "alive"]
+            return Waiting("a report", due) if due and waited_s < REPORT_ARRIVES_WITHIN_S else Done(nodes)
+
+        queried = partial(queried_node, self.agent)
+        return poll(reported, within_s=math.inf, say=self.display.say, every_s=FAST_POLL_S, queried=queried)
 
     def _targets(self, nodes: Mapping[str, Any]) -> list[str]:
         sandbox = self.options.sandbox
@@ -321,8 +321,11 @@ class _Push:
 
     def _request(self, agent: Client, method: str, path: str, body: Any = None) -> Any:
         """Committing a huge image can outlast the client's timeout; the retry then waits for that commit."""
+        extra_s = len(self.manifest.entries) * S_PER_FILE
         with _delivery_errors():
-            return retrying(lambda: agent.send(method, path, body), extra_s=len(self.manifest.entries) * S_PER_FILE)
+            return retry(
+                lambda: agent.send(method, path, body), partial(say_once, self.display), agent, extra_s=extra_s
+            )
 
 
 def report_publication(release: str, response: Mapping[str, Any], display: Display) -> list[str]:

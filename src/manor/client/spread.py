@@ -5,13 +5,16 @@ A node forgets its fetches when it restarts, so the request is repeated until th
 
 from __future__ import annotations
 
-import time
+import math
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
+from manor.client import wait as waiting
+from manor.client.timeouts import RESTART_WITHIN_S
+from manor.client.wait import Done, Outcome, Waiting, now, poll, queried_node, retry
 from manor.delivery.progress import Display, say_once
-from manor.delivery.retry import RESTART_WITHIN_S, retrying
 from manor.http.client import Client
 
 FIRST_POLL_S: Final = 0.03  # between requests to an older node, which responds at once; grows by half up to POLL_S
@@ -41,38 +44,49 @@ class Spread:
 
     def run(self, wait: str, timeout_s: float) -> list[str]:
         """Wait for `all`, a `majority` or `none`. Returns the hosts that failed or timed out; raises ClientError."""
-        total, deadline = self._ready + len(self._pending), time.monotonic() + timeout_s
-        self._request_fetch(patience_s=0.0 if wait == "none" else RESTART_WITHIN_S)
+        total = self._ready + len(self._pending)
+        say = partial(say_once, self._display)
+        retry(lambda: self._request_fetch(patience_s=0.0 if wait == "none" else RESTART_WITHIN_S), say, self._agent)
         if wait == "none":
             return []
-        requested_at = poll_at = time.monotonic()
+        requested_at = polled_at = now()
         poll_s = FIRST_POLL_S
-        while self._pending and time.monotonic() < deadline:
-            if (pause_s := poll_at - time.monotonic()) > 0:
-                time.sleep(pause_s)
-            poll_at, poll_s = time.monotonic() + poll_s, min(1.5 * poll_s, POLL_S)
-            self._poll(total // 2 + 1 if wait == "majority" else self._ready + len(self._pending))
+
+        def has_spread(waited_s: float) -> Outcome[list[str]]:
+            nonlocal requested_at, polled_at
+            polled_at = now()
+            if waited_s >= timeout_s:
+                for host in sorted(self._pending):
+                    self._fail(host, f"timed out after {timeout_s:g} s")
+            if self._pending:
+                self._poll(total // 2 + 1 if wait == "majority" else self._ready + len(self._pending))
             if wait == "majority" and 2 * self._ready > total:
-                return []
-            if self._pending and time.monotonic() - requested_at > REPEAT_EVERY_S:
+                return Done([])
+            if self._pending and now() - requested_at > REPEAT_EVERY_S:
                 self._skip_dead_nodes()
                 self._request_fetch(patience_s=RESTART_WITHIN_S)
-                requested_at = time.monotonic()
-        for host in sorted(self._pending):
-            self._fail(host, f"timed out after {timeout_s:g} s")
-        return self._failed
+                requested_at = now()
+            return Waiting("the image", self._pending, is_shown=True) if self._pending else Done(self._failed)
+
+        def pause(_at_most_s: float) -> None:
+            """The time for which the leader has held the last request counts as a pause."""
+            nonlocal poll_s
+            if (left_s := polled_at + poll_s - now()) > 0:
+                waiting.clock.sleep(left_s)
+            poll_s = min(1.5 * poll_s, POLL_S)
+
+        return poll(has_spread, within_s=math.inf, say=say, pause=pause, queried=partial(queried_node, self._agent))
 
     def _request_fetch(self, *, patience_s: float) -> None:
         body = {**self._image, "nodes": sorted(self._pending)}
-        reasons = retrying(lambda: self._agent.send("POST", f"/v1/delivery/spread{self._query}", body))["failed"]
-        now = time.monotonic()
-        self._unreachable_since = {host: self._unreachable_since.get(host, now) for host in reasons}
+        reasons = self._agent.send("POST", f"/v1/delivery/spread{self._query}", body)["failed"]
+        self._unreachable_since = {host: self._unreachable_since.get(host, now()) for host in reasons}
         for host, since in self._unreachable_since.items():
-            if now - since >= patience_s:
+            if now() - since >= patience_s:
                 self._fail(host, reasons[host])
 
     def _skip_dead_nodes(self) -> None:
-        nodes = retrying(lambda: self._agent.get("/v1/nodes"))
+        nodes = self._agent.get("/v1/nodes")
         for host in sorted(self._pending & self._unreachable_since.keys()):
             if nodes.get(host, {}).get("state") == "dead":
                 self._pending.remove(host)
@@ -81,16 +95,16 @@ class Spread:
     def _poll(self, ready: int) -> None:
         """The leader responds as soon as `ready` nodes have the image, or else with their progress."""
         path = f"/v1/delivery/status/{quote(self._image['sandbox'])}/{quote(self._image['name'])}?ready={ready}"
-        for host, status in retrying(lambda: self._agent.get(path)).items():
+        for host, status in self._agent.get(path).items():
             if host in self._pending:
-                self._update(host, status, time.monotonic())
+                self._update(host, status)
 
-    def _update(self, host: str, status: Mapping[str, Any], now: float) -> None:
+    def _update(self, host: str, status: Mapping[str, Any]) -> None:
         state, error = status["state"], status["error"] or ""
         if state == "ready" and status["id"] not in (None, self._image["id"]):
             state, error = "failed", "an image of this name exists there with other contents"
         if state == "failed":
-            if now - self._failing_since.setdefault(host, now) >= ERROR_PERSISTS_S:
+            if now() - self._failing_since.setdefault(host, now()) >= ERROR_PERSISTS_S:
                 self._fail(host, error)
             return
         self._failing_since.pop(host, None)
