@@ -122,6 +122,7 @@ def port_taken():
         "/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES), "errors": {"shop/db": "taken"}}}},
         "/v1/certificates": [],
         "/v1/nodes": {},
+        "/v1/delivery/base/shop/v1": {"release": {}},
         "/v1/roles": {"shop": {"version": "v1", "declared_by": "release"}},
         "/v1/nodes?brief=1": {"a": node({"text": "in use", "port": "8000/tcp", "cannot_bind": True})},
     }
