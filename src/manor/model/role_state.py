@@ -501,8 +501,9 @@ def _merge_places(
     return place, ports
 
 
-def _read_cluster_state(stored: object) -> ClusterState:
+def cluster_state(schedule: Mapping[str, Any]) -> ClusterState:
     """Read all entries that this release understands. A later release's value in one must not cost the others."""
+    stored = found_at(schedule, "state", "_cluster") or {}
     with contextlib.suppress(msgspec.ValidationError):
         return msgspec.convert(stored, ClusterState)
     readable = {}
@@ -524,7 +525,7 @@ def _is_readable(name: str, value: object) -> bool:
 
 def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
     """Merge the cluster-wide state."""
-    states = [_read_cluster_state(parent.state("_cluster") or {}) for parent in parents]
+    states = [cluster_state(parent.data) for parent in parents]
     careful = {"drain": 2, "maintenance": 1, "active": 0}
     released = _best((state.released for state in states), lambda ports: max(ports.values(), default=0))
     forgotten, admitted = _latest(state.forgotten for state in states), _latest(state.admitted for state in states)

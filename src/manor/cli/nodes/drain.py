@@ -17,8 +17,7 @@ from manor.client.wait import Done, Outcome, Say, Waiting, to_stderr
 from manor.deployment.nodes.drain import Resident, residents
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
-from manor.model.role_state import STABLE_MS
-from manor.model.schedule import found_at
+from manor.model.role_state import STABLE_MS, cluster_state
 from manor.model.views.storage import describe_storage
 from manor.model.views.volumes import users_of
 from manor.provision.errors import SetupFailed
@@ -45,7 +44,8 @@ def awaited_mode(view: ClusterView, node: str, mode: str) -> str | None:
 
     A follower stores the schedule a moment after the leader has responded to an action.
     """
-    scheduled = found_at(view.schedule, "state", "_cluster", "modes", node, "mode") or "active"
+    stored = cluster_state(view.schedule).modes.get(node)
+    scheduled = "active" if stored is None else stored.mode
     return None if scheduled == mode and node in view.nodes else f"the mode of {node} to be `{mode}`"
 
 
@@ -97,12 +97,12 @@ def _awaited_volume(view: ClusterView, node: str) -> str | None:
     Its services stop before they start elsewhere, so their leaving proves nothing.
     """
     pins = read_pins(view.schedule)
-    began = found_at(view.schedule, "state", "_cluster", "modes", node, "ts")
+    drain = cluster_state(view.schedule).modes.get(node)
     for volume in describe_storage(view.schedule, view.nodes).volumes:
         pin = pins[volume.name]
         if pin.host == node and pin.can_fail_over:
             return f"{volume.name} to leave {node}"
-        if not (pin.arrivals and isinstance(began, int) and pin.arrivals[-1].generation >= began):
+        if not (pin.arrivals and drain and pin.arrivals[-1].generation >= drain.ts):
             continue
         if volume.pending:
             return f"{volume.name} to be attached on {volume.node} (see `manor storage status`)"
@@ -116,7 +116,7 @@ def _awaited_volume(view: ClusterView, node: str) -> str | None:
 
 def rebalancing_notice(agent: Client, activated: str) -> str | None:
     view = wait_for_view(agent, REPORT_ARRIVES_WITHIN_S, lambda view: awaited_mode(view, activated, "active"))
-    services = found_at(view.schedule, "state", "_cluster", "rebalancing", "daemons")
-    if services and isinstance(services, list):
+    rebalancing = cluster_state(view.schedule).rebalancing
+    if rebalancing and (services := rebalancing.daemons):
         return f"replicas of {', '.join(services)} share a node; rebalancing starts in {STABLE_MS // 60_000} minutes"
     return None

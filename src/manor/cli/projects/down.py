@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Mapping
 from functools import partial
-from typing import Any
 
 from manor.cli.confirmation import confirm
 from manor.cli.develop.local import add_local_option, local_run
@@ -28,6 +26,7 @@ from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView, role_state
 from manor.http.client import Client
 from manor.model.responses import RoleInfo
+from manor.model.schedule_parts import ScheduleData, role_part, role_parts, sandbox_of
 from manor.model.views.listings import describe_roles
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory
@@ -133,12 +132,11 @@ def _project_volumes(context: Context, view: ClusterView) -> list[str]:
     A role may share its sandbox with others, whose unused volumes look like its own.
     """
     project = context.project.name
-    roles = view.schedule.get("roles") or {}
-    sandbox = (roles.get(project) or {}).get("sandbox") or project
-    others = [name for name, role in roles.items() if name != project and role.get("sandbox") == sandbox]
+    sandbox = sandbox_of(view.schedule, project)
+    others = [name for name, role in role_parts(view.schedule).items() if name != project and role.sandbox == sandbox]
     if others:
         raise ManorError(f"{project} shares its sandbox with {others[0]}; delete volumes with `manor volumes remove`")
-    recorded = fetch_external_volumes(context.agent, project, roles.get(project) or {})
+    recorded = fetch_external_volumes(context.agent, project, role_part(view.schedule, project))
     kept = {f"{sandbox}/{name}" for name in (*recorded, *_external_volumes(context.project))}
     names = sorted(fetch_inventory(_access(context)).volumes)
     return [name for name in names if name.startswith(f"{sandbox}/") and name not in kept]
@@ -165,7 +163,7 @@ def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> N
     warn_of_silent_nodes(connection, [role], _warn)
 
 
-def _is_removed(schedule: Mapping[str, Any], project: str) -> bool:
+def _is_removed(schedule: ScheduleData, project: str) -> bool:
     state = role_state(schedule, project)
     return state is not None and state.removed is not None
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from manor.compose.mounts import external_volumes, volume_name
 from manor.compose.parser.model import Project
 from manor.deployment.queries import fetch_release
 from manor.http.client import Client
+from manor.model.documents import convert_leniently
 from manor.model.release import ReleaseSpec
+from manor.model.schedule_parts import RolePart
 
 
 def external_volumes_after(project: Project, earlier: ReleaseSpec) -> list[str]:
@@ -19,10 +20,12 @@ def external_volumes_after(project: Project, earlier: ReleaseSpec) -> list[str]:
     return sorted(str(name) for name in unmounted.union(external_volumes(project)))
 
 
-def fetch_external_volumes(agent: Client, name: str, role: Mapping[str, Any]) -> list[str]:
+def fetch_external_volumes(agent: Client, name: str, role: RolePart) -> list[str]:
     """Return the external volumes of the serving release, or of a removed project's newest.
 
     Releases of older clients record none.
     """
-    version = role.get("version") or next(iter(role.get("versions") or ()), None)
+    if isinstance(role, Mapping):  # released callers pass a document
+        role = convert_leniently(role, RolePart)
+    version = role.version or next(iter(role.versions), None)
     return fetch_release(agent, name, version).external_volumes

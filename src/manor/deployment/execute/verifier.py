@@ -25,6 +25,7 @@ from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView, ServiceStatus, schedule_of
 from manor.deployment.session import CallbackDisplay, Session
 from manor.http.client import Client
+from manor.model.schedule_parts import role_parts
 
 
 def verify(session: Session, goals: Sequence[Goal], *, wait_for_verdict: bool = False) -> None:
@@ -110,9 +111,9 @@ def _check_replication(session: Session, projects: Collection[str]) -> None:
     if not projects:
         return
     agent = session.agent
-    scheduled = schedule_of(retry(lambda: agent.get("/v1/schedule"), session.note, agent)).get("roles") or {}
+    scheduled = role_parts(schedule_of(retry(lambda: agent.get("/v1/schedule"), session.note, agent)))
     parts = [part for name, part in scheduled.items() if name in projects]
-    keys = [f"{part['sandbox']}/{name}" for part in parts for name in part.get("volume_options", ())]
+    keys = [f"{part.sandbox}/{name}" for part in parts for name in part.volume_options]
     if not keys:
         return
     from manor.deployment.execute.replicated_volumes import describe_replication, wait_for_volumes
