@@ -2,10 +2,12 @@
 
 import pytest
 
+from manor.config import expansion
+from manor.config.errors import ConfigError
 from manor.vagga.errors import ConfigurationError
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.inputs.buildah_keys import KEY_VARIABLE
-from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
+from manor.vagga.inputs.dockerfile_syntax import BaseImage, BuildSetting, ParsedDockerfile, read_dockerfile
 from manor.vagga.inputs.dockerfile_translation import Translation
 from manor.vagga.inputs.dockerfile_words import expand
 from manor.vagga.inputs.staged_context import StagedContext
@@ -60,6 +62,33 @@ def test_what_would_differ_from_docker_is_refused_with_its_line(translate, text,
     with pytest.raises(ConfigurationError) as raised:
         translate(text)
     assert str(raised.value).startswith(f"Dockerfile:{message}")
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("ENV A=$A$A\n" * 9, 9),
+        ("ENV" + " B=x$A" * 200, 4),
+        ("ENV B=${A//x/$A}", 4),
+        ("COPY <<END /file\n" + "$A\n" * 200 + "END", 4),
+        ("ENV B=$APP\n" + "ENV B=$B$B\n" * 20, 17),  # only the base image has it
+    ],
+    ids=["doubled", "one line", "replaced", "here-document", "from the base"],
+)
+def test_variables_cannot_grow_without_limit(translate, monkeypatch, text, line):
+    monkeypatch.setattr(expansion, "CHARACTERS_MAX", 100_000)
+    with pytest.raises(ConfigError, match=f"^Dockerfile:{line}:1: the values up to here"):
+        translate(f"ENV A={'x' * 1000}\n{text}")
+
+
+def test_the_limit_holds_before_any_builder_runs(monkeypatch):
+    monkeypatch.setattr(expansion, "CHARACTERS_MAX", 100_000)
+    doubling = "ARG A=x\n" + "ARG A=$A$A\n" * 20
+    with pytest.raises(ConfigError, match=r"^Dockerfile:17:1: "):
+        read_dockerfile(f"{doubling}FROM scratch", "Dockerfile", None, {}, BuildSetting())
+    for query in (ParsedDockerfile.volumes, ParsedDockerfile.context_copies):
+        with pytest.raises(ConfigError, match=r"^Dockerfile:18:1: "):
+            query(ParsedDockerfile(f"FROM scratch\n{doubling}", "Dockerfile", None, {}))
 
 
 def test_a_newer_buildah_gets_what_it_supports(translate):

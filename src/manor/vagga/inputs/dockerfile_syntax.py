@@ -15,10 +15,13 @@ import posixpath
 import re
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
+from manor.config.errors import Position
+from manor.config.expansion import ExpansionBudget
 from manor.config.units import parse_duration
 from manor.vagga.errors import ConfigurationError
 from manor.vagga.image_store.platforms import host_architecture, parse_platform, without_variant
@@ -162,6 +165,7 @@ class ParsedDockerfile:
         self, text: str, file: str, target: str | None, args: Mapping[str, str], setting: BuildSetting | None = None
     ) -> None:
         self._file = file
+        self._budget = ExpansionBudget()
         self.setting = setting or BuildSetting()
         self.problem: ConfigurationError | None = None
         self.escape = "`" if _BACKTICK.match(text) else "\\"
@@ -232,16 +236,17 @@ class ParsedDockerfile:
                     return f"stage{self._by_name[source.name.lower()]}"
                 return local_names.get(source, source.name)
 
+            def rename_sources(one: Instruction, rename: Callable[[BaseImage], str] = rename) -> Instruction:
+                flags = _SOURCE.sub(lambda found: rename(BaseImage(self._source_name(one.line, found[0]))), one.flags)
+                return one._replace(flags=flags)
+
             stage = self._stages[number]
             platform = f"--platform=linux/{self._architecture(number)} " if names_platforms else ""
             lines += [f"FROM {platform}{rename(stage.base)} AS stage{number}"]
             lines += prologue if any(one.keyword == "RUN" for one in stage.body) else ()
             if rewriter is not None:
                 lines += rewriter.begin_stage(number, self._base(number))
-            body = [
-                one._replace(flags=_SOURCE.sub(lambda found: rename(BaseImage(self._source_name(found[0]))), one.flags))
-                for one in stage.body[1:]
-            ]
+            body = list(map(rename_sources, stage.body[1:]))
             if rewriter is not None:
                 body = [new for old in body for new in rewriter.rewrite(old)]
                 body += rewriter.end_stage()
@@ -286,10 +291,11 @@ class ParsedDockerfile:
         state, added = _StageFiles(), set[str]()
         for one in (one for number in chain for one in self._stages[number].body):
             if one.keyword in ("ENV", "ARG") and (words := _words(one.rest)):
-                state.define(one.keyword, [self._expand(word, state.variables) for word in words], self.global_args)
+                words = [self._expand(one.line, word, state.variables) for word in words]
+                state.define(one.keyword, words, self.global_args)
             for word in _words(one.rest) if one.keyword == "VOLUME" else ():
                 if state.variables.keys() >= set(re.findall(r"\$\{?(\w+)", word)):
-                    added.add(self._expand(word, state.variables))
+                    added.add(self._expand(one.line, word, state.variables))
         return None if base.name == "scratch" else base, added
 
     def _trace(self, path: str, base_workdir: str | None) -> set[str]:
@@ -301,8 +307,8 @@ class ParsedDockerfile:
             if isinstance(base := self._base(number), int):
                 state = copy.deepcopy(states[base])
             for one in stage.body:
-                words = [self._expand(word, state.variables) for word in _words(one.rest)]
-                origin = next((self._expand(name).lower() for name in _SOURCE.findall(one.flags)), None)
+                words = [self._expand(one.line, word, state.variables) for word in _words(one.rest)]
+                origin = next((self._expand(one.line, name).lower() for name in _SOURCE.findall(one.flags)), None)
                 if one.keyword in ("ENV", "ARG") and words:
                     state.define(one.keyword, words, self.global_args)
                 elif one.keyword == "WORKDIR" and words:
@@ -317,10 +323,10 @@ class ParsedDockerfile:
     def _add(self, instruction: Instruction, args: Mapping[str, str]) -> None:
         line, keyword, flags, rest = instruction[:4]
         if keyword == "FROM":
-            found = re.fullmatch(r"(?i)(\S+)(?:\s+AS\s+(\S+))?", self._expand(rest))
+            found = re.fullmatch(r"(?i)(\S+)(?:\s+AS\s+(\S+))?", self._expand(line, rest))
             if found is None:
                 raise self.error(line, "expected `FROM IMAGE [AS NAME]`; if the image is an ARG, set it in `args`")
-            platform = re.search(r"--platform=(\S+)", self._expand(flags))
+            platform = re.search(r"--platform=(\S+)", self._expand(line, flags))
             base = BaseImage(found[1], parse_platform(platform[1]) if platform else None)
             self._add_stage(instruction, (found[2] or "").lower(), base)
             return
@@ -335,7 +341,7 @@ class ParsedDockerfile:
             for name, has_default, value in (word.partition("=") for word in words):
                 shlex.split(value)  # checks the quotes
                 if has_default and name not in args:
-                    self.global_args[name] = expand(value, self.global_args, self.escape, is_strict=True)
+                    self.global_args[name] = self._expand(line, value, is_strict=True)
                 elif name not in args:
                     self.global_args.pop(name, None)
         except MissingVariable as error:
@@ -376,11 +382,11 @@ class ParsedDockerfile:
     def _sources(self, stage: _Stage) -> Iterator[tuple[int, BaseImage]]:
         yield stage.body[0].line, stage.base
         for one in stage.body:
-            yield from ((one.line, BaseImage(self._source_name(name))) for name in _SOURCE.findall(one.flags))
+            yield from ((one.line, BaseImage(self._source_name(one.line, name))) for name in _SOURCE.findall(one.flags))
 
-    def _source_name(self, written: str) -> str:
+    def _source_name(self, line: int, written: str) -> str:
         """Return the name in a `--from`, spelled as the additional context that it may stand for."""
-        name = self._expand(written)
+        name = self._expand(line, written)
         return self._contexts.get(short_name(name), name)
 
     def _base(self, number: int) -> int | BaseImage:
@@ -397,8 +403,15 @@ class ParsedDockerfile:
     def _is_stage(self, name: str, *, before: int) -> bool:
         return self._by_name.get(name.lower(), before) < before
 
-    def _expand(self, text: str, variables: Mapping[str, str] | None = None) -> str:
-        return expand(text, self.global_args if variables is None else variables, self.escape)
+    def _expand(
+        self, line: int, text: str, variables: Mapping[str, str] | None = None, *, is_strict: bool = False
+    ) -> str:
+        variables = self.global_args if variables is None else variables
+        return expand(text, variables, self.escape, is_strict=is_strict, spend=partial(self.spend, line))
+
+    def spend(self, line: int, characters: int) -> None:
+        """Count text that variables put into a line. Raises ConfigError if there is too much, for any builder."""
+        self._budget.spend(Position(self._file, line, 1), characters=characters)
 
     def _instructions(self, text: str) -> Iterator[tuple[Instruction, bool]]:
         """Yield each instruction, and whether ONBUILD precedes it."""

@@ -83,6 +83,7 @@ class Translation:
         self._parsed, self._bases, self._staged, self._version = parsed, bases, staged, version
         self._scopes: dict[int, _Scope] = {}
         self._scope = _Scope({}, "/", "", set())
+        self._line = 1  # of the instruction that is being rewritten
         self._written_stages: set[str] = set()
         self._cache_stages: set[str] = set()
 
@@ -116,6 +117,7 @@ class Translation:
         return [with_cache_key(step, {}) for step in steps]
 
     def rewrite(self, one: Instruction) -> list[Instruction]:
+        self._line = one.line
         variables = self._parsed.given_args | self._scope.variables  # buildah declares some arguments by itself
         named = [variables.get(name) for name in re.findall(r"\$\{?(\w+)", one.rest)]
         self._scope.dependencies.add(Dependencies(short_digest(one._replace(line=0), self._scope.variables, named)))
@@ -171,6 +173,7 @@ class Translation:
             value = self._expand(default) if has_default else self._parsed.global_args.get(name)
         if value is None:
             return [one]
+        self._spend(len(value))
         scope.arguments[name] = value
         if scope.environment.get(name, value) != value:  # in BuildKit it wins over an earlier ENV, during the build
             scope.shadowed.setdefault(name, scope.environment[name])
@@ -179,6 +182,7 @@ class Translation:
         return [one if has_default else one._replace(rest=self._argument(name))]
 
     def _argument(self, name: str) -> str:
+        self._spend(len(self._scope.arguments[name]))
         return name if name in self._parsed.given_args else f'{name}="{_escaped(self._scope.arguments[name])}"'
 
     def _set_environment(self, one: Instruction, arguments: list[str]) -> None:
@@ -327,15 +331,18 @@ class Translation:
         documents = heredoc_files(one)
         if len(documents) != source_count:
             raise self._refuse(one, "a here-document beside other sources", "copy them separately")
+        expand = partial(words.expand, is_document=True, is_strict=True, spend=self._spend)
         texts = {
-            name: text if is_literal else words.expand(text, self._scope.variables, is_document=True, is_strict=True)
-            for name, text, is_literal in documents
+            name: text if is_literal else expand(text, self._scope.variables) for name, text, is_literal in documents
         }
         directory = self._staged.documents(texts, symbolic_mode=symbolic_mode)
         return f"{directory}/{documents[0].name if len(documents) == 1 else ''}"
 
     def _expand(self, text: str) -> str:
-        return words.expand(text, self._scope.variables, self._parsed.escape, is_strict=True)
+        return words.expand(text, self._scope.variables, self._parsed.escape, is_strict=True, spend=self._spend)
+
+    def _spend(self, characters: int) -> None:
+        self._parsed.spend(self._line, characters)
 
     def _literal(self, one: Instruction, variable: str) -> str:
         """The value of a form of `${…}` that older buildah lacks."""

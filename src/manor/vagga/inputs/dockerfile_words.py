@@ -48,18 +48,34 @@ def replace_variables(text: str, pattern: str, replace: Callable[[str], str], es
 
 
 def expand(
-    text: str, variables: Mapping[str, str], escape: str = "\\", *, is_document: bool = False, is_strict: bool = False
+    text: str,
+    variables: Mapping[str, str],
+    escape: str = "\\",
+    *,
+    is_document: bool = False,
+    is_strict: bool = False,
+    spend: Callable[[int], None] = lambda _: None,
 ) -> str:
-    """Substitute variables and remove quotes. In a here-document, quotes are text. `is_strict` enforces `${A?}`."""
-    return _Reader(text, variables, escape, is_document, is_strict).read()
+    """Substitute variables and remove quotes. In a here-document, quotes are text. `is_strict` enforces `${A?}`.
+
+    `spend` gets the length of each substituted text before it is copied, and may raise.
+    """
+    return _Reader(text, variables, escape, is_document, is_strict, spend).read()
 
 
 class _Reader:
     def __init__(
-        self, text: str, variables: Mapping[str, str], escape: str, is_document: bool, is_strict: bool
+        self,
+        text: str,
+        variables: Mapping[str, str],
+        escape: str,
+        is_document: bool,
+        is_strict: bool,
+        spend: Callable[[int], None],
     ) -> None:
         self._text, self._variables, self._escape, self._is_document = text, variables, escape, is_document
         self._at, self._is_strict = 0, is_strict
+        self._spend = spend
 
     def read(self, until: str = "", *, is_quoted: bool = False, is_pattern: bool = False) -> str:
         """Read up to one of the characters of `until`, and stop before it."""
@@ -95,7 +111,7 @@ class _Reader:
         return inside
 
     def _substitute(self, name: str, operator: str | None) -> str:
-        value = self._variables.get(name, "")
+        value = self._paid(self._variables.get(name, ""))
         if operator is None:
             return value
         word = self.read("/}" if "/" in operator else "}", is_pattern=operator[:1] in ("#", "%", "/"))
@@ -117,8 +133,13 @@ class _Reader:
                 length = _prefix_length(value[::-1], _wildcards(word)[::-1], longest=operator == "%%")
                 return value[: len(value) - length]
             case "/" | "//":
-                return re.sub("".join(_wildcards(word)), lambda _: replacement, value, count=int(operator == "/"))
+                pattern = "".join(_wildcards(word))
+                return re.sub(pattern, lambda _: self._paid(replacement), value, count=int(operator == "/"))
         return value
+
+    def _paid(self, text: str) -> str:
+        self._spend(len(text))
+        return text
 
 
 def _wildcards(pattern: str) -> list[str]:
