@@ -700,6 +700,52 @@ def test_a_file_changed_between_its_count_and_its_copy_is_taken_once_more(tiny: 
     assert project.run("_build", "top").stderr == b""
 
 
+def test_only_changed_files_are_copied_again_and_the_image_is_the_same(project: ProjectFolder) -> None:
+    """Even above a changed layer."""
+    steps = "!Copy { source: /work/conf, path: /conf }, !Copy { source: /work/site, path: /srv/site, owner-uid: 7 }"
+    project.config(f"containers: {{c: {{setup: [{steps}], auto-clean: true}}}}")
+    names = ["edited", "executable", "damaged", "removed", *(f"{number % 3}/a b{number}" for number in range(30))]
+    for name in names:
+        project.write(f"site/{name}", "old")
+    project.write("conf", "old")
+    program = """if True:
+        import sys
+        from manor.vagga import entry
+        from manor.vagga.image_store import layers
+        from manor.vagga.steps import files
+        def count(module, name, describe):
+            function = getattr(module, name)
+            setattr(module, name, lambda *args: print(describe(args[0]), flush=True) or function(*args))
+        count(files, "_copy_entry", lambda found: f"copied {found.place}")
+        count(layers, "_normalize_entry", lambda path: f"read {path.partition('/diff/srv/')[2]}")
+        sys.exit(entry.main())
+        """
+
+    def build(*options: str) -> tuple[set[str], Path]:
+        words = [sys.executable, "-c", program, "_build", *options, "c"]
+        log = subprocess.run(words, cwd=project.root, env=project.environment(), capture_output=True, check=True)
+        lines = log.stderr.decode().splitlines()
+        copied, read = (
+            {name for name in [*names, "new"] if f"{verb} site/{name}" in lines} for verb in ("copied", "read")
+        )
+        assert copied == read
+        return copied, project.image("c")
+
+    assert build()[0] == set(names)
+    for path in ("conf", "site/edited", "site/new"):
+        project.write(path, "new")
+    (project.root / "site/executable").chmod(0o755)
+    (project.root / "site/removed").unlink()
+    (project.image("c") / "srv/site/damaged").write_text("bad")
+    copied, image = build()
+    assert copied - {"damaged"} == {"edited", "executable", "new"}  # an image of reflinks cannot damage its layer
+    assert (image / "srv/site/damaged").read_text() == "old"
+    content = seen(image)
+    shutil.rmtree(project.root / ".vagga")
+    assert build() == ({*names, "new"} - {"removed"}, image) and seen(image) == content
+    assert build("--force")[0] == {*names, "new"} - {"removed"}
+
+
 def test_a_copied_file_of_an_owner_without_a_number_inside_is_built_once(tiny: Tiny) -> None:
     project = tiny(
         options="uids: [0, 65534]\ngids: [0, 65534]\n",

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
+from manor.vagga.inputs import file_digests
 from manor.vagga.inputs.file_digests import ProjectFiles
-from manor.vagga.inputs.file_selection import Selection, parse_rules
+from manor.vagga.inputs.file_selection import Rule, Selection, parse_rules
 
 
 def taken(selection: Selection, path: str) -> bool:
@@ -53,6 +57,29 @@ def test_rules_take_what_the_table_says(rules: list[str], path: str, wanted: boo
     assert taken(parse_rules(tuple(rules), with_defaults=True), path) is wanted
 
 
+_GLOBS = st.lists(st.sampled_from(["a", "b", "*", "**", "a*", "?b"]), min_size=1, max_size=3).map("/".join)
+_RULES = st.tuples(st.sampled_from(["/", "!/", "!"]), _GLOBS, st.sampled_from(["", "/"])).map("".join)
+_PATHS = st.lists(st.sampled_from(["a", "b", "ab", "c"]), min_size=1, max_size=3).map("/".join)
+
+
+@given(st.lists(_RULES | st.just("/"), min_size=1, max_size=4), st.lists(_PATHS, max_size=12))
+def test_deciding_once_for_a_directory_changes_no_result(rules: list[str], paths: list[str]) -> None:
+    selection = parse_rules(tuple(rules), with_defaults=False)
+    for path in paths:
+        matches = [(rule.match(path, is_directory=False), n, rule.includes) for n, rule in enumerate(selection.rules)]
+        strongest, _, includes = max(matches)
+        assert selection.takes(path, is_directory=False) is (bool(strongest) and includes)
+
+
+def test_rules_are_not_matched_against_every_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    selection = parse_rules(("/", "!*.db-wal"), with_defaults=False)
+    matched, match = [], Rule.match
+    monkeypatch.setattr(Rule, "match", lambda *args, **options: matched.append(args) or match(*args, **options))
+    assert all(selection.takes(f"site/{number}.html", is_directory=False) for number in range(100))
+    assert not selection.takes("site/shop.db-wal", is_directory=False)
+    assert len(matched) == 4
+
+
 def test_a_rule_of_many_stars_takes_no_time() -> None:
     """Every star tried at every place took 50 s for this one."""
     began = time.process_time()
@@ -84,6 +111,23 @@ def test_a_directory_comes_along_only_with_something_in_it(tmp_path: Path) -> No
     assert names(root, parse_rules(("/hello", "/**/file"), with_defaults=True)) == ["hello", "subdir", "subdir/file"]
     assert names(root, parse_rules(("/empty/",), with_defaults=True)) == ["empty"]
     assert names(root, parse_rules(("/empty",), with_defaults=True)) == []
+
+
+@pytest.mark.parametrize(("settled_ns", "walks"), [(-(10**9), 0), (10**12, 1)], ids=["settled", "fresh"])
+def test_an_unchanged_tree_is_walked_once(tmp_path, monkeypatch, settled_ns, walks):
+    monkeypatch.setattr(file_digests, "SETTLED_NS", settled_ns)
+    files, everything = ProjectFiles(tree(tmp_path, "sub/a")), parse_rules((), with_defaults=True)
+    os.utime(tmp_path / "sub", (0, 0))
+    first = files.select(".", everything)
+    listed, scandir = [], os.scandir
+    monkeypatch.setattr(os, "scandir", lambda path: listed.append(path) or scandir(path))
+    later = files.again()
+    assert [found.path for found in later.select(".", everything)] == [found.path for found in first]
+    assert (listed.count(tmp_path), later.watched) == (walks, files.watched)
+    (tmp_path / "sub/a").write_text("longer than before")
+    assert later.select(".", everything)[-1].stat.st_size == 18
+    (tmp_path / "sub/b").touch()
+    assert later.select(".", everything)[-1].path == "sub/b"
 
 
 def test_by_default_version_control_and_backups_stay_outside(tmp_path: Path) -> None:

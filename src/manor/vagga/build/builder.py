@@ -286,10 +286,16 @@ class Builder:
                         action()
             finally:
                 mounts.unmount(store.stage, lazy=True)
+            unchanged = guest.unchanged
+            if unchanged is not None:
+                unchanged.link_into(place / "diff")
             made = commit_layer(
                 store, place, key=key, below=done.below, ids=self._order.ids,
                 step=title, seconds=time.time() - began, state=guest.state, parts=parts,
+                known={} if unchanged is None else unchanged.entries,
             )  # fmt: skip
+            if unchanged is not None:
+                unchanged.offer(made)
             add_pulled(made.directory, guest.pulled)
             return made
 
@@ -336,7 +342,7 @@ class Builder:
         split = self._done.inherited or len(layers)
         own = layers[split:]
         # lithos reads configs from the topmost layer. They are elsewhere if the base has a symlink at /config.
-        if order.container.layered and (not own or any("config" in layer.entries() for layer in own)):
+        if order.container.layered and (not own or any("config" in layer.entries() for layer in reversed(own))):
             below = store_shared_layers(order.store, layers[:split], order.ids)
             return write_layer(own, below, root), below
         flatten(merged := merge(layers), root, _NEVER_LINKED)

@@ -40,7 +40,7 @@ class Versions:
 
     def again(self) -> Versions:
         """Return a new instance that reads the project's files again."""
-        return Versions(self._containers, ProjectFiles(self.files.root))
+        return Versions(self._containers, self.files.again())
 
     def version(self, name: str) -> str:
         """Return 64 hex digits. Raises UnknownVersion if an input file does not exist yet."""

@@ -25,12 +25,13 @@ class Images:
         self._held: list[int] = []  # locks that protect found images from garbage collection
         settings = project.settings
         self.store = Store(project.root / ".vagga", settings.directory("storage_dir"), settings.directory("cache_dir"))
-        self.look_again()
+        self.versions = Versions(self.project.containers, ProjectFiles(self.project.root))
+        self._found: dict[str, Image | None] = {}
 
     def look_again(self) -> None:
         """Discard what is memoized about the project's files and images."""
-        self.versions = Versions(self.project.containers, ProjectFiles(self.project.root))
-        self._found: dict[str, Image | None] = {}
+        self.versions = self.versions.again()
+        self._found = {}
         while self._held:
             os.close(self._held.pop())
 

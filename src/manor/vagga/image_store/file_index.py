@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from manor.vagga.errors import PreparationError
 
 _ESCAPED: Final = re.compile(r"[\s\\\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+_NOT_NAMES: Final = frozenset({"", ".", ".."})
 
 
 class Entry(NamedTuple):
@@ -27,8 +28,8 @@ class Entry(NamedTuple):
     attributes: str
 
     def line(self, path: str) -> str:
-        kind, mode, *rest = self
-        return " ".join([kind, f"{mode:04o}", *(_escaped(str(field)) or "-" for field in (*rest, path))]) + "\n"
+        kind, mode, owner, size, time, content, attributes = self
+        return f"{kind} {mode:04o} {owner} {size} {time} {_escaped(content)} {_escaped(attributes)} {_escaped(path)}\n"
 
 
 def read_entries(file: Path) -> dict[str, Entry]:
@@ -36,9 +37,9 @@ def read_entries(file: Path) -> dict[str, Entry]:
     entries = {}
     with open(file, encoding="utf-8") as lines:
         for line in lines:
-            kind, mode, *rest = line.split()
-            owner, size, time, content, attributes, path = map(unescape, rest)
-            if path != "." and not {"", ".", ".."}.isdisjoint(path.split("/")):  # path traversal
+            kind, mode, owner, size, time, content, attributes, path = line.split()
+            content, attributes, path = unescape(content), unescape(attributes), unescape(path)
+            if path != "." and not _NOT_NAMES.isdisjoint(path.split("/")):  # path traversal
                 raise PreparationError(f"{file} names `{path}`, which vagga never writes; remove it and build again")
             entries[path] = Entry(kind, int(mode, 8), owner, int(size), int(time), content, attributes)
     return entries
@@ -48,6 +49,8 @@ def _escaped(text: str) -> str:
     r"""Blanks, backslashes and what cannot be printed as \ooo, byte by byte; a lone `-` too, which means nothing."""
     if text == "-":
         return r"\055"
+    if text.isprintable() and " " not in text and "\\" not in text:  # much quicker than the search
+        return text or "-"
     return _ESCAPED.sub(lambda found: "".join(f"\\{byte:03o}" for byte in os.fsencode(found[0])), text)
 
 

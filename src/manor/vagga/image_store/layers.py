@@ -109,11 +109,11 @@ def get_layer(store: Store, name: str, *, use: bool = False) -> Layer | None:
 
 def commit_layer(
     store: Store, unfinished: Path, *, key: str, below: str, ids: tuple[str, str], step: str, seconds: float,
-    state: BuildState, parts: tuple[str, ...] = (),
+    state: BuildState, parts: tuple[str, ...] = (), known: Mapping[str, Entry] = {},
 ) -> Layer:  # fmt: skip
-    """Hash `unfinished/diff` and store it as a layer. An identical existing layer is reused."""
+    """Hash `unfinished/diff` except its `known` files, and store it as a layer. An identical existing one is reused."""
     remove_tree(unfinished / "work")
-    entries = normalize_layer(unfinished / "diff", state.epoch_or_default)
+    entries = normalize_layer(unfinished / "diff", state.epoch_or_default, known)
     text = "".join(entry.line(path) for path, entry in entries.items())
     identity = hashlib.sha256(f"{below}\n{text}".encode()).hexdigest()
     # Layers with the same identity can still differ in their id maps and build state.
@@ -148,14 +148,14 @@ def mark_synced(layers: Iterable[Layer]) -> None:
         (layer.directory / SYNCED).touch()
 
 
-def normalize_layer(top: Path, epoch: int) -> dict[str, Entry]:
+def normalize_layer(top: Path, epoch: int, known: Mapping[str, Entry] = {}) -> dict[str, Entry]:
     """Clamp times to the epoch, drop overlayfs attributes other than the opaque flag, and return the index."""
     found: dict[str, Entry] = {}
     for directory, names, files in os.walk(top, topdown=False):
         inner = os.path.relpath(directory, top)
         for name in (*files, *names):
             path = name if inner == "." else f"{inner}/{name}"
-            if (entry := _normalize_entry(f"{directory}/{name}", epoch)) is not None:
+            if (entry := known.get(path) or _normalize_entry(f"{directory}/{name}", epoch)) is not None:
                 found[path] = entry
     top_entry = _normalize_entry(str(top), epoch)
     assert top_entry is not None
@@ -173,14 +173,11 @@ def _normalize_entry(path: str, epoch: int) -> Entry | None:
     time = min(status.st_mtime_ns, epoch * 10**9)
     if time != status.st_mtime_ns:
         os.utime(path, ns=(time, time), follow_symlinks=False)
-    attributes = []
-    for name in sorted(os.listxattr(path, follow_symlinks=False)):
+    for name in os.listxattr(path, follow_symlinks=False):
         if name == OPAQUE:
             kind = "o"
         elif name.startswith(_OVERLAY_PREFIX):
             os.removexattr(path, name, follow_symlinks=False)
-        else:
-            attributes.append(f"{name}={os.getxattr(path, name, follow_symlinks=False).hex()}")
     size, content = 0, ""
     if kind == "f":
         size = status.st_size
@@ -189,7 +186,13 @@ def _normalize_entry(path: str, epoch: int) -> Entry | None:
     elif kind == "l":
         content = os.readlink(path)
     mode = 0o777 if kind == "l" else stat.S_IMODE(status.st_mode)
-    return Entry(kind, mode, f"{status.st_uid}:{status.st_gid}", size, time, content, ",".join(attributes))
+    return Entry(kind, mode, f"{status.st_uid}:{status.st_gid}", size, time, content, indexed_attributes(path))
+
+
+def indexed_attributes(path: str | Path) -> str:
+    """Return a file's extended attributes as an index has them."""
+    names = (name for name in sorted(os.listxattr(path, follow_symlinks=False)) if not name.startswith(_OVERLAY_PREFIX))
+    return ",".join(f"{name}={os.getxattr(path, name, follow_symlinks=False).hex()}" for name in names)
 
 
 _KINDS: Final = {stat.S_IFREG: "f", stat.S_IFDIR: "d", stat.S_IFLNK: "l", stat.S_IFIFO: "p", stat.S_IFCHR: "w"}
@@ -251,20 +254,20 @@ def flatten(merged: Merged, into: Path, never_linked: tuple[str, ...] = ()) -> N
     directories = []
     copied: dict[tuple[int, int], str] = {}  # preserves hard links among copies
     can_clone = _can_clone(merged, into.parent)
-    with contextlib.closing(_Sources()) as sources:
+    with contextlib.closing(LayerReader()) as sources:
         for path, (entry, diff) in merged.entries.items():
             target = str(into) if path == "." else f"{into}/{path}"
             if entry.kind == "d":
                 os.mkdir(target, 0o700)
                 directories.append((diff, path, target))
-            elif can_clone or path.startswith(never_linked) or not _linked(sources.find(diff, path), target):
+            elif can_clone or path.startswith(never_linked) or not try_link(sources.find(diff, path), target):
                 _copy(sources.find(diff, path), target, copied)
         for diff, path, target in reversed(directories):
             source = sources.find(diff, path)
             _copy_metadata(source, target, os.lstat(source))
 
 
-class _Sources:
+class LayerReader:
     """Opens files in layers without following symlinks, since a layer may come from an untrusted project."""
 
     def __init__(self) -> None:
@@ -286,7 +289,8 @@ class _Sources:
             self._parent = None
 
 
-def _linked(source: str, target: str) -> bool:
+def try_link(source: str, target: str) -> bool:
+    """Make a hard link. Returns False if the file cannot have one there."""
     try:
         os.link(source, target, follow_symlinks=False)
     except OSError as error:

@@ -21,8 +21,8 @@ from manor.kernel import rooted_paths
 from manor.kernel.files import write_whole
 from manor.kernel.holes import sha256_of
 from manor.vagga.errors import ConfigurationError, PreparationError, UnknownVersion
-from manor.vagga.inputs.file_selection import FileFilter, parse_rules
-from manor.vagga.warm_start.plan_cache import SETTLED_NS, cache_directory
+from manor.vagga.inputs.file_selection import FileFilter, Selection, parse_rules
+from manor.vagga.warm_start.plan_cache import SETTLED_NS, cache_directory, unchanged
 
 if TYPE_CHECKING:
     from manor.vagga.warm_start.plan_cache import State
@@ -51,6 +51,13 @@ class SelectedFile:
         return stat.S_IFMT(self.stat.st_mode)
 
 
+class _Listing(msgspec.Struct, frozen=True):
+    """What a selection has found below a directory. It holds while the paths that were examined keep their states."""
+
+    found: list[SelectedFile]
+    states: dict[str, State]
+
+
 class ProjectFiles:
     """Read access to the project's files. `watched` holds the state of every path that was examined."""
 
@@ -58,7 +65,14 @@ class ProjectFiles:
         self.root = root
         self.watched: dict[str, State] = {}
         self._digests = DigestCache()
+        self._listings: dict[tuple[str, FileFilter], _Listing] = {}
         self._texts: dict[str, str] = {}
+
+    def again(self) -> ProjectFiles:
+        """Return an instance that sees the files as they are now, and repeats no work for those that are unchanged."""
+        files = ProjectFiles(self.root)
+        files._digests, files._listings = self._digests, self._listings
+        return files
 
     def select(self, path: str, selection: FileFilter) -> list[SelectedFile]:
         """List a path and the selected entries below it, sorted.
@@ -69,12 +83,30 @@ class ProjectFiles:
         top = SelectedFile("", place, self._watched_stat(place))
         if not stat.S_ISDIR(top.stat.st_mode):
             return [top]
-        return [top, *sorted(self._walk(place, "", selection), key=lambda found: os.fsencode(found.path))]
+        listing = self._listings.get((place, selection)) if isinstance(selection, Selection) else None
+        if listing is None or not unchanged(listing.states.items()):
+            listing = self._list(top, selection)
+        self.watched |= listing.states
+        return [top, *listing.found]
 
-    def _walk(self, directory: str, prefix: str, selection: FileFilter) -> Iterator[SelectedFile]:
+    def _list(self, top: SelectedFile, selection: FileFilter) -> _Listing:
+        """Walk a directory. The result is kept unless a directory is so fresh that a new entry might not show."""
+        settled_ns = time.time_ns() - SETTLED_NS
+        states = {str(self.root / top.place): _state(top.stat)}
+        found = sorted(self._walk(top.place, "", selection, states), key=lambda found: os.fsencode(found.path))
+        listing = _Listing(found, states)
+        changes = (max(times) for _, _, mode, *times in filter(None, states.values()) if stat.S_ISDIR(mode))
+        if isinstance(selection, Selection) and max(changes) <= settled_ns:
+            self._listings[top.place, selection] = listing
+        return listing
+
+    def _walk(
+        self, directory: str, prefix: str, selection: FileFilter, states: dict[str, State]
+    ) -> Iterator[SelectedFile]:
+        above = "" if directory == "." else f"{directory}/"
         with os.scandir(self.root / directory) as entries:
             for entry in entries:
-                path, place = prefix + entry.name, os.path.normpath(f"{directory}/{entry.name}")
+                path, place = prefix + entry.name, above + entry.name
                 is_directory = entry.is_dir(follow_symlinks=False)
                 if not is_directory and not selection.takes(path, is_directory=False):
                     continue
@@ -82,26 +114,27 @@ class ProjectFiles:
                 if is_directory and not enters and not selection.takes(path, is_directory=True):
                     continue
                 status = entry.stat(follow_symlinks=False)
-                self._remember(place, status)
-                below = list(self._walk(place, path + "/", selection)) if enters else []
+                states[entry.path] = _state(status)
+                below = list(self._walk(place, path + "/", selection, states)) if enters else []
                 if below or selection.takes(path, is_directory=is_directory):
                     yield SelectedFile(path, place, status)
                     yield from below
 
     def content(self, found: SelectedFile) -> str:
         """The digest of a file's content, or the target of a link."""
-        shown = self.root / found.place
-        target = os.readlink(shown) if found.kind == stat.S_IFLNK else ""
+        kind = found.kind
+        target = os.readlink(self.root / found.place) if kind == stat.S_IFLNK else ""
         for text, what in ((found.path, "name"), (target, "target")):
             try:
                 text.encode()
             except UnicodeEncodeError:
-                raise PreparationError(f"the {what} of {os.fsencode(shown)!r} is not UTF-8; rename it") from None
-        if found.kind == stat.S_IFLNK:
+                shown = os.fsencode(self.root / found.place)
+                raise PreparationError(f"the {what} of {shown!r} is not UTF-8; rename it") from None
+        if kind == stat.S_IFLNK:
             return target
-        if found.kind == stat.S_IFREG:
+        if kind == stat.S_IFREG:
             return self._digests.digest(found.stat, lambda: self.open(found.place))
-        raise PreparationError(f"{shown} is not a file, symlink or directory; exclude it with a rule")
+        raise PreparationError(f"{self.root / found.place} is not a file, symlink or directory; exclude it with a rule")
 
     def open(self, place: str) -> int:
         """Open a selected file, refusing a symlink that has replaced it since."""
@@ -168,13 +201,8 @@ class ProjectFiles:
         except (FileNotFoundError, NotADirectoryError) as error:
             self.watched[str(self.root / place)] = None
             raise UnknownVersion(place) from error
-        self._remember(place, status)
+        self.watched[str(self.root / place)] = _state(status)
         return status
-
-    def _remember(self, place: str, status: os.stat_result) -> None:
-        self.watched[os.path.join(self.root, place) if place != "." else str(self.root)] = (
-            status.st_ino, status.st_size, status.st_mode, status.st_mtime_ns, status.st_ctime_ns,
-        )  # fmt: skip
 
 
 class _CachedDigest(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -202,7 +230,7 @@ class DigestCache:
         if self._known is None:
             self._known = self._read()
         name = f"{status.st_dev:x}:{status.st_ino:x}"
-        known = self._known.get(name) or self._added.get(name)
+        known = self._added.get(name) or self._known.get(name)
         if known is not None and (known.size, known.mtime_ns, known.ctime_ns) == _times(status):
             return known.digest
         began_ns = time.time_ns()
@@ -230,6 +258,10 @@ class DigestCache:
             return msgspec.msgpack.decode(self._file.read_bytes(), type=dict[str, _CachedDigest]) if self._file else {}
         except (OSError, msgspec.MsgspecError):
             return {}
+
+
+def _state(status: os.stat_result) -> State:
+    return status.st_ino, status.st_size, status.st_mode, status.st_mtime_ns, status.st_ctime_ns
 
 
 def _times(status: os.stat_result) -> tuple[int, int, int]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Final, Protocol
 
 from manor.config.globs import name_expression
@@ -72,13 +72,31 @@ class FileFilter(Protocol):
     def enters(self, path: str) -> bool: ...
 
 
-class Selection(DataStruct, frozen=True):
+class Selection(DataStruct, frozen=True, dict=True):
     """A list of rules, applied to `/`-separated paths relative to the source."""
 
     rules: tuple[Rule, ...]
 
     def takes(self, path: str, *, is_directory: bool) -> bool:
         """Is this path itself selected? (Directories come along with what is selected below them anyway.)"""
+        directory, _, name = path.rpartition("/")
+        if not is_directory and not self._file_names.fullmatch(name):  # most files: the directory decides for all
+            if directory not in self._inherited:
+                self._inherited[directory] = self._takes(path, is_directory=False)
+            return self._inherited[directory]
+        return self._takes(path, is_directory=is_directory)
+
+    @cached_property
+    def _file_names(self) -> re.Pattern[str]:
+        """Matches the name of every file that a rule might match exactly."""
+        last_parts = (rule.parts[-1] for rule in self.rules if rule.parts and not rule.directories_only)
+        return re.compile("|".join(".*" if part is None else part.pattern for part in last_parts), re.DOTALL)
+
+    @cached_property
+    def _inherited(self) -> dict[str, bool]:
+        return {}
+
+    def _takes(self, path: str, *, is_directory: bool) -> bool:
         match, rule, _ = self._strongest(path, is_directory=is_directory)
         if is_directory:  # `/dir/` brings even an empty directory, nothing else does
             return rule is not None and rule.includes and rule.directories_only and match >= _Match.ANY_DEPTH

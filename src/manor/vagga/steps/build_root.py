@@ -15,7 +15,7 @@ import stat
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -25,7 +25,9 @@ from manor.kernel import rooted_paths
 from manor.kernel.files import remove_tree
 from manor.vagga.errors import PreparationError, StepFailed, is_quiet
 from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.image_store.file_index import Entry
 from manor.vagga.image_store.store import Store, in_cache
+from manor.vagga.image_store.unchanged_files import UnchangedFiles
 from manor.vagga.inputs.file_digests import TEXT_BYTES_MAX, ProjectFiles
 from manor.vagga.inputs.git_worktree import worktree_mounts
 from manor.vagga.inputs.image_digests import PulledImage
@@ -104,6 +106,7 @@ class BuildRoot:
         self.container = container
         self.at_success: list[Callable[[], None]] = []
         self.pulled: list[PulledImage] = []  # the registry images that the step has used
+        self.unchanged: UnchangedFiles | None = None  # what the builder adds to the step's layer
         self.held = contextlib.ExitStack()
         self._store = store
         self._log = log
@@ -203,6 +206,12 @@ class BuildRoot:
                 place = places[above] / name
                 place.unlink(missing_ok=True)
             put(tree / inner, place, status)
+
+    def take_unchanged(self, purpose: str, wanted: Mapping[str, Entry]) -> Collection[str]:
+        """Return the paths that the step need not write, because its previous layer has them. Call it once."""
+        self.unchanged = UnchangedFiles(self._store, purpose, force=self.force)
+        self.unchanged.take(wanted)
+        return self.unchanged.entries.keys()
 
     def refuse_mount_point(self, path: str) -> None:
         """Refuse paths that vagga mounts over during a build."""

@@ -13,6 +13,8 @@ from manor.config.units import Pattern
 from manor.kernel import rooted_paths
 from manor.kernel.holes import read_chunks, write_range
 from manor.vagga.errors import PreparationError
+from manor.vagga.image_store.file_index import Entry
+from manor.vagga.image_store.layers import indexed_attributes
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.path_rules import InsidePath, ProjectPath, below_work, normal
 from manor.vagga.steps.shell import Id
@@ -63,8 +65,12 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
     def build(self, guest: BuildRoot) -> None:
         found = self._found(guest.files)
         top = guest.place(self.path, directory=found[0].kind == stat.S_IFDIR)
+        unchanged = self._take_unchanged(guest, found, top)
         copied = []
         for one in found:
+            if one.path in unchanged:
+                copied.append(self._fields(one, unchanged[one.path]))
+                continue
             place = top / one.path if one.path else top
             copied.append(self._fields(one, _copy_entry(one, place, guest.files)))
             if one.path or top != guest.root:  # the root itself stays as it is
@@ -75,6 +81,24 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
             raise InputChanged(
                 f"the files of `{self.source}` keep changing during the copy; retry when they are stable"
             )
+
+    def _take_unchanged(self, guest: BuildRoot, found: list[SelectedFile], top: Path) -> dict[str, str]:
+        """Return the digests of the files that need no copy. Only in a new directory is nothing in their way."""
+        if found[0].kind != stat.S_IFDIR or os.path.lexists(top):
+            return {}
+        top.mkdir(0o700)
+        attributes = indexed_attributes(top)  # those that a new file gets here, such as a label of SELinux
+        prefix = f"{top.relative_to(guest.root.resolve())}/"
+        owner = f"{self.owner_uid}:{self.owner_gid}"
+        time = guest.state.epoch_or_default * 10**9
+        digests = {path: content for path, *_, content in guest.counted["files"]}
+        wanted = {
+            prefix + one.path: Entry("f", self._mode(one), owner, one.stat.st_size, time, digests[one.path], attributes)
+            for one in found
+            if one.kind == stat.S_IFREG and one.path in digests
+        }
+        taken = guest.take_unchanged(f"{self.name} {self.words}", wanted)
+        return {path.removeprefix(prefix): wanted[path].content for path in taken}
 
     @property
     def words(self) -> str:
