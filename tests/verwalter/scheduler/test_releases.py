@@ -412,6 +412,20 @@ def test_a_lock_stops_the_daemons_only_after_a_job_on_the_volume(play):
     assert after(play, 0.5).ready == {"site/web": 3} and pin(play)["lock"]["stopped"]
 
 
+@pytest.mark.parametrize(("needs", "is_last"), [(["db"], True), ([], False)])
+def test_a_lock_stops_a_database_after_the_services_that_depend_on_it(play, needs, is_last):
+    daemons = DECLARATION["daemons"] | {"web": {"volumes": ["data"], "after": needs}}
+    deploy(play, "v1", DECLARATION | {"daemons": daemons})
+    settle(play)
+    seen = []
+    edit_input(play, lambda _: seen.append({name.partition("-")[0] for _, name in running(play)}))
+    volume_action(play, "lock_volume")
+    after(play, 0.5)
+    assert ({"site/db"} in seen) == is_last
+    assert {"site/web"} not in seen
+    assert pin(play)["lock"]["stopped"]
+
+
 def test_a_job_on_a_dead_node_does_not_hold_up_the_restore_of_its_volume(play):
     play.runtime["site"]["v1"]["commands"]["migrate"]["named_volumes"] = ["data"]
     settle(play)

@@ -212,7 +212,7 @@ class Allocator:
 
     def _request(self, role: RoleRound, key: str, daemon: Daemon, wanted: Mapping[str, int]) -> Request:
         setups = {slot: role.state.slots[slot].daemons.get(key) for slot in wanted}
-        locations = {slot: volumes.locate(role, setup, is_daemon=True) for slot, setup in setups.items()}
+        locations = {slot: volumes.locate_daemon(role, key, slot) for slot in wanted}
         movable = [setup for slot, setup in setups.items() if setup is not None and locations[slot] is None]
         may_write = any(setup.shipped_volumes for setup in movable)  # its first write pins the volume where it runs
         needs_room = any(setup.cpu or setup.memory for setup in movable)

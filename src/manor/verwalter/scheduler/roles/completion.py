@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from manor.model.role_state import Completion
 from manor.model.rules.nodes import COMPLETED, Node
 from manor.model.rules.role import RoleRound
-from manor.verwalter.scheduler.roles.volumes import locate
+from manor.verwalter.scheduler.roles.volumes import locate_daemon
 
 
 def without_completed(role: RoleRound, daemon: str, wanted: int) -> int:
@@ -105,7 +105,7 @@ def _forget_other_count(role: RoleRound, daemon: str, count: int, *, is_per_node
 
 
 def _count_staying(role: RoleRound, daemon: str, slot: str) -> int:
-    location = locate(role, role.state.slots[slot].daemons.get(daemon), is_daemon=True)
+    location = locate_daemon(role, daemon, slot)
     staying = 0
     for host, count in _placed(role, daemon, slot).items():
         node = role.nodes.get(host)

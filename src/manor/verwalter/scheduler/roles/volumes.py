@@ -6,6 +6,8 @@ and are not pinned.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from manor.model.role_state import Setup
@@ -21,26 +23,40 @@ from manor.volumes.policy.copies import stale_holders
 
 def locate(this: RoleRound, setup: Setup | None, *, is_daemon: bool = False) -> Location | None:
     """Return where a daemon or command must run because of its volumes; None if it may run anywhere."""
-    names = [] if setup is None else binding_volumes(this, setup)
-    names = names and sorted(set(names) - per_node_volumes(this))
+    return _locate(this, setup, lambda pin: is_daemon and _lock_awaits_job(this, pin))
+
+
+def locate_daemon(role: RoleRound, daemon: str, slot: str) -> Location | None:
+    """Like `locate`, but under a lock the daemon serves until those that depend on it have stopped."""
+    is_placed = bool(role.placed(daemon, slot))
+
+    def is_lock_deferred(pin: VolumePin) -> bool:
+        return _lock_awaits_job(role, pin) or (is_placed and _lock_awaits_dependent(role, pin, daemon))
+
+    return _locate(role, role.state.slots[slot].daemons.get(daemon), is_lock_deferred)
+
+
+def _locate(role: RoleRound, setup: Setup | None, is_lock_deferred: Callable[[VolumePin], bool]) -> Location | None:
+    names = [] if setup is None else binding_volumes(role, setup)
+    names = names and sorted(set(names) - per_node_volumes(role))
     if not names:
         return None
     for name in names:
-        unavailable = _unavailable(this, name, is_daemon=is_daemon)
+        unavailable = _unavailable(role, name, is_lock_deferred)
         if unavailable is not None:
             return unavailable
-    hosts = {name: this.pins[f"{this.sandbox}/{name}"].host for name in names}
+    hosts = {name: role.pins[f"{role.sandbox}/{name}"].host for name in names}
     where = ", ".join(f"volume `{name}` is on {host}" for name, host in hosts.items())
     if len(set(hosts.values())) > 1:
-        wait = VolumeWait(cause="split", volume=f"{this.sandbox}/{names[0]}")
+        wait = VolumeWait(cause="split", volume=f"{role.sandbox}/{names[0]}")
         return Location(None, f"{where}; move them to one node", wait)
     return Location(hosts[names[0]], where)
 
 
-def _unavailable(role: RoleRound, name: str, *, is_daemon: bool) -> Location | None:
+def _unavailable(role: RoleRound, name: str, is_lock_deferred: Callable[[VolumePin], bool]) -> Location | None:
     key = f"{role.sandbox}/{name}"
     pin = role.pins.get(key)
-    if is_daemon and pin is not None and _lock_awaits_job(role, pin):
+    if pin is not None and pin.lock is not None and is_lock_deferred(pin):
         pin = replace(pin, lock=None)
     wait = placement.why_unavailable(key, pin, role.nodes, role.unpinned.get(name))
     if wait is None:
@@ -66,9 +82,24 @@ def jobs_holding_volumes(role: RoleRound) -> set[str]:
 
 def _lock_awaits_job(role: RoleRound, pin: VolumePin) -> bool:
     """Return whether a job still uses a volume under the pin's lock. Daemons serve meanwhile, but no job starts."""
+    return not _awaited_by_lock(role, pin).isdisjoint(jobs_holding_volumes(role))
+
+
+def _lock_awaits_dependent(role: RoleRound, pin: VolumePin, daemon: str) -> bool:
+    """Return whether the pin's lock has yet to stop a service whose last requests may need the daemon."""
+    declaration = role.declaration
+    others = (_awaited_by_lock(role, pin) & declaration.daemons.keys()) - {daemon}
+    dependents = [other for other in others if daemon in declaration.with_dependencies([other])]
+    return any(role.placed(other, slot) or role.lingering(other, slot) for other in dependents for slot in ("a", "b"))
+
+
+def _awaited_by_lock(role: RoleRound, pin: VolumePin) -> set[str]:
+    """Return the daemons and commands that use a volume under the pin's lock, until all have stopped."""
     if pin.lock is None or pin.lock.stopped:
-        return False
+        return set()
     locked = {key for key, other in role.pins.items() if other.lock is not None and other.lock.id == pin.lock.id}
-    running = jobs_holding_volumes(role)
-    in_use = (volume for name, setup in setups_of(role) if name in running for volume in binding_volumes(role, setup))
-    return any(f"{role.sandbox}/{volume}" in locked for volume in in_use)
+    return {
+        name
+        for name, setup in setups_of(role)
+        if any(f"{role.sandbox}/{volume}" in locked for volume in binding_volumes(role, setup))
+    }
