@@ -104,6 +104,24 @@ def test_acknowledgements_of_a_schedule_wait_for_each_other_but_other_changes_do
     assert rounds.leadership.times.reasons["report"] < time.monotonic() + 0.1
 
 
+def test_a_node_that_was_dead_has_nothing_ready_until_it_reports_again(tmp_path, monkeypatch):
+    rounds, report = leader_of(3, tmp_path)
+    rounds.begin(())
+    instances = {"site/db-a.0": {"state": "ready", "since": 1}, "site/job-a.0": {"state": "completed", "since": 1}}
+
+    def states_after(verdict):
+        monkeypatch.setattr(type(rounds.node.membership), "state", lambda *_: verdict)
+        rounds._check_nodes()
+        return [one["state"] for one in rounds.reports.by_id[f"{1:032x}"]["instances"].values()]
+
+    report(1, instances=instances)
+    assert states_after("unmanaged") == ["ready", "completed"]
+    assert states_after("dead") == ["starting", "completed"]
+    assert states_after("unmanaged") == ["starting", "completed"]  # after a boot, cantal is up first
+    report(1, instances=instances)
+    assert states_after("alive") == ["ready", "completed"]
+
+
 def test_the_first_schedule_waits_for_reports_even_if_the_leader_was_too_busy_to_read_heartbeats(tmp_path):
     rounds = rounds_of(leader(nodes=3).node, Scheduler({}), tmp_path)
     rounds.begin(())  # by the real clock, the simulated followers were last heard long ago

@@ -184,6 +184,17 @@ class Reports:
             listener()
         return True
 
+    def doubt_readiness(self, id: str) -> None:
+        """Stop counting a dead node's instances as ready. They may still run, but it may also return from a boot."""
+        if (report := self.by_id.get(id)) is None or not report["instances"]:
+            return
+        instances = {
+            name: {**instance, "state": "starting"} if instance["state"] == "ready" else instance
+            for name, instance in report["instances"].items()
+        }
+        self.by_id[id] = {**report, "instances": instances}
+        self.revision += 1
+
     def forget_others(self, own_id: str) -> None:
         """Drop other nodes' reports when the leadership ends."""
         self.by_id = {id: report for id, report in self.by_id.items() if id == own_id}

@@ -318,6 +318,9 @@ class Rounds:
             id: node.membership.state(id, now, node.leads_since) for id in node.membership.members
         }
         if states != self._states:
+            for id, state in states.items():
+                if state == "dead" and self._states.get(id) != "dead":
+                    self.reports.doubt_readiness(id)
             self._states = states
             self.wake("nodes")
         verdict_at = node.membership.next_verdict_at(now, node.leads_since)
