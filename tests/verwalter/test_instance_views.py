@@ -76,6 +76,17 @@ def test_a_crash_loop_is_failing_until_it_is_over(state, after_s, shown):
     assert (service.error == "crash loop: exit status 1") == (shown == "failing")
 
 
+@pytest.mark.parametrize(
+    ("restarts_s", "is_looping"), [((1, 2, 3, 120), False), ((1, 2, 3, 15), True), ((1, 120, 240), True)]
+)
+def test_one_crash_after_a_loop_has_ended_is_no_loop(restarts_s, is_looping):
+    history = {}
+    for restarts, at_s in enumerate(restarts_s, 1):
+        reported = {"shop/web-b.0": Instance(state="ready", since=1000 * at_s, restarts=restarts)}
+        history = mark_crash_loops(history, reported, 1000 * at_s)
+    assert (reported["shop/web-b.0"].crash_loop is True) == is_looping
+
+
 @pytest.mark.parametrize(("failed_starts", "is_final"), [(2, False), (3, True)])
 def test_no_command_waits_for_an_instance_that_cannot_start(failed_starts, is_final):
     cluster = view({"state": "waiting", "since": 1, "failed_starts": failed_starts, "error": "no such file"})

@@ -29,14 +29,19 @@ class Track(DataStruct, frozen=True):
     unready_since: int | None
     is_starting: bool = False
 
+    @property
+    def has_looped(self) -> bool:
+        times = self.restarted_at
+        return len(times) >= LOOP_RESTARTS and times[-1] - times[0] <= LOOP_WINDOW_MS
+
     def is_crash_looping(self, now: int) -> bool:
         """Return whether the instance is in a crash loop.
 
         A loop is over once the instance has run twice as long as it used to.
         """
-        times = self.restarted_at
-        if len(times) < LOOP_RESTARTS or times[-1] - times[0] > LOOP_WINDOW_MS:
+        if not self.has_looped:
             return False
+        times = self.restarted_at
         stable_at = times[-1] + max(STABLE_AFTER_MS, *(2 * (later - earlier) for earlier, later in pairwise(times)))
         is_still_down = not self.is_starting and self.unready_since is not None and self.unready_since < stable_at
         return now < stable_at or is_still_down
@@ -68,7 +73,9 @@ def observe(history: History, instances: Iterable[InstanceInfo], now: int, sched
             continue
         new = (since,) * min(LOOP_RESTARTS, instance.restarts - before.restarts)
         unready_since = None if instance.is_up else before.unready_since or since
-        times = () if instance.exited else (*before.restarted_at, *new)[-LOOP_RESTARTS:]
+        is_loop_over = before.has_looped and not before.is_crash_looping(since)
+        earlier = () if is_loop_over else before.restarted_at  # one more crash does not revive a loop
+        times = () if instance.exited else (*earlier, *new)[-LOOP_RESTARTS:]
         tracks[instance.node, instance.name] = Track(
             instance.version, instance.restarts, times, unready_since, instance.state == "starting"
         )
