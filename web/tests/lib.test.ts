@@ -62,6 +62,22 @@ test("errors go to the release that served them, not to its fix or its predecess
   assert.equal(mostFailing(releases, [canary, background], { from: 0, to: 40 })?.version, "v2")
 })
 
+test("errors that begin with a failed release are blamed on it, also while its predecessor starts again", () => {
+  const blamed = (since: number) => {
+    const releases = [
+      { version: "v2", result: "failed" as const, periods: [{ since, until: since + 30_000 }] },
+      { version: "v1", result: "current" as const, periods: [{ since: 0 }] },
+    ]
+    const served = [
+      { service: "web", versions: ["v1"], errors: 200, requests: 700 },
+      { service: "web", versions: ["v1", "v2"], errors: 150, requests: 150 },
+    ]
+    return mostFailing(releases, served, { from: 60_000, to: 360_000 })?.version
+  }
+  assert.equal(blamed(50_000), "v2")
+  assert.equal(blamed(300_000), "v1") // a repair that failed
+})
+
 test("a release is not blamed for errors that begin long after it, unless it was found bad", () => {
   const release = { version: "v2", result: "current" as const, periods: [{ since: 0 }] }
   const verdict = { version: "v2", compared_with: "v1", outcome: "passed" as const, since: 0, until: 300_000 }

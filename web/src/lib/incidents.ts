@@ -1,6 +1,7 @@
 /** Finds the periods in which requests failed, and the releases of a period. Times are in milliseconds. */
 import type { Period, ReleaseInfo } from "../api/types.ts"
 import type { Grid } from "./series.ts"
+import { MINUTE_MS } from "./time-range.ts"
 
 export type Interval = { from: number; to: number }
 
@@ -8,7 +9,7 @@ export type Interval = { from: number; to: number }
 export type Incident = Interval & { errors: number; peak: number }
 
 export const ERROR_SHARE_MIN = 0.01
-const SUSPECT_MS = 10 * 60_000 // an update and its watch
+const SUSPECT_MS = 10 * MINUTE_MS // an update and its watch
 const QUIET_STEPS_MAX = 2 // within one incident
 
 export const total = (values: (number | null)[]): number => values.reduce<number>((sum, value) => sum + (value ?? 0), 0)
@@ -63,7 +64,7 @@ export const runningIn = (releases: ReleaseInfo[], { from, to }: Interval): Rele
 export type Served = { service: string; versions: string[]; errors: number; requests: number }
 
 /**
- * The release that served the most errors.
+ * The failed release with which the errors began, or else the one that served the most of them.
  * A service that a deployment left unchanged may keep an older version, so only releases that ran are considered.
  */
 export function mostFailing(releases: ReleaseInfo[], served: Served[], interval: Interval): ReleaseInfo | undefined {
@@ -78,6 +79,9 @@ export function mostFailing(releases: ReleaseInfo[], served: Served[], interval:
   }
   const errorsOf = (release: ReleaseInfo) =>
     total(served.filter((row) => culpritOf(row) === release).map((row) => row.errors))
+  const atFirst = runningIn(releases, { from: interval.from, to: Math.min(interval.to, interval.from + MINUTE_MS) })
+  const failed = atFirst.findLast((release) => release.result === "failed" && errorsOf(release) > 0)
+  if (failed) return failed // its predecessor fails too, until it has started again
   const running = runningIn(releases, interval)
   const candidates = running.length > 0 ? running : releases.filter(errorsOf)
   return candidates.toSorted((a, b) => errorsOf(b) - errorsOf(a))[0]
