@@ -98,8 +98,8 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
         for variable in variables_named(service, project.data):
             scope.budget.spend(service_name.at, characters=len(service_scope.use(variable) or ""))
         resolve_environment(service, service_scope)
-    named = sum(len(data.get(kind, ())) for kind in RESOURCE_KINDS)
-    scope.budget.spend(start, characters=len(name) * named)  # their names start with the project's
+    resources = sum(len(data.get(kind, ())) for kind in RESOURCE_KINDS)
+    scope.budget.spend(start, characters=len(name) * resources)  # their names start with the project's
     resolve(project, disabled, diagnostics)
     return project
 

@@ -84,7 +84,7 @@ class ProjectFiles:
         if not stat.S_ISDIR(top.stat.st_mode):
             return [top]
         listing = self._listings.get((place, selection)) if isinstance(selection, Selection) else None
-        if listing is None or not unchanged(listing.states.items()):
+        if listing is None or not unchanged(tuple(listing.states.items())):
             listing = self._list(top, selection)
         self.watched |= listing.states
         return [top, *listing.found]
