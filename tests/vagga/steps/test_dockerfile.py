@@ -206,8 +206,10 @@ def test_contexts_and_the_architecture_choose_the_stages(text, rendered):
 
 
 @pytest.mark.system
-def test_each_build_asks_for_a_url_again(project):
-    project.write("app/dockerfile", "FROM scratch\nARG URL\nADD $URL/version /\n")
+def test_each_build_asks_for_a_url_again_and_keeps_modes(project):
+    project.write("app/dockerfile", "FROM scratch\nCOPY . /\nARG URL\nADD $URL/version /\n")
+    (project.root / "app/shared").mkdir()
+    (project.root / "app/shared").chmod(0o1777)
     with serve(project.root) as url:
         project.config(f"containers: {{ c: {{ setup: [!Dockerfile {{ context: app, args: {{ URL: '{url}' }} }}] }} }}")
         for version in "12":
@@ -215,6 +217,7 @@ def test_each_build_asks_for_a_url_again(project):
             name = project.out("_build", "--builder=buildah", "c")
             assert (project.image("c") / "version").read_text() == version
         assert project.out("_build", "--builder=buildah", "c") == name
+    assert (project.image("c") / "shared").stat().st_mode & 0o7777 == 0o1777
 
 
 @pytest.mark.system

@@ -70,11 +70,11 @@ def _recipe(containers: Mapping[str, Data], name: str, root: Path) -> _Recipe:
 
 
 def _dockerfile_recipe(options: Data, architecture: str | None, root: Path) -> _Recipe:
-    parsed = parse_dockerfile(options, root)
+    parsed = parse_dockerfile({**options, "architecture": architecture}, root)
     if parsed is None:
         return _Recipe()
     base, added = parsed.volumes()
-    if base is None or base.name in options.get("contexts", {}):
+    if base is None:
         return _Recipe(added=frozenset(added))
     if built := options.get(BUILT_CONTEXTS, {}).get(base.name):
         below = _dockerfile_recipe(built.value, base.architecture or architecture, root)

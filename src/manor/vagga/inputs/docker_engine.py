@@ -13,7 +13,7 @@ import sys
 import tarfile
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -37,6 +37,9 @@ SNAPSHOTTER: Final = "io.containerd.snapshotter.v1"
 GZIP_MAGIC: Final = b"\x1f\x8b"
 _API_WITH_SAVE_PLATFORM: Final = (1, 48)  # Docker 28
 _SLOW_EXPORT_S: Final = 1.0
+_ADD_STEP: Final = re.compile(r"(?m)^#\d+ \[[^]\n]*\] (?:ONBUILD )?(ADD .*)")
+
+OnAdd = Callable[[str], None]  # gets each ADD that BuildKit reports, also from a base image's ONBUILD
 
 
 class IncompleteImage(PreparationError):
@@ -110,11 +113,20 @@ def context_name(root: Path, place: str, others: Mapping[str, str]) -> str:
 
 
 def build_into_layout(
-    arguments: Sequence[str], secret_values: Iterable[str], layout: KeptLayout, architecture: str | None, to: Path
+    arguments: Sequence[str],
+    secret_values: Iterable[str],
+    layout: KeptLayout,
+    architecture: str | None,
+    to: Path,
+    on_add: OnAdd | None = None,
 ) -> None:
     """Build and export with an engine that `exports_layouts`. It sends only the layers that `layout` lacks."""
     destination = str(layout.directory).replace('"', '""')  # the option is a line of CSV
-    _build([f'--output=type=oci,tar=false,compression=uncompressed,"dest={destination}"', *arguments], secret_values)
+    _build(
+        [f'--output=type=oci,tar=false,compression=uncompressed,"dest={destination}"', *arguments],
+        secret_values,
+        on_add,
+    )
     for blob in layout.take_image(architecture, to):
         blob.chmod(0o644)
         dig_holes(str(blob))
@@ -128,14 +140,18 @@ def build_image(arguments: Sequence[str], secret_values: Iterable[str], to: Path
 
 @contextlib.contextmanager
 def tagged_build(
-    arguments: Sequence[str], secret_values: Iterable[str], to: Path, layout: KeptLayout | None = None
+    arguments: Sequence[str],
+    secret_values: Iterable[str],
+    to: Path,
+    layout: KeptLayout | None = None,
+    on_add: OnAdd | None = None,
 ) -> Iterator[str]:
     """Build and export like `build_image`, and yield the tag that the image has in the engine until the block ends.
 
     The engine sends all layers, but those that `layout` has are not hashed and written again.
     """
     tag = f"manor-build:{secrets.token_hex(8)}"
-    _build(["--load", f"--tag={tag}", *arguments], secret_values)
+    _build(["--load", f"--tag={tag}", *arguments], secret_values, on_add)
     try:
         began = time.monotonic()
         _export(tag, to, layout=layout)
@@ -158,7 +174,7 @@ def _suggest_faster_builder(seconds: float) -> None:
         )
 
 
-def _build(arguments: Sequence[str], secret_values: Iterable[str]) -> None:
+def _build(arguments: Sequence[str], secret_values: Iterable[str], on_add: OnAdd | None) -> None:
     command = ["docker", "buildx", "build", "--progress=plain", *arguments]
     variables = os.environ | {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", "BUILDX_GIT_INFO": "0"}
     variables.setdefault("GOGC", "800")  # by default, garbage collection is a quarter of the cost of receiving a layer
@@ -168,7 +184,11 @@ def _build(arguments: Sequence[str], secret_values: Iterable[str]) -> None:
     ) as process:
         assert process.stdout is not None
         for block in Redactor(secret_values).stream(process.stdout):
-            last.extend(block.decode(errors="replace").splitlines())
+            text = block.decode(errors="replace")
+            last.extend(text.splitlines())
+            if on_add is not None:
+                for instruction in _ADD_STEP.findall(text):
+                    on_add(instruction)
             if not is_quiet():
                 sys.stderr.buffer.write(block)
                 sys.stderr.flush()

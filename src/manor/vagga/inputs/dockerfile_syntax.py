@@ -461,9 +461,9 @@ def find_dockerfile(path: str) -> str:
     return path
 
 
-def triggers_may_download(triggers: Iterable[str]) -> bool:
-    """Return whether one of an image's ONBUILD instructions may download something."""
-    lines = (_INSTRUCTION.match(trigger) for trigger in triggers)
+def may_download(instructions: Iterable[str]) -> bool:
+    """Return whether one of these instructions, such as an image's ONBUILD triggers, may download something."""
+    lines = map(_INSTRUCTION.match, instructions)
     return any(line and Instruction(0, line[2].upper(), line[3], line[4], []).may_download for line in lines)
 
 

@@ -19,7 +19,7 @@ from manor.vagga.inputs.buildah_keys import keyed_argument, with_cache_key
 from manor.vagga.inputs.dockerfile_mounts import BadMount, mount_options
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, Instruction, ParsedDockerfile, heredoc_files
 from manor.vagga.inputs.mount_guard import LINKS, TARGETS_KEPT_SINCE, link_script, redirect_mounts
-from manor.vagga.inputs.mount_keys import Dependencies, MountKeys, short_digest
+from manor.vagga.inputs.mount_keys import Dependencies, MountKeys, id_placeholder, short_digest
 from manor.vagga.inputs.staged_context import CannotStage, StagedContext
 
 STAGED: Final = "vagga-staged"  # the name of the second context
@@ -69,6 +69,9 @@ class Translation:
     """Takes the stages of a Dockerfile in order. Raises ConfigurationError.
 
     VOLUME is left out, because older buildah discards what a later RUN writes there; see `volumes`.
+
+    Attributes:
+        built_first: the stages whose ids are to replace their placeholders, in this order.
     """
 
     def __init__(
@@ -86,6 +89,7 @@ class Translation:
         self._line = 1  # of the instruction that is being rewritten
         self._written_stages: set[str] = set()
         self._cache_stages: set[str] = set()
+        self.built_first: list[str] = []
 
     @property
     def volumes(self) -> set[str]:
@@ -213,11 +217,13 @@ class Translation:
         shell = (self._scope.shell or ["sh"])[0]
         self._scope.has_shell |= shell.endswith("sh") and words.json_form(one.rest) is None
         mounts = []
+        origins = []
         mounted = Dependencies()
         for name, value in flags:
             if name == "mount":
                 options = mount_options(self._expand(value))
                 if "from" in options:  # also a cache that starts with a stage's files
+                    origins.append(options["from"])
                     mounted.add(self._dependencies_of(BaseImage(options["from"])))
                 elif options["type"] == "bind":
                     mounted.add(Dependencies(sources={options.get("source") or "."}))
@@ -236,8 +242,15 @@ class Translation:
         steps = self._create_links(targets) if targets else []
         self._scope.dependencies.add(mounted)
         if self._mount_keys and mounted != Dependencies():
-            steps.append(Instruction(0, "ARG", "", f"VAGGA_MOUNTED={self._mount_keys.key(mounted)}", []))
+            downloading = self._incomplete_stages(origins) if self._mount_keys.may_download else []
+            self.built_first += [stage for stage in downloading if stage not in self.built_first]
+            key = self._mount_keys.key(mounted) + "".join(map(id_placeholder, downloading))
+            steps.append(Instruction(0, "ARG", "", f"VAGGA_MOUNTED={key}", []))
         return [*steps, one]
+
+    def _incomplete_stages(self, origins: list[str]) -> list[str]:
+        stages = (f"stage{number}" for number, scope in self._scopes.items() if not scope.dependencies.is_complete)
+        return [stage for stage in stages if stage in origins]
 
     def _dependencies_of(self, origin: BaseImage) -> Dependencies:
         """Return the dependencies of a stage, an image or an additional context."""

@@ -1,6 +1,7 @@
 """Cache keys for what `RUN --mount` reads, which older buildah leaves out of its own.
 
 The files of a mounted stage are not known before the build, so the key covers all that the stage is built from.
+A download is not known either, so a stage that may have one is built first, and its id completes the key.
 """
 
 from __future__ import annotations
@@ -17,6 +18,11 @@ from manor.vagga.inputs.file_digests import SelectedFile
 
 def short_digest(*values: object) -> str:
     return hashlib.sha256(ascii(values).encode()).hexdigest()[:16]
+
+
+def id_placeholder(stage: str) -> str:
+    """Return the text that stands for a stage's id in a key, until that stage is built."""
+    return f"-id-of-{stage}-"
 
 
 @dataclass(slots=True)
@@ -46,13 +52,13 @@ class MountKeys:
     Attributes:
         counted: the cache inputs of the `!Dockerfile` step.
         images: each base image, under its name in the Dockerfile and under that in buildah's storage.
-        run: new for each build that may download something, and otherwise empty.
+        may_download: whether the build has inputs beyond these.
     """
 
     counted: Mapping[str, Any]
     context: Sequence[SelectedFile]
     images: Mapping[BaseImage, Dependencies]
-    run: str = ""
+    may_download: bool = False
 
     def of_image(self, image: BaseImage) -> Dependencies:
         """Return the dependencies of an image, or of the additional context that replaces it."""
@@ -64,6 +70,6 @@ class MountKeys:
     def key(self, mounted: Dependencies) -> str:
         """Return a key that changes whenever the mounted files may. In doubt, it covers all inputs of the build."""
         if not mounted.is_complete:
-            return short_digest(self.counted, [image.digest for image in self.images.values()]) + self.run
+            return short_digest(self.counted, [image.digest for image in self.images.values()])
         reads = ContextPaths(mounted.sources, self.context)
         return short_digest(mounted.digest, [entry for entry in self.counted["files"] if entry[0] in reads])

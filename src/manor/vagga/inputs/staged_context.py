@@ -108,7 +108,9 @@ def _clone(source: Path, target: Path, *, is_shared: bool) -> None:
     if target.parent.resolve() != target.parent or (is_directory and target.is_symlink()):
         raise CannotStage(f"two sources disagree on whether `{target.name}` is in a symlink; copy them separately")
     (target if is_directory else target.parent).mkdir(parents=True, exist_ok=True)
-    if not is_directory:
+    if is_directory:
+        shutil.copymode(source, target)
+    else:
         target.unlink(missing_ok=True)
         (os.link if is_shared else shutil.copy2)(source, target, follow_symlinks=False)
 

@@ -13,7 +13,6 @@ import hashlib
 import json
 import os
 import re
-import secrets
 import shutil
 import subprocess
 import sys
@@ -48,15 +47,15 @@ from manor.vagga.inputs.dockerfile_syntax import (
     BuildSetting,
     ParsedDockerfile,
     find_dockerfile,
+    may_download,
     read_dockerfile,
-    triggers_may_download,
 )
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
 from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.image_digests import PulledImage, find_pin
 from manor.vagga.inputs.image_references import image_problem, image_reference, short_name
-from manor.vagga.inputs.mount_keys import Dependencies, MountKeys, short_digest
+from manor.vagga.inputs.mount_keys import Dependencies, MountKeys, id_placeholder, short_digest
 from manor.vagga.inputs.path_rules import ProjectPath
 from manor.vagga.inputs.private_directory import private_directory, remove_abandoned
 from manor.vagga.inputs.staged_context import StagedContext
@@ -65,17 +64,23 @@ from manor.vagga.settings import Settings, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, PATH
 from manor.vagga.steps.buildah_cache import locked_cache, rebuild_key
 from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, run_sandboxed
-from manor.vagga.steps.dockerfile_context import copy_context, require_same_inputs, select_context
+from manor.vagga.steps.dockerfile_context import (
+    context_fields,
+    copy_context,
+    require_same_inputs,
+    restore_modes,
+    select_context,
+)
 from manor.vagga.steps.files import InputChanged, copy_inputs
 from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, fetch_image, import_image, note_pull, split_import
-from manor.vagga.steps.step import CacheInputs, Parts, Step, content_fields
+from manor.vagga.steps.step import CacheInputs, Parts, Step
 
 if TYPE_CHECKING:
     from manor.vagga.image_store.build_state import BuildState
     from manor.vagga.steps.build_root import BuildRoot
 
 IMAGE_CONTEXT: Final = "docker-image://"
-DOWNLOADS: Final = "image-downloads"  # in `BuildState.tools`, if a base image's ONBUILD may have downloaded something
+DOWNLOADS: Final = "image-downloads"  # in `BuildState.tools`, if the build was seen to have a download, as by ONBUILD
 HEREDOCS_SINCE: Final = (1, 33)
 RESULT: Final = "containers-storage:localhost/result"
 # buildah leaves the archive of each layer that it commits in COMMITTED. Those of the result are moved into the kept
@@ -143,6 +148,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
         parsed = self._parse(files)
+        sample = self._sample_mode(files)
+        others = self._select_others(files)
         built = {image.name: step.counts(files) for image, step in self._built(parsed).items()}
         return {
             "format": IMPORT_FORMAT,
@@ -156,14 +163,15 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             **({"built": built} if built else {}),
             **({"rebuild": self.rebuild} if self.rebuild else {}),
             "images": [image_cache_inputs(self._reference(image), files) for image in self._pulled(parsed)],
-            "files": content_fields(files, self._select_context(files, parsed)),
-            **{f"context {name}": content_fields(files, found) for name, found in self._select_others(files).items()},
+            "files": context_fields(files, self._select_context(files, parsed), sample),
+            **{f"context {name}": context_fields(files, found, sample) for name, found in others.items()},
         }
 
     def may_be_outdated(self, files: ProjectFiles, result: BuildState) -> bool:
         parsed = self._parse(files)
-        bases = self._built(parsed).values()
-        return DOWNLOADS in result.tools or parsed.may_download or any(s.may_be_outdated(files, result) for s in bases)
+        if DOWNLOADS in result.tools or parsed.may_download:
+            return True
+        return any(base.may_be_outdated(files, result) for base in self._built(parsed).values())
 
     def fetch(self, fetcher: Fetcher) -> Any:
         """Return the image that Docker has built, or else the base images for buildah."""
@@ -215,6 +223,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         self._check_unchanged(guest, guest.counted, msgspec.json.decode(Path(fetched["inputs"]).read_bytes()))
         guest.tell("vagga: built with docker")
         guest.pulled += msgspec.convert(fetched["pulled"], list[PulledImage])
+        if fetched["downloads"]:
+            guest.state.tools[DOWNLOADS] = {}
         return Path(fetched["image"])
 
     def _run_docker(self, fetcher: Fetcher, files: ProjectFiles, owner: str) -> dict[str, Any]:
@@ -229,8 +239,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             print("vagga: building with docker", file=sys.stderr, flush=True)
         job, inputs = fetcher.own_directory(), self.counts(files)
         (job / "inputs.json").write_bytes(msgspec.json.encode(inputs))
-        context = self._select_context(files, parsed)
-        copy_context(files, context, parsed, job / "project")
+        context = self._copy_context(files, parsed, job)
         (job / "Dockerfile").write_text(self._text(files))
         (job / "Dockerfile.dockerignore").write_text("# The copy is already filtered.\n")
         options = [f"--platform=linux/{self.architecture or host_architecture()}", f"--file={job}/Dockerfile"]
@@ -243,6 +252,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         pins = self._docker_pins(fetcher, parsed)
         pulled = msgspec.to_builtins([*pins.values()])
         built = self._built(parsed)
+        downloads = False
         uses_tags = bool(built) and not docker_engine.reads_layouts()
         for number, (image, step) in enumerate(built.items()):
             base = step._run_docker(fetcher, files, f"{owner} {image.name}")
@@ -253,6 +263,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
                 source = f"oci-layout://{job}/base{number}@{digest}"
             options.append(f"--build-context={short_name(image.name)}={source}")
             pulled += base["pulled"]
+            downloads |= base["downloads"]
         if fetcher.refresh_before > 0 and uses_tags:  # `--pull` would look for those tags in a registry
             unpinned = [image for image in self._pulled(parsed) if image.name not in pins]
             for reference, architecture in map(self._source, unpinned):
@@ -270,12 +281,17 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             options.append(str(main_context))
             masked = read_secrets(paths.values())
             tag = None
+            added: list[str] = []
             with fetcher.kept_layout(self._build_name) as layout:
                 if docker_engine.exports_layouts():
-                    docker_engine.build_into_layout(options, masked, layout, self.architecture, job / "image")
+                    docker_engine.build_into_layout(
+                        options, masked, layout, self.architecture, job / "image", added.append
+                    )
                 else:
-                    tag = fetcher.held.enter_context(docker_engine.tagged_build(options, masked, job / "image", layout))
-        return {"image": str(job / "image"), "inputs": str(job / "inputs.json"), "pulled": pulled, "tag": tag}
+                    build = docker_engine.tagged_build(options, masked, job / "image", layout, added.append)
+                    tag = fetcher.held.enter_context(build)
+        result = {"image": str(job / "image"), "inputs": str(job / "inputs.json")}
+        return {**result, "pulled": pulled, "tag": tag, "downloads": downloads or may_download(added)}
 
     def _rebuild_with_docker(self, fetcher: Fetcher, owner: str) -> contextlib.AbstractContextManager[bool]:
         """Return a context for the build, which yields whether the selected builder has yet to act on `rebuild`."""
@@ -334,8 +350,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         version = _buildah_version()
         guest.tell("vagga: building with buildah")
         job = guest.own_directory(guest.cache("buildah"))
-        context = self._select_context(guest.files, parsed)
-        copy_context(guest.files, context, parsed, job / "project")
+        context = self._copy_context(guest.files, parsed, job)
         others = self._copy_others(guest.files, job)
         self._check_unchanged(guest, counted, self.counts(ProjectFiles(guest.files.root)))
 
@@ -356,10 +371,10 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             image: read_layout(place, image.architecture or self.architecture).config for image, place in bases.items()
         }
         staged = StagedContext(job / "project" / context[0].place, job.resolve() / "staged")
-        if any(triggers_may_download(read_triggers(place)) for place in linked.glob("[0-9]*")):
+        if any(may_download(read_triggers(place)) for place in linked.glob("[0-9]*")):
             guest.state.tools[DOWNLOADS] = {}
-        run = secrets.token_hex(8) if parsed.may_download or DOWNLOADS in guest.state.tools else ""
-        mount_keys = MountKeys(counted, context, _image_dependencies(names, linked), run)
+        downloads = parsed.may_download or DOWNLOADS in guest.state.tools
+        mount_keys = MountKeys(counted, context, _image_dependencies(names, linked), downloads)
         translation = Translation(parsed, configs, staged, version, mount_keys)
         text = parsed.render(names, prologue=prologue, rewriter=translation)
         (job / "Dockerfile").write_text(text)
@@ -371,13 +386,14 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         options += [f"--arch={self.architecture}"] * bool(self.architecture)
         options += ["--no-cache"] * guest.force
         options += ["--rm=false", "--force-rm=false"]  # `trim_cache` deletes the containers, once the image is ready
-        commands += [
-            # Only Docker's format has HEALTHCHECK and SHELL.
-            ["buildah", "build", "--layers", "--format=docker", "--pull-never", "--network=host", *options,
-             "--ignorefile=/etc/containers/ignore", "--file=/job/Dockerfile", "--tag=localhost/result",
-             f"--blob-cache=/cache/{COMMITTED}", f"/job/project/{context[0].place}"],
-            ["sh", "-ec", EXPORT_SCRIPT],
-        ]  # fmt: skip
+        # Only Docker's format has HEALTHCHECK and SHELL.
+        build = ["buildah", "build", "--layers", "--format=docker", "--pull-never", "--network=host", *options]
+        build += ["--ignorefile=/etc/containers/ignore", "--file=/job/Dockerfile", f"--blob-cache=/cache/{COMMITTED}"]
+        directory = f"/job/project/{context[0].place}"
+        for stage in () if guest.force else translation.built_first:
+            commands.append([*build, f"--target={stage}", "--iidfile=/job/id", directory])
+            commands.append(["sh", "-ec", f'sed -i "s/{id_placeholder(stage)}/-$(cat /job/id)/" /job/Dockerfile'])
+        commands += [[*build, "--tag=localhost/result", directory], ["sh", "-ec", EXPORT_SCRIPT]]
         result = guest.own_directory(job.parent) / "image"
         with locked_cache(guest, self.file, is_fresh=guest.force) as cache:
             export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
@@ -449,6 +465,17 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         directory = self.context or os.path.dirname(self.file)
         return select_context(files, directory, f"{self._found_file(files)}.dockerignore", parsed=parsed)
 
+    def _sample_mode(self, files: ProjectFiles) -> int:
+        """Return a mode that shows the checkout's umask: the Dockerfile's, or without a file the context's."""
+        path = (self.context or os.path.dirname(self.file)) if self.text else self._found_file(files)
+        return files.behind_links(path).stat.st_mode
+
+    def _copy_context(self, files: ProjectFiles, parsed: ParsedDockerfile, job: Path) -> list[SelectedFile]:
+        context = self._select_context(files, parsed)
+        copy_context(files, context, parsed, job / "project")
+        restore_modes(context, self._sample_mode(files), job / "project")
+        return context
+
     def _select_others(self, files: ProjectFiles) -> dict[str, list[SelectedFile]]:
         return {name: select_context(files, path) for name, path in self.contexts.items()}
 
@@ -458,6 +485,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         for number, (name, found) in enumerate(self._select_others(files).items()):
             (job / f"context{number}").mkdir()
             copy_inputs(files, found, job / f"context{number}")
+            restore_modes(found, self._sample_mode(files), job / f"context{number}")
             paths[name] = os.path.normpath(f"context{number}/{found[0].place}")
         return paths
 

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import stat
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from manor.vagga.errors import ConfigurationError
+from manor.vagga.inputs.context_modes import kept_mode
 from manor.vagga.inputs.context_reads import ContextReads, UsableFiles
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.file_selection import FileFilter
 from manor.vagga.steps.files import InputChanged, copy_inputs
+from manor.vagga.steps.step import content_fields
 
 
 def select_context(
@@ -40,6 +43,23 @@ def copy_context(files: ProjectFiles, context: list[SelectedFile], parsed: Parse
         except (InputChanged, FileNotFoundError):
             if file.kind != stat.S_IFREG or file.path in ContextReads(parsed, context):
                 raise
+
+
+def context_fields(files: ProjectFiles, context: list[SelectedFile], sample: int) -> list[list[Any]]:
+    """Return a context's part of the cache key. `sample` is that of `kept_mode`."""
+    fields = content_fields(files, context)
+    for entry, file in zip(fields[1:], context[1:], strict=True):
+        if (mode := kept_mode(file.stat.st_mode, sample)) is not None:
+            entry.append(mode)
+    return fields
+
+
+def restore_modes(context: list[SelectedFile], sample: int, copy: Path) -> None:
+    """Give a context's copy the modes that are kept. Directories come last, because they may lose their permissions."""
+    for file in reversed(context[1:]):
+        if (mode := kept_mode(file.stat.st_mode, sample)) is not None:
+            with contextlib.suppress(FileNotFoundError):  # see `copy_context`
+                (copy / file.place).chmod(mode)
 
 
 def require_same_inputs(counted: Mapping[str, Any], inputs: Mapping[str, Any], reads: ContextReads) -> None:
