@@ -7,85 +7,105 @@ import socket
 import subprocess
 import sys
 import tempfile
-from pathlib import Path
 
 import msgspec
-import pyrage
 import pytest
 
-import manor
 from manor.builder.disk import try_lock
 from manor.builder.network import ruleset
-from manor.compose.yaml_output import Tagged, dump
+from manor.builder.private_files import PrivateFiles
+from manor.builder.worker import ProjectCopy
+from manor.compose.yaml_output import Tagged
 from manor.delivery import build_protocol as protocol
 from manor.delivery.manifest import parse
 from manor.demo.wait import wait_until
 from manor.deployment.assemble.build_context import BuildContext
 from manor.kernel import namespaces, netlink
 from manor.vagga.inputs.build_credentials import BuildCredentials
+from tests.builder.harness import CONTAINERS, build, in_sandbox, worker
 from tests.vagga.oci_images import busybox_layer, write_layout
 
-CONTAINERS = {"app": {"setup": [Tagged("Dockerfile", {"path": "Dockerfile", "context": "."})]}}
-LAUNCH = """
-import os, sys
-from pathlib import Path
-from manor.builder import disk, sandbox
-from manor.container.launch import create_user_namespace
-from manor.kernel import mounts, namespaces
-place, *shared = map(Path, sys.argv[1:])
-sandbox.SHARED += tuple(str(path)[1:] for path in shared if not path.is_relative_to("/usr"))
-namespaces.enter_private_mounts()
-network, users = namespaces.new_network_namespace(), create_user_namespace((sandbox.ID_MAP, sandbox.ID_MAP))
-(root := place / "root").mkdir(exist_ok=True)
-mounts.mount("root", root, "tmpfs", 0, "mode=755")
-(root / "disk").mkdir()
-while (cache := disk.try_lock(place / "cache.img")) is None:
-    pass
-disk.mount_cache(cache, 256 << 20, root / "disk", sandbox.FIRST_ID)
-namespaces.unshare(namespaces.NEWPID)
-if os.fork() == 0:
-    sandbox.become_worker(root, network, users)
-os.wait()
-"""
 
-
-@contextlib.contextmanager
-def worker(place, *also_shared):
-    ours, theirs = socket.socketpair()
-    shared = {sys.prefix, sys.base_prefix, str(Path(manor.__file__).parents[1]), *also_shared}
-    with subprocess.Popen([sys.executable, "-c", LAUNCH, place, *shared], stdin=theirs), ours:
-        theirs.close()
-
-        def ask(message):
-            ours.sendall(protocol.frame(msgspec.msgpack.encode(message)))
-            return msgspec.msgpack.decode(protocol.receive(ours), type=protocol.Reply)
-
-        yield ask
-
-
-def build(ask, project, containers=CONTAINERS, secrets="", until=None):
-    """Return the paths that were sent, the last reply and the output. Stops early at the line `until`."""
-    files = BuildContext(project, containers).files
-    synced = ask(protocol.Sync(files))
-    sent = {path: file.content for path, file in files.items() if file.content in synced.wanted}
-    ask(
-        protocol.Upload(
-            msgspec.msgpack.encode([(name, 0, (project / path).read_bytes()) for path, name in sent.items()])
-        )
-    )
-    recipient = pyrage.x25519.Recipient.from_str(synced.public_key)
-    credentials = pyrage.encrypt(msgspec.msgpack.encode(protocol.Credentials(b"{}", secrets)), [recipient])
-    reply, lines = ask(protocol.Build(dump({"containers": containers}), ["app"], False, credentials)), []
-    while not reply.error and reply.images is None and until not in lines:
-        lines += (reply := ask(protocol.Poll())).lines
-    return set(sent), reply, "\n".join(lines)
-
-
-def test_context_follows_dockerignore_and_leaves_out_private_files(tmp_path):
-    for name, text in {"Dockerfile": "FROM r.test/a\n", ".dockerignore": "*.log\n", "a.log": "", ".env": ""}.items():
+def test_the_context_is_what_dockerignore_leaves_with_its_secrets_apart(tmp_path):
+    dockerfile = "FROM r.test/a AS build\nCOPY . /src\nFROM scratch\nCOPY --from=build /src/dist /\n"
+    files = {"Dockerfile": dockerfile, ".dockerignore": "*.log\n", "a.log": "", "real.env": "A=1", "key.log": "key"}
+    for name, text in files.items():
         (tmp_path / name).write_text(text)
-    context = BuildContext(tmp_path, CONTAINERS, frozenset({tmp_path / ".env"}))
-    assert (set(context.files), context.registries) == ({"Dockerfile", ".dockerignore"}, {"r.test"})
+    (tmp_path / ".env").symlink_to("real.env")
+    context = BuildContext(tmp_path, CONTAINERS, frozenset({tmp_path / ".env", tmp_path / "key.log"}))
+    assert set(context.files) == {"Dockerfile", ".dockerignore", ".env"}
+    assert context.private_files == {"real.env": b"A=1"}
+
+
+@pytest.mark.parametrize("architecture", ["amd64", "arm64"])
+def test_the_logins_are_those_of_the_nodes_architecture(tmp_path, architecture):
+    stages = "FROM amd64.test/a AS base-amd64\nFROM arm64.test/a AS base-arm64\n"
+    last = "FROM base-${TARGETARCH}\nCOPY --from=tools.$BUILDARCH/a / /\nCOPY --from=files / /\n"
+    (tmp_path / "Dockerfile").write_text(stages + last)
+    containers = {"app": {"setup": [Tagged("Dockerfile", {"path": "Dockerfile", "contexts": {"files": "."}})]}}
+    context = BuildContext(tmp_path, containers, architecture=architecture)
+    assert context.registries == {f"{architecture}.test", f"tools.{architecture}"}
+
+
+@pytest.mark.parametrize("umask", [0o022, 0o002, 0o027, 0o000])
+def test_a_nodes_copy_has_the_modes_that_the_umask_does_not_explain(tmp_path, umask):
+    ours, theirs = tmp_path / "ours", tmp_path / "theirs"
+    usual = {"Dockerfile": 0o666 & ~umask, "run": 0o777 & ~umask, "src/": 0o777 & ~umask}
+    kept = {"tmp/": 0o1777, "private/": 0o700, "key": 0o600, "set-id": 0o4755}
+    for directory in (ours, theirs, tmp_path / "incoming"):
+        directory.mkdir()
+    for name, mode in (usual | kept).items():
+        (ours / name).mkdir() if name.endswith("/") else (ours / name).touch()
+        (ours / name).chmod(mode)
+    context = BuildContext(ours, CONTAINERS)
+    copy = ProjectCopy(theirs, tmp_path / "incoming")
+    copy.store(msgspec.msgpack.encode([(name, 0, b"") for name in copy.sync(context.files, context.modes)]))
+    copy.complete()
+    copy.set_modes()
+    found = {name: (theirs / name).stat().st_mode & 0o7777 for name in usual | kept}
+    assert found == {"Dockerfile": 0o644, "run": 0o755, "src/": 0o755, **kept}
+
+
+def test_secrets_that_a_killed_build_has_left_are_deleted_by_the_next(tmp_path):
+    project = tmp_path / "project"
+    project.mkdir()
+    PrivateFiles(project).write({".env": b"A=1"})
+    assert (project / ".env").read_bytes() == b"A=1"
+    PrivateFiles(project)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.system
+def test_a_build_stage_reads_dotenv_and_the_cache_keeps_only_the_steps_before_it(tmp_path):
+    project = tmp_path / "project"
+    write_layout(project / "base", [busybox_layer()])
+    (project / ".env").write_text("API_URL=https://api.example.com\nTOKEN=secret-5b1d90c7e2\n")
+    (project / "Dockerfile").write_text("""\
+        FROM oci:base AS build
+        RUN mkdir /dist && cat /proc/sys/kernel/random/uuid > /dist/installed
+        COPY . /src
+        RUN . /src/.env && echo $API_URL > /dist/app.js && cat /src/.env > /renamed && busybox sync -f /
+        FROM scratch
+        COPY --from=build /dist /
+    """)
+    stamps = set()
+    for version in "12":
+        (project / "main.js").write_text(version)
+        with worker(tmp_path) as ask:
+            _, reply, output = build(ask, project)
+            assert reply.images, output
+            root = f"/disk/project/.vagga/.roots/{reply.images[0]}/root"
+            assert in_sandbox(ask, "cat", f"{root}/app.js") == b"https://api.example.com\n"
+            assert in_sandbox(ask, "grep", "-rl", "-Dskip", "secret-5b1d90c7e2", "/disk") == b""
+            stamps.add(in_sandbox(ask, "cat", f"{root}/installed"))
+    assert len(stamps) == 1
+    assert b"secret-5b1d90c7e2" not in cache_blocks(tmp_path)
+
+
+def cache_blocks(place):
+    os.close(wait_until("the cache is unmounted", lambda: try_lock(place / "cache.img"), within_s=120)[0])
+    return (place / "cache.img").read_bytes()
 
 
 @pytest.mark.slow
@@ -125,7 +145,8 @@ def test_a_build_that_is_cut_off_leaves_no_secret_on_the_cache(tmp_path):
     project, secret = tmp_path / "project", b"secret-5b1d90c7e2"
     write_layout(project / "base", [busybox_layer()])
     step = "test -s /run/secrets/token && busybox sync -f / && echo mounted && busybox sleep 600"
-    (project / "Dockerfile").write_text(f"FROM oci:base\nRUN --mount=type=secret,id=token {step}\n")
+    (project / ".env").write_bytes(b"TOKEN=" + secret)
+    (project / "Dockerfile").write_text(f"FROM oci:base\nCOPY .env /\nRUN --mount=type=secret,id=token {step}\n")
     containers = {"app": {"setup": [Tagged("Dockerfile", {"path": "Dockerfile", "secrets": {"token": "token"}})]}}
     with worker(tmp_path) as ask:
         assert "another version" in ask(protocol.Sync({}, protocol.VERSION + 1)).error
@@ -133,8 +154,7 @@ def test_a_build_that_is_cut_off_leaves_no_secret_on_the_cache(tmp_path):
             ask, project, containers, BuildCredentials(secrets={"token": secret}).encode(), until="mounted"
         )
         assert not reply.error, output
-    os.close(wait_until("the cache is unmounted", lambda: try_lock(tmp_path / "cache.img"), within_s=120)[0])
-    blocks = (tmp_path / "cache.img").read_bytes()
+    blocks = cache_blocks(tmp_path)
     assert (step.encode() in blocks, secret in blocks) == (True, False)
 
 

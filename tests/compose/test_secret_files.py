@@ -1,5 +1,6 @@
 """Every env file and secret that a build would copy into an image is named before the build."""
 
+import hashlib
 import re
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 from manor.compose.compiler import compile_project
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
+from manor.compose.secret_files import check_built_image
 from manor.compose.service import Target
 
 COMPOSE = """
@@ -47,6 +49,17 @@ def compile_with(directory, dockerfile, ignored=""):
 def test_copied_secret_files_are_named(tmp_path, dockerfile, ignored, copied):
     _, warnings = compile_with(tmp_path, dockerfile, ignored)
     assert set(re.findall(r"copies (\S+) into the image", warnings)) == copied
+
+
+@pytest.mark.parametrize(("last_step", "named"), [("RUN cp /src/.env /app", [".env"]), ("COPY .env /app", [])])
+def test_a_copy_that_only_the_built_image_shows_is_named_then(tmp_path, last_step, named):
+    compile_with(tmp_path, f"FROM a AS build\nCOPY . /src\nFROM a\n{last_step}")
+    (tmp_path / ".env").write_bytes(b"B=1")
+    index = tmp_path / "files"
+    index.write_text(f"f 0644 0:0 3 1 {hashlib.sha256(b'B=1').hexdigest()} - app\n")
+    project = load_project(tmp_path, {}, Selection(name="shop"), Diagnostics())
+    warnings = check_built_image(project, project.spec.services["web"].build, [index])
+    assert re.findall(r"a copy of (\S+),", "".join(warnings)) == named
 
 
 def test_an_env_file_in_a_mounted_directory_is_encrypted(tmp_path):

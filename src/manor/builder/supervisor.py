@@ -1,6 +1,7 @@
 """manor-build@.service: confine one build. Standard input is verwalter's connection, which only names the project.
 
-When it closes, this process exits and systemd kills the rest. All mounts are private, so nothing is left to clean up.
+When it closes, the worker erases the build's secrets, this process exits, and systemd kills the rest. All mounts are
+private, so nothing is left to clean up.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from manor.shell import shell_script
 INSTALL: Final = shell_script("apt_install_builder")
 FREE_BYTES_MIN: Final = 1 << 30  # a cache is sparse, so its own limit does not protect the node
 POLL_S: Final = 0.5
+ERASE_WITHIN_S: Final = 60.0
 
 
 def main() -> None:
@@ -79,6 +81,7 @@ def _supervise(connection: socket.socket, project: str) -> None:
             os.kill(worker, 9)
             cache_file.unlink()  # or the disk would stay full, for the services and for the next build
             raise ManorError(f"less than 1 GiB is free in {CACHES}; free some space")
+    select.select([os.pidfd_open(worker)], [], [], ERASE_WITHIN_S)
 
 
 def _swap_bytes() -> int:

@@ -6,16 +6,20 @@ import contextlib
 import os
 import queue
 import shutil
+import signal
 import socket
+import stat
 import subprocess
 import sys
 import threading
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import pyrage
 
+from manor.builder.private_files import PrivateFiles
 from manor.config.errors import ManorError
 from manor.delivery import build_protocol as protocol
 from manor.delivery.batches import decode_batch, read_batch
@@ -27,6 +31,7 @@ from manor.deployment.assemble.build_context import IMAGE_FILES, describe_file
 from manor.kernel.files import remove_tree
 from manor.kernel.holes import copy_content, write_range
 from manor.vagga.inputs.build_credentials import VARIABLE
+from manor.vagga.inputs.context_modes import normal_mode
 
 DISK: Final = Path("/disk")
 VAGGA: Final = str(Path(sys.executable).with_name("vagga"))
@@ -34,17 +39,20 @@ LINES_MAX: Final = 1000  # in a reply
 
 
 class ProjectCopy:
-    """The project's files as the client last listed them, with normalised modes."""
+    """The project's files as the client last listed them."""
 
     def __init__(self, root: Path, incoming: Path) -> None:
         self.root, self._incoming = root, incoming
         self._pending: dict[str, File] = {}
+        self._modes: dict[str, int] = {}
 
-    def sync(self, files: dict[str, File]) -> list[str]:
+    def sync(self, files: dict[str, File], modes: Mapping[str, int] = {}) -> list[str]:
         """Delete what differs, and return the hashes of the contents that are needed."""
-        if not all(is_relative_path(os.fsencode(path)) for path in files):
+        if not all(is_relative_path(os.fsencode(path)) for path in (*files, *modes)):
             raise ManorError("the listing has a path outside of the project")
         self._pending = dict(files)
+        kinds = {path: file.kind for path, file in files.items() if file.kind != "l"}
+        self._modes = {path: normal_mode(is_executable=kind != "f") for path, kind in kinds.items()} | dict(modes)
         self._prune("")
         return sorted({file.content for file in self._pending.values() if file.kind in "fx"})
 
@@ -72,14 +80,22 @@ class ProjectCopy:
                 raise ManorError(f"{path} changed during the upload; deploy again")
             else:
                 copy_content(self._incoming / file.content, target)
-                target.chmod(0o755 if file.kind == "x" else 0o644)
+                target.chmod(normal_mode(is_executable=file.kind == "x"))
         self._pending = {}
         for upload in self._incoming.iterdir():
             upload.unlink()
 
+    def set_modes(self) -> None:
+        """Leave those that are right: vagga would hash a touched file again."""
+        for path, mode in self._modes.items():
+            if stat.S_IMODE((self.root / path).lstat().st_mode) != mode:
+                (self.root / path).chmod(mode)
+
 
 class Worker:
     def __init__(self) -> None:
+        self._private = PrivateFiles(DISK / "project")
+        _prepare_disk()
         self._copy = ProjectCopy(DISK / "project", DISK / "tmp")
         self._identity = pyrage.x25519.Identity.generate()
         self._output: queue.Queue[str | Reply] = queue.Queue(10 * LINES_MAX)
@@ -89,8 +105,10 @@ class Worker:
         match message:
             case protocol.Sync(version=version) if version != protocol.VERSION:
                 raise ManorError("this node has another version of manor; install the same one here and on the nodes")
-            case protocol.Sync(files):
-                return Reply(wanted=self._copy.sync(files), public_key=str(self._identity.to_public()), takes_pins=True)
+            case protocol.Sync(files, modes=modes):
+                wanted = self._copy.sync(files, modes)
+                public_key = str(self._identity.to_public())
+                return Reply(wanted=wanted, public_key=public_key, takes_pins=True, takes_whole_context=True)
             case protocol.Upload(batch):
                 self._copy.store(batch)
             case protocol.Build():
@@ -108,6 +126,15 @@ class Worker:
                 )
         return Reply()
 
+    def close(self) -> None:
+        """End a build that is still running, and erase its secrets."""
+        if os.getpid() == 1:  # so the sandbox's other processes are all that -1 stands for
+            with contextlib.suppress(ProcessLookupError, ChildProcessError):
+                os.kill(-1, signal.SIGKILL)
+                while True:
+                    os.wait()
+        self._private.erase()
+
     def _image(self, name: str) -> Path:
         check_image_name(name, 1)
         return self._copy.root / ".vagga/.roots" / name
@@ -117,6 +144,8 @@ class Worker:
         plain = pyrage.decrypt(request.credentials, [self._identity])
         credentials = msgspec.msgpack.decode(plain, type=protocol.Credentials)
         Path("/run/auth.json").write_bytes(credentials.logins)
+        self._private.write(credentials.files)
+        self._copy.set_modes()
         (self._copy.root / ".vagga/generated.yaml").write_text(request.vagga_file)
         settings = f"layers-max-size: {shutil.disk_usage(DISK).total // 4}"
         environ = os.environ | {"REGISTRY_AUTH_FILE": "/run/auth.json", "VAGGA_SETTINGS": settings}
@@ -134,7 +163,13 @@ class Worker:
         for line in filter(None, map(str.strip, vagga.stderr)):
             self._output.put(line[:2000])
         names = vagga.stdout.read().split()
-        if vagga.wait() == 0:
+        status = vagga.wait()
+        try:
+            self._private.erase()
+        except (ManorError, OSError) as error:
+            self._output.put(Reply(error=f"cannot erase the build's secrets ({error}); deploy again, which does"))
+            return
+        if status == 0:
             self._output.put(Reply(images=names))
         elif _oom_kills() == earlier_kills:
             self._output.put(Reply(error="the build failed"))
@@ -172,8 +207,7 @@ def _prepare_disk() -> None:
 
 def main() -> None:
     connection, worker = socket.socket(fileno=0), Worker()
-    _prepare_disk()
-    with contextlib.suppress(EOFError, ConnectionError):
+    with contextlib.closing(worker), contextlib.suppress(EOFError, ConnectionError):
         while True:
             body = protocol.receive(connection)
             try:

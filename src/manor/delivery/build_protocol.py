@@ -46,6 +46,7 @@ class Sync(msgspec.Struct, tag=True):
 
     files: dict[str, File]
     version: int = VERSION  # the worker checks it, because the node may have been upgraded since it was chosen
+    modes: dict[str, int] = {}  # those that `kind` does not imply, also of `Credentials.files`
 
 
 class Upload(msgspec.Struct, tag=True):
@@ -62,6 +63,7 @@ class Build(msgspec.Struct, tag=True):
 class Credentials(msgspec.Struct):
     logins: bytes
     secrets: str
+    files: dict[str, bytes] = {}  # those of the project that hold secrets. They are not listed, and serve one build
 
 
 class Describe(msgspec.Struct, tag=True):
@@ -85,6 +87,7 @@ class Reply(msgspec.Struct, omit_defaults=True):
     files: dict[str, bytes] = {}
     content: bytes = b""
     takes_pins: bool = False  # in reply to `Sync`: its vagga knows the steps' option `pins`
+    takes_whole_context: bool = False  # in reply to `Sync`: it knows `Sync.modes` and `Credentials.files`
 
 
 Message = Poll | Sync | Upload | Build | Describe | Export

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import os
 import shutil
@@ -12,11 +11,13 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from manor.compose.image_steps import BUILT_CONTEXTS, dockerfiles_of
+from manor.compose.image_steps import dockerfiles_of, image_sources, parse_dockerfile
 from manor.compose.parser.model import Data
 from manor.config.errors import ManorError
+from manor.config.files import decode_text
 from manor.delivery.build_protocol import File
 from manor.delivery.layers import LAYER_FILE
+from manor.vagga.inputs.context_modes import kept_mode
 from manor.vagga.inputs.context_reads import UsableFiles
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
@@ -49,24 +50,41 @@ def describe_file(path: Path) -> File | None:
 
 
 class BuildContext:
-    """The inputs of generated containers. The `private` files are left out unless a Dockerfile copies them."""
+    """The inputs of generated containers, for a node of this `architecture`.
 
-    def __init__(self, root: Path, containers: Mapping[str, Data], private: frozenset[Path] = frozenset()) -> None:
+    Attributes:
+        files, private_files: by path. The second has those of the inputs that are among the `private` ones.
+        modes: see `Sync`.
+    """
+
+    def __init__(
+        self,
+        root: Path,
+        containers: Mapping[str, Data],
+        private: frozenset[Path] = frozenset(),
+        architecture: str | None = None,
+    ) -> None:
         self._root = root
-        self._private = private
         self.files: dict[str, File] = {}
+        self.modes: dict[str, int] = {}
         self.registries: set[str] = set()
         for step in (step for container in containers.values() for step in container["setup"]):
+            for source in image_sources(step, root, architecture) if step.tag in ("Image", "Dockerfile") else ():
+                self._add_image(source.reference)
             if step.tag == "Dockerfile":
                 for options in dockerfiles_of(step.value):
-                    self._add_dockerfile(options)
-            elif step.tag == "Image":
-                self._add_image(step.value["reference"])
+                    self._add_dockerfile(options, parse_dockerfile(options, root, architecture))
             elif step.tag == "Copy":
                 rules = parse_rules(tuple(step.value.get("rules", ())), with_defaults=False)
                 self._add_tree(below_work(step.value["source"]) or ".", rules)
             elif step.tag == "Container" and step.value not in containers:
                 raise ManorError(f"`vagga:{step.value}` cannot be built on a node; deploy from a Linux computer")
+        self.private_files: dict[str, bytes] = {}
+        for path in {os.path.relpath(os.path.realpath(file), root.resolve()) for file in private} & self.files.keys():
+            if self.files[path].kind in "fx":
+                self.private_files[path] = (root / path).read_bytes()
+                if self.files.pop(path).kind == "x":
+                    self.modes.setdefault(path, 0o755)
 
     def snapshot(self, contents: Iterable[str], directory: Path) -> dict[str, Path]:
         """Return files with these contents. Those written lately, such as a log, are copied and hashed again."""
@@ -89,35 +107,22 @@ class BuildContext:
         else:
             self.registries.add(registry_of(reference))
 
-    def _add_dockerfile(self, options: Data) -> None:
+    def _add_dockerfile(self, options: Data, parsed: ParsedDockerfile | None) -> None:
         context = options.get("context", ".")
         file = options.get("path") or f"{context}/Dockerfile"
         self._add(file)
-        text = options.get("text") or self._read(file)
-        copied = set[Path]()
-        parsed = None
-        with contextlib.suppress(ManorError):  # the build reports it
-            parsed = ParsedDockerfile(text, file, options.get("target"), options.get("args", {}))
-            for image in (image for image in parsed.images if image.name not in options.get(BUILT_CONTEXTS, {})):
-                self._add_image(options.get("image-contexts", {}).get(image.name, image.name))
-            top = Path(os.path.normpath(self._root / context))
-            inside = (path for path in self._private if path.is_relative_to(top))
-            copied = {path for path in inside if parsed.copies_file(str(path.relative_to(top)))}
-        self._add_context(context, f"{file}.dockerignore", left_out=self._private - copied, parsed=parsed)
+        sample = (self._root / (context if options.get("text") else file)).stat().st_mode
+        self._add_context(context, sample, f"{file}.dockerignore", parsed=parsed)
         for named_context in options.get("contexts", {}).values():
-            self._add_context(named_context, left_out=self._private)
+            self._add_context(named_context, sample)
 
-    def _add_context(
-        self, top: str, *ignore_files: str, left_out: frozenset[Path], parsed: ParsedDockerfile | None = None
-    ) -> None:
+    def _add_context(self, top: str, sample: int, *ignore_files: str, parsed: ParsedDockerfile | None = None) -> None:
         ignore = next((path for path in (*ignore_files, f"{top}/.dockerignore") if (self._root / path).is_file()), None)
+        selection = DockerIgnore("")
         if ignore:
             self._add(ignore)
-        selection = DockerIgnore(self._read(ignore), ignore) if ignore else DockerIgnore("")
-        self._add_tree(top, UsableFiles(selection, self._root / top, parsed) if parsed else selection, left_out)
-
-    def _read(self, path: str) -> str:
-        return (self._root / path).read_text("utf-8-sig", errors="replace")
+            selection = DockerIgnore(decode_text((self._root / ignore).read_bytes()), ignore)
+        self._add_tree(top, UsableFiles(selection, self._root / top, parsed) if parsed else selection, sample)
 
     def _add(self, path: str) -> str | None:
         """Add a path with its parents, and what symlinks on the way lead to. Returns the real path, if there is one."""
@@ -138,7 +143,8 @@ class BuildContext:
                 real = target
         return real
 
-    def _add_tree(self, path: str, selection: FileFilter, left_out: frozenset[Path] = frozenset()) -> None:
+    def _add_tree(self, path: str, selection: FileFilter, sample: int | None = None) -> None:
+        """With the `sample` of `kept_mode`, also record modes."""
         top = self._add(path)
         if top is None or not (self._root / top).is_dir():
             return
@@ -150,7 +156,8 @@ class BuildContext:
                 is_directory = entry.is_dir() and not entry.is_symlink()
                 if is_directory and selection.enters(name):
                     prefixes.append(f"{name}/")
-                is_taken = entry not in left_out and selection.takes(name, is_directory=is_directory)
-                if is_taken and (file := describe_file(entry)):
+                if selection.takes(name, is_directory=is_directory) and (file := describe_file(entry)):
                     place = Path(top, name)
                     self.files |= dict.fromkeys(map(str, place.parents[:-1]), File("d")) | {str(place): file}
+                    if sample is not None and (mode := kept_mode(entry.lstat().st_mode, sample)) is not None:
+                        self.modes[str(place)] = mode

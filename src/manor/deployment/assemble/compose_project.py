@@ -32,6 +32,7 @@ from manor.delivery.progress import Display
 from manor.delivery.project_section import MountRecord, ProjectSection
 from manor.deployment.assemble import architectures
 from manor.deployment.assemble.build_images import needs_node
+from manor.deployment.assemble.built_secrets import review_secret_files
 from manor.deployment.assemble.databases import limit_databases, record_databases, review_dumps
 from manor.deployment.assemble.directory_lock import make_directories
 from manor.deployment.assemble.external_volumes import external_volumes_after
@@ -262,7 +263,7 @@ class ComposeDeployment:
         )
         release = record_databases(self.project, release)
         release = limit_databases(self.project, release, display.say)
-        for warning in review_dumps(release):
+        for warning in (*review_dumps(release), *review_secret_files(self.project, release)):
             display.say(warning)
         release = extend_up_timeout(release)
         release = limit_patience(release)

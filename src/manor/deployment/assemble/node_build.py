@@ -22,7 +22,7 @@ import msgspec
 import pyrage
 
 from manor.client.spread import Spread
-from manor.compose.secret_files import secret_files
+from manor.compose.secret_files import private_files
 from manor.compose.yaml_output import Tagged, dump
 from manor.delivery import build_protocol as protocol
 from manor.delivery.batches import BatchQueue, read_batch
@@ -111,16 +111,19 @@ class NodeBuild:
         compose = self._compose
         assert compose.native is not None
         self._display.say(f"building on {self._node}")
-        private = frozenset({compose.project.directory / ".env", *secret_files(compose.project)})
-        context = BuildContext(compose.root, compose.native.containers, private)
+        private = private_files(compose.project)
+        context = BuildContext(compose.root, compose.native.containers, private, self._architecture)
         with tempfile.TemporaryDirectory(dir=compose.vagga_file.parent) as copies:
             synced = self._upload(context, Path(copies))
         if compose.pinned_names and not synced.takes_pins:
             problem = f"manor on {self._node} is too old to keep the cluster's {compose.pinned_names[0]}"
             raise DeployFailed(f"{problem}; run `manor setup`, or take the newest images with --pull")
+        if not synced.takes_whole_context and (special := [*context.private_files, *context.modes]):
+            problem = f"manor on {self._node} is too old to build with {special[0]} as this computer would"
+            raise DeployFailed(f"{problem}; run `manor setup`, or list it in .dockerignore")
         recipient = pyrage.x25519.Recipient.from_str(synced.public_key)
         logins = {registry: login for registry in context.registries if (login := find_login(registry))}
-        credentials = protocol.Credentials(auth_file_text(logins), os.environ.get(VARIABLE, ""))
+        credentials = protocol.Credentials(auth_file_text(logins), os.environ.get(VARIABLE, ""), context.private_files)
         containers = {
             name: {**container, "setup": list(map(self._native_step, container["setup"]))}
             for name, container in compose.native.containers.items()
@@ -163,10 +166,10 @@ class NodeBuild:
         while waiting := self._ask(protocol.Poll()).waiting:
             show_row(self._display, "build", waiting)
         listed = dict(context.files)
-        reply = self._ask(protocol.Sync(listed))
+        reply = self._ask(protocol.Sync(listed, modes=context.modes))
         paths = context.snapshot(reply.wanted, copies)
         if context.files != listed:
-            reply = self._ask(protocol.Sync(context.files))
+            reply = self._ask(protocol.Sync(context.files, modes=context.modes))
         batches = BatchQueue((name, 0, paths[name].stat().st_size) for name in reply.wanted)
         say_detail(self._display, f"sending {len(reply.wanted)} changed files, {batches.total_bytes} bytes")
         while batch := batches.take():

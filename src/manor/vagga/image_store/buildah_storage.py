@@ -7,7 +7,7 @@ secrets, whose records were on a tmpfs. So this edits the lists of containers/st
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -71,19 +71,22 @@ class Sweep:
         remove_tree(self._cache / _IMAGES)
         remove_tree(self._cache / "storage")
 
+    def images_with(self, is_unwanted: Callable[[Path], bool]) -> list[str]:
+        """Return the images that have an unwanted layer. The function gets the directory of a layer's files."""
+        try:
+            images, layers = self._read(_IMAGES), self._read(_LAYERS)
+        except FileNotFoundError:  # nothing was built yet
+            return []
+        directories = {name: self._cache / "storage/overlay" / name / "diff" for name in layers}
+        unwanted = {name for name, files in directories.items() if files.exists() and is_unwanted(files)}
+        return [name for name, image in images.items() if not unwanted.isdisjoint(_layers_of(image, layers))]
+
     def _mark(self, unused_images: Collection[str]) -> set[str]:
         """Return the ids of the images and layers that stay."""
         images = self._read(_IMAGES)
         layers = self._read(_LAYERS)
         kept_images = images.keys() - unused_images
-        kept_layers = set[str]()
-        for image_id in kept_images:
-            image = images[image_id]
-            for top in (image.get("layer"), *image.get("mapped-layers", ())):
-                layer_id = top
-                while layer_id and layer_id not in kept_layers:
-                    kept_layers.add(layer_id)
-                    layer_id = layers[layer_id].get("parent")
+        kept_layers = {layer for image_id in kept_images for layer in _layers_of(images[image_id], layers)}
         self.layer_bytes = sum(layers[layer_id].get("diff-size", 0) for layer_id in kept_layers)
         for name, records, kept in ((_IMAGES, images, kept_images), (_LAYERS, layers, kept_layers)):
             if records.keys() != kept:
@@ -100,3 +103,12 @@ class Sweep:
                 owner = _ID.search(str(path.readlink()) if path.is_symlink() else path.name)
                 if owner and owner[0] not in kept:
                     yield path
+
+
+def _layers_of(image: dict[str, Any], layers: Records) -> set[str]:
+    found = set[str]()
+    for layer_id in (image.get("layer"), *image.get("mapped-layers", ())):
+        while layer_id and layer_id not in found:
+            found.add(layer_id)
+            layer_id = layers[layer_id].get("parent")
+    return found
