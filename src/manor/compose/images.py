@@ -20,7 +20,7 @@ from manor.compose.yaml_output import Tagged, given
 from manor.config.dialect import MIB
 from manor.config.errors import ManorError
 from manor.config.files import decode_text, read_at_most
-from manor.vagga.inputs.dockerfile_syntax import BuildSetting, ParsedDockerfile, find_dockerfile
+from manor.vagga.inputs.dockerfile_syntax import BuildSetting, ParsedDockerfile, find_dockerfile, read_dockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.image_references import short_name, without_ignored_tag
 
@@ -191,7 +191,7 @@ def read_build(build: Build) -> tuple[ParsedDockerfile, DockerIgnore]:
     ignore_file = next(filter(os.path.isfile, (f"{dockerfile}.dockerignore", f"{build.context}/.dockerignore")), None)
     text = build.dockerfile_inline or _read(dockerfile)
     setting = BuildSetting(directories=build.additional_contexts)
-    parsed = ParsedDockerfile(text, dockerfile, build.target or None, build.args, setting)
+    parsed = read_dockerfile(text, dockerfile, build.target or None, build.args, setting)
     return parsed, DockerIgnore(_read(ignore_file) if ignore_file else "")
 
 

@@ -149,6 +149,7 @@ class BuildContext:
         if top is None or not (self._root / top).is_dir():
             return
         prefixes = [""]
+        found: dict[str, File] = {}
         while prefixes:
             prefix = prefixes.pop()
             for entry in (self._root / top / prefix).iterdir():
@@ -157,7 +158,9 @@ class BuildContext:
                 if is_directory and selection.enters(name):
                     prefixes.append(f"{name}/")
                 if selection.takes(name, is_directory=is_directory) and (file := describe_file(entry)):
-                    place = Path(top, name)
-                    self.files |= dict.fromkeys(map(str, place.parents[:-1]), File("d")) | {str(place): file}
-                    if sample is not None and (mode := kept_mode(entry.lstat().st_mode, sample)) is not None:
-                        self.modes[str(place)] = mode
+                    found |= dict.fromkeys(map(str, Path(name).parents[:-1]), File("d")) | {name: file}
+        for name, file in found.items():
+            place = os.path.normpath(f"{top}/{name}")
+            self.files[place] = file
+            if sample is not None and (mode := kept_mode((self._root / place).lstat().st_mode, sample)) is not None:
+                self.modes[place] = mode
