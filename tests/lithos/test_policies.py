@@ -10,7 +10,7 @@ from manor.lithos import events as e
 from manor.lithos.dependencies import AWAITED_S, STALE_MAP_AWAITED_S, unready_dependency
 from manor.lithos.formats.container import Hook, Probe
 from manor.lithos.formats.state import Ending
-from manor.lithos.supervisor import HOLD_WITHIN_S, Supervisor
+from manor.lithos.supervisor import HOLD_WITHIN_S, VERDICT_WITHIN_S, Supervisor
 from manor.model.network.service_map import Backend, ClusterNode, Service, ServiceMap
 from tests.lithos.desired_state import entry, errors, instance, settled, wanted
 from tests.lithos.test_supervisor import KILLED, World, counts, launches, running, signals
@@ -196,6 +196,21 @@ def test_a_dependency_delays_the_first_start_only() -> None:
     answers.append("db")
     world.end(WEB, Ending(signal=signal.SIGSEGV))
     assert launches(world.tick(2.0)) == [WEB]
+
+
+@pytest.mark.parametrize("is_successor", [True, False])
+def test_an_updates_new_instance_awaits_its_rollback_after_the_first_exit(is_successor):
+    world = World(wanted(instance(readiness=Probe(tcp="80"))), is_successor=lambda _: is_successor)
+    world.tick()
+    world.launch()
+    world.tick(5.0)
+    world.end(WEB, FAILURE)
+    assert launches(world.tick(VERDICT_WITHIN_S - 0.1)) == ([] if is_successor else [WEB])
+    assert launches(world.tick(0.2)) == ([WEB] if is_successor else [])
+    world.launch()
+    world.tick(5.0)
+    world.end(WEB, FAILURE)
+    assert launches(world.tick(0.1)) == [WEB]
 
 
 def service_map(*, db_on: str, db_ready: int, web_ready: int, dead: bool = False) -> ServiceMap:

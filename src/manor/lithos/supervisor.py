@@ -36,6 +36,7 @@ MISSING_AWAITED_S: Final = 60.0  # how long an entry waits for one that does not
 HOLD_WITHIN_S: Final = 10.0  # how long a restart in place waits for starts that make no progress
 DEPENDENCIES_EVERY_S: Final = 0.25  # how often an instance that waits for `depends-on` or a schedule asks again
 SLOW_START_S: Final = 2.0  # a slower start is not CPU-bound, so it gives up its start slot
+VERDICT_WITHIN_S: Final = 3.0  # from the first exit of an update's new instance to its rollback
 REMOVALS_MAX: Final = 3  # unfinished removals per instance before its next start waits
 
 
@@ -58,6 +59,7 @@ class Supervisor:
         unready_dependency: Callable[[Instance, float], str | None] = lambda _instance, _waited_s: None,
         plan_drain: Callable[[Record, float], Drain | None] = lambda _record, _now: None,
         is_held: Callable[[Instance, float], bool] = lambda _instance, _now: False,
+        is_successor: Callable[[InstanceName], bool] = lambda _name: False,
     ) -> None:
         """Create a slot for each desired instance.
 
@@ -69,12 +71,14 @@ class Supervisor:
             unready_dependency: names what an instance still waits for, after so many seconds.
             plan_drain: describes the drain of a service's instance, which `Drained` can end early.
             is_held: whether an instance has to wait for the first schedule after a boot.
+            is_successor: whether an instance replaces a server in an update that can still be rolled back.
         """
         self._wanted = wanted
         self._boot_id = boot_id
         self._drains = stopping.Drains(drain_delay, plan_drain)
         self._unready_dependency = unready_dependency
         self._is_held = is_held
+        self._is_successor = is_successor
         self.final_exits = {name: one for name, one in (final_exits or {}).items() if self._still_holds(name, one)}
         self._starts_at_once = starts_at_once
         self._output, self._cgroup = output, cgroup
@@ -453,6 +457,9 @@ class Supervisor:
         record = slot.record
         assert record is not None
         actions += self._apply_restart_policy(slot, life, now)
+        if slot.phase is Phase.STARTING and not slot.restarts and self._is_successor(slot.name):
+            # A program may ignore its stop signal while it starts, so a second start would hold up the old release.
+            slot.not_before = max(slot.not_before, now + VERDICT_WITHIN_S)
         slot.step(Step.ENDED, now)
         if slot.broken is not None:
             slot.error = slot.broken.reason

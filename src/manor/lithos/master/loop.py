@@ -145,6 +145,7 @@ class Master:
             final_exits=final_exits,
             unready_dependency=self._unready_dependency,
             is_held=lambda instance, now: self._boot_hold.holds(instance, self._wanted.instances.values(), now),
+            is_successor=self._network.is_successor,
         )
         if self._supervisor.final_exits != final_exits:
             self._write_final_exits(self._supervisor.final_exits)

@@ -162,6 +162,11 @@ class NetworkWatcher:
         missing = expected.missing(sighting.ports) if expected and sighting else []
         return f"it does not listen on port {missing[0]}" if missing else None
 
+    def is_successor(self, name: InstanceName) -> bool:
+        """Return whether the instance is to take over a predecessor's ports, in an update that may yet be undone."""
+        expected = self._routes.expected_ports.get(name.entry)
+        return expected is not None and bool(expected.inherited)
+
     def starting_with_open_ports(self) -> list[str]:
         """Return the ids of the containers that are not ready yet, but listen where their predecessors did."""
         found = []
