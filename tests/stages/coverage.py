@@ -28,7 +28,7 @@ PACKAGES = {
     "storage": "machines/test_storage.py",
     "transfer": _DATA,
     "vagga": "builder compose docs",
-    "verwalter": f"{_DEPLOYMENTS} {_UPGRADES} chaos system/test_demo.py system/test_nodes.py web",
+    "verwalter": f"{_DEPLOYMENTS} {_UPGRADES} chaos docs system/test_demo.py system/test_nodes.py web",
     "volume_operations": _DATA,
     "volumes": _DATA,
 }
