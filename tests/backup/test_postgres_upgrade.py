@@ -34,7 +34,9 @@ NEW_FILES = (
 def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
     guide = (DOCS / "howto/postgres-upgrade.md").read_text()
     project = tmp_path / "shop"
-    documented = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", guide)[1])["services"]["db17"]
+    example = re.search(r"(?s)```yaml\n(.*?)```", guide)
+    procedures = parse_procedures(guide.replace(example[0], ""))
+    documented = yaml.safe_load(example[1])["services"]["db17"]
     version = documented["image"].removeprefix("postgres:")
     prefix = Path(SERVERS, "postgres-upgrade").resolve()
     subprocess.run([DOCS.parent / "scripts/install-from-conda", prefix, f"postgresql={version}"], check=True)
@@ -67,7 +69,7 @@ def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
         user = Computer(cluster, tmp_path / "config", project)
 
         def follow(heading):
-            for command in parse_procedures(guide)[heading]:
+            for command in procedures[heading]:
                 done = user.run(command)
                 shown = dict(commands(guide)).get(command, [])
                 assert [line for line in shown if not is_shown(line, done.stdout + done.stderr)] == []
