@@ -52,12 +52,12 @@ def test_another_project_is_not_dropped(example, tmp_path):
 def write_site(directory, greeting):
     """Write a native project whose daemon `web` prints the greeting, and then waits."""
     for name in ("bin", "config", "dev", "etc", "proc", "sys"):
-        (directory / "image" / name).mkdir(parents=True, exist_ok=True)
-    shutil.copy(shutil.which("busybox"), directory / "image/bin")
+        (directory / greeting / name).mkdir(parents=True, exist_ok=True)
+    shutil.copy(shutil.which("busybox"), directory / greeting / "bin")
     script = f"echo {greeting}; exec /bin/busybox sleep 9999"
     config = {"executable": "/bin/busybox", "arguments": ["sh", "-c", script], "user-id": 1000}
-    (directory / "image/config/web.yaml").write_text(yaml.safe_dump(config))
-    (directory / "manor.yaml").write_text("roles: { site: { image: ./image } }\n")
+    (directory / greeting / "config/web.yaml").write_text(yaml.safe_dump(config))
+    (directory / "manor.yaml").write_text(f"roles: {{ site: {{ image: ./{greeting} }} }}\n")
 
 
 @pytest.mark.system
@@ -85,7 +85,7 @@ def test_the_guide_works_as_written(tmp_path):
             return {node for node, log in logs.items() if log.exists() and greeting in log.read_text().splitlines()}
 
         write_site(user.directory, "first")
-        user.manor("setup", *cluster.names)
+        user.manor("setup", "--default-sandbox", *cluster.names)
         user.manor("deploy")
         write_files(guide, user.directory)
         follow(trial)
