@@ -33,6 +33,7 @@ from manor.model.schedule import (
     parse_result,
     patch_between,
     share_unchanged,
+    summary,
     true_parents,
 )
 from manor.verwalter.api.queries import DOWNLOADS_MAX, QueryHandlers
@@ -212,3 +213,9 @@ def test_wrong_types_are_treated_as_empty_and_said() -> None:
     assert [line.partition(":")[0] for line in outcome.misshapen] == [
         "`roles`", "`nodes.a`", "`nodes.b.roles`", "`changes`", "`next_run`"
     ]  # fmt: skip
+
+
+def test_an_entry_without_a_version_has_that_of_its_role():
+    old = {"roles": {"site": {"version": "v1"}}}
+    new = old | {"nodes": {"a": {"roles": {"site": {"daemons": {"web": {"instances": 1}}}}}}}
+    assert summary(old, new) == ["site: web of v1 on a: 0 -> 1"]

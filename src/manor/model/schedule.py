@@ -418,8 +418,9 @@ def summary(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
 def _placed(data: Mapping[str, Any]) -> dict[tuple[str, str, str, str], int]:
     """Count the instances by role, node, daemon and version."""
     counts: dict[tuple[str, str, str, str], int] = {}
-    for role, host, _name, entry in entries(data):
-        key = (role, host, str(entry.get("daemon") or _name), str(entry.get("version")))
+    for role, host, name, entry in entries(data):
+        version = entry.get("version") or found_at(data, "roles", role, "version") or "no version"
+        key = (role, host, str(entry.get("daemon") or name), str(version))
         counts[key] = counts.get(key, 0) + count_of(entry)
     return counts
 
