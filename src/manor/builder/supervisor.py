@@ -44,14 +44,22 @@ def main() -> None:
             receive(connection)  # the request that reads it
 
 
+def slice_limits(config: BuildConfig, *, cpus: int, swap_bytes: int) -> list[str]:
+    """Return the systemd properties that limit all builds of a node together."""
+    return [
+        f"CPUQuota={config.cpu_percent * cpus}%",
+        f"MemoryMax={config.memory_percent}%",
+        f"MemorySwapMax={swap_bytes * config.swap_percent // 100}",
+    ]
+
+
 def _supervise(connection: socket.socket, project: str) -> None:
     check_sandbox_name(project)
     if not os.path.exists(ENABLED_FILE):
         raise ManorError("builds on nodes are disabled; an administrator runs `manor setup --node-builds`")
     config = load_file(CONFIG, BuildConfig, LITHOS).value if CONFIG.exists() else BuildConfig()
     _install_programs(connection)
-    limits = [f"CPUQuota={config.cpu_percent * (os.cpu_count() or 1)}%", f"MemoryMax={config.memory_percent}%"]
-    limits.append(f"MemorySwapMax={_swap_bytes() * config.swap_percent // 100}")
+    limits = slice_limits(config, cpus=os.cpu_count() or 1, swap_bytes=_swap_bytes())
     subprocess.run(["systemctl", "set-property", "--runtime", "manorbuild.slice", *limits], check=True)
     cache_file = CACHES / f"{project}.img"
     while (cache := disk.try_lock(cache_file)) is None:
