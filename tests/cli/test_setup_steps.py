@@ -26,6 +26,7 @@ from manor.http.client import NoConnection
 from manor.provision import node_config, on_node, packages, preflight, setup
 from manor.provision.node_state import NodeState
 from manor.provision.packages import Package
+from manor.provision.setup import next_step
 from manor.provision.ssh_nodes import SshNodes
 
 GOOD = {
@@ -403,6 +404,12 @@ def test_only_a_new_cluster_gets_the_default_sandbox_unasked(monkeypatch, tmp_pa
     cluster = Cluster("c", tmp_path, ClusterFile(hosts=(Host(login="a", name="a", address=""),) * saved))
     setup.setup(cluster, main.parser().parse_args(["a", "--dry-run", "--allow-downgrade", *flags]), LinesDisplay())
     assert cluster.file.default_sandbox is expected
+
+
+@pytest.mark.parametrize(("sandbox", "etc"), [(True, False), (False, True), (False, False)])
+def test_setup_suggests_a_deployment_only_if_the_cluster_accepts_one(tmp_path, sandbox, etc):
+    step = next_step(Cluster("c", tmp_path, ClusterFile(default_sandbox=sandbox)), has_etc=etc)
+    assert ("manor deploy --cluster c" if sandbox or etc else "manor setup --default-sandbox --cluster c") in step
 
 
 @pytest.mark.parametrize(

@@ -404,10 +404,18 @@ class _Setup:
             display.say(f"warning: {warning}")
         if limits := fault_tolerance(len(self.cluster.file.hosts)):
             display.say(f"note: {limits}")
-        option = "" if self.cluster.name == DEFAULT else f" --cluster {self.cluster.name}"
-        display.say(f"next: `manor deploy{option}` in a project, or `manor pages{option}` for the web UI")
+        has_etc = bool(self.etc) or any(state.has_etc for state in self.states.values())
+        display.say(f"next: {next_step(self.cluster, has_etc=has_etc)}")
         down = {"down": list(self.survey.unreachable)} if self.survey.unreachable else {}
         display.done({"hosts": [host.name for host in hosts], "changed": changed} | down)
+
+
+def next_step(cluster: Cluster, *, has_etc: bool) -> str:
+    """Return what to do after a setup. `has_etc`: an administrator has installed a scheduler or sandboxes."""
+    option = "" if cluster.name == DEFAULT else f" --cluster {cluster.name}"
+    if cluster.file.default_sandbox or has_etc:
+        return f"`manor deploy{option}` in a project, or `manor pages{option}` for the web UI"
+    return f"the cluster accepts no project yet; run `manor setup --default-sandbox{option}`, or pass --etc"
 
 
 def _with_hosts(cluster: Cluster, hosts: Sequence[Host]) -> Cluster:
