@@ -1,5 +1,6 @@
 """Debian 13, for programs that are newer there: Docker's engine and buildah."""
 
+import contextlib
 import json
 import os
 import subprocess
@@ -36,6 +37,17 @@ def run(cluster, script, data=b""):
     result = subprocess.run(command, input=data, capture_output=True, timeout=TIMEOUT_S)
     assert result.returncode == 0, f"{script}: {result.stdout.decode()[-2000:]}{result.stderr.decode()[-2000:]}"
     return result.stdout.decode()
+
+
+@contextlib.contextmanager
+def forwarded(node, *options):
+    """Keep an ssh with these forwarding options connected to the node."""
+    command = [node.ssh[0], "-oControlPath=none", "-oExitOnForwardFailure=yes", "-N", *options, *node.ssh[1:]]
+    with subprocess.Popen([*command, node.names[0]]) as tunnel:
+        try:
+            yield
+        finally:
+            tunnel.kill()
 
 
 def choose_image_store(cluster, store):

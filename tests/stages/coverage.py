@@ -13,7 +13,7 @@ _CONTAINERS = f"lithos compose machines/test_quick.py system/test_services.py {_
 # Those that nearly everything uses, such as kernel and config, are left out, so they select all tests.
 PACKAGES = {
     "backup": "",
-    "builder": "cli/test_builder_report.py docs/test_getting_started.py",
+    "builder": "cli/test_builder_report.py docs/test_getting_started.py vagga/dockerfiles/test_recorded_cases.py",
     "cantal": "verwalter/health web system/test_demo.py",
     "ceph": "storage machines/test_storage.py",
     "cli": f"{_DEPLOYMENTS} {_NODES} backup portable",
@@ -21,7 +21,7 @@ PACKAGES = {
     "container": f"{_CONTAINERS} machines vagga",
     "delivery": f"{_DEPLOYMENTS} {_UPGRADES} system/test_layered_images.py",
     "demo": "docs/test_tutorial.py system web",
-    "deployment": f"{_DEPLOYMENTS} {_UPGRADES} cli docs",
+    "deployment": f"{_DEPLOYMENTS} {_UPGRADES} builder cli docs",
     "lithos": f"{_CONTAINERS} backup sequences system/test_service_network.py",
     "packaging": f"{_UPGRADES} future machines/test_quick.py",
     "provision": f"{_NODES} {_UPGRADES} future",

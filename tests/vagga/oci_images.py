@@ -36,7 +36,7 @@ def busybox_layer():
     )
 
 
-def write_layout(place, layers, architecture=None, **config):
+def write_layout(place, layers, architecture=None, history=None, **config):
     (place / "blobs/sha256").mkdir(parents=True, exist_ok=True)
 
     def blob(content, media_type):
@@ -51,6 +51,7 @@ def write_layout(place, layers, architecture=None, **config):
         "architecture": architecture or host_architecture(),
         "config": config,
         "rootfs": {"type": "layers", "diff_ids": [one["digest"] for one in blobs]},
+        **({"history": history} if history else {}),
     }
     described = blob(document, "application/vnd.oci.image.config.v1+json")
     manifest = blob({"schemaVersion": 2, "mediaType": MANIFEST, "config": described, "layers": blobs}, MANIFEST)

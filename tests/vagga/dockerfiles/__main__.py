@@ -1,54 +1,74 @@
-"""`make record-docker`: build the reference Dockerfiles with BuildKit in a test node, and store the results."""
+"""`make record-docker`: build the reference Dockerfiles with BuildKit in a test node, and store the results.
+
+With the argument `missing`, only the cases and edits that have no result yet are built.
+"""
 
 import base64
 import json
-import shutil
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
 from tests.demo.docker import docker_node, run
 from tests.vagga.dockerfiles import cases
-from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
+from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations
 
 SERVER = "127.0.0.1:8000"  # in the node
-OPTIONS = " ".join(f"--build-arg {name}={value}" for name, value in ARGUMENTS.items())
-BUILD = f"docker build -t built --secret id=token,src=token {OPTIONS}"
+BUILD = "docker build -t built --secret id=token,src=token"
+ACCESS = "--allow network.host --ssh key=key --build-context extra=extra --build-context aliased=docker-image://other"
+CONFIG = "docker inspect --format '{{json .Config}}' built"
+EDITED = ("app", "extra", "served", "Dockerfile")
 
 
-def upload_project(cluster):
-    with tempfile.TemporaryDirectory() as directory:
-        write_project(Path(directory))
-        cases.write_key(Path(directory, "key"))
-        shutil.copy(shutil.which("busybox"), directory)
-        subprocess.run(["skopeo", "copy", "-q", "oci:base", "docker-archive:base.tar:base"], cwd=directory, check=True)
-        archive = subprocess.run(["tar", "-c", "."], cwd=directory, capture_output=True, check=True).stdout
-    run(cluster, f"tar -x && docker load -i base.tar && ./busybox httpd -p {SERVER} -h app", archive)
+def pack(root, *names):
+    return subprocess.run(["tar", "-c", *names], cwd=root, capture_output=True, check=True).stdout
 
 
-def built_config(cluster):
-    return json.loads(run(cluster, "docker inspect --format '{{json .Config}}' built"))
+def options(arguments):
+    return " ".join(f"--build-arg {name}={value}" for name, value in arguments.items())
 
 
-def record_reference(cluster):
-    run(cluster, f"{BUILD} app")
+def record_reference(cluster, root):
+    """Also load the base images and start the server."""
+    inputs = cases.Inputs(root, "reference")
+    (root / "Dockerfile").write_text(inputs.text)
+    load = " && ".join(f"docker load -i {cases.docker_archive(root, name).name}" for name in cases.IMAGES)
+    serve = f"systemd-run --same-dir python3 -m http.server -b {SERVER.replace(':', ' ')}"
+    run(cluster, f"tar -x && {load} && {serve}", pack(root, "."))
+    run(cluster, f"{BUILD} {options(ARGUMENTS)} -f Dockerfile app")
     observed = run(cluster, "docker run --rm --entrypoint cat built /observed")
     engine = run(cluster, "docker version --format '{{.Server.Version}}'").strip()
-    return {"engine": engine, "observations": observations(observed, built_config(cluster))}
+    return {"engine": engine, "observations": observations(observed, json.loads(run(cluster, CONFIG)))}
 
 
-def record_case(cluster, text):
-    build = f"{BUILD} --allow network.host --ssh key=key --build-arg BASE=base --build-arg URL=http://{SERVER}"
-    if error := run(cluster, f"{build} -f - app > log 2>&1 || tail -n 1 log", text.encode()):
-        print(error, end="")
+def build(cluster, inputs):
+    (inputs.root / "Dockerfile").write_text(inputs.text)
+    command = f"{BUILD} {ACCESS} {options(inputs.arguments(f'http://{SERVER}/served'))} -f Dockerfile app > log 2>&1"
+    describe = f"{CONFIG} && docker cp $(docker create built true):/out - | base64"
+    script = f"rm -r {' '.join(EDITED)} && tar -x && if {command}; then {describe}; else tail -n 1 log; fi"
+    first_line, _, archive = run(cluster, script, pack(inputs.root, *EDITED)).partition("\n")
+    if not first_line.startswith("{"):
+        print(first_line)
         return cases.FAILS
-    archive = run(cluster, "docker cp $(docker create built true):/out - | base64")
-    return cases.describe_image(base64.b64decode(archive), built_config(cluster))
+    return cases.describe_image(base64.b64decode(archive), json.loads(first_line))
 
 
-with docker_node() as node:
-    upload_project(node)
-    RECORDING.write_text(json.dumps(record_reference(node), indent=1) + "\n")
-    results = {name: record_case(node, text) for name, text in cases.CASES.items()}
-cases.RECORDING.write_text(json.dumps(results, indent=1) + "\n")
+def record_case(cluster, root, name, known):
+    """Yield the case's entries of the recording. `known` has the results that need no build."""
+    inputs = cases.Inputs(root, name)
+    before = {}
+    for edit in inputs.states():
+        after = known.get(edit) or build(cluster, inputs)
+        yield f"{name} after {edit}" if edit else name, cases.changes(before, after)
+        before = after
+
+
+results = json.loads(cases.RECORDING.read_text()) if sys.argv[1:] == ["missing"] else {}
+known = {name: cases.recorded_results(name) if results else {} for name in cases.CASES}
+with docker_node() as node, tempfile.TemporaryDirectory() as directory:
+    RECORDING.write_text(json.dumps(record_reference(node, Path(directory, "start")), indent=1) + "\n")
+    for name in sorted(cases.CASES, key=lambda name: bool(known[name])):
+        results.update(record_case(node, Path(directory, name), name, known[name]))
+        cases.RECORDING.write_text(json.dumps(results, indent=1) + "\n")
 print(f"recorded {RECORDING} and {cases.RECORDING}")

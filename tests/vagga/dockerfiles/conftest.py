@@ -1,7 +1,4 @@
 import json
-import threading
-from functools import partial
-from http.server import HTTPServer, SimpleHTTPRequestHandler
 
 import pytest
 
@@ -22,12 +19,3 @@ def build(request, project):
         return project.image("c")
 
     return build
-
-
-@pytest.fixture
-def url(project):
-    handler = partial(SimpleHTTPRequestHandler, directory=project.root / "app")
-    with HTTPServer(("127.0.0.1", 0), handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()

@@ -1,9 +1,7 @@
 """buildah builds what Docker builds. `make test-targets` also tries the version of Debian 13."""
 
 import json
-import re
 import shutil
-import subprocess
 
 import pytest
 
@@ -11,8 +9,6 @@ from manor.vagga.image_store.buildah_history import BUILDS_KEPT, BUILDS_MAX
 from manor.vagga.image_store.buildah_storage import COMMITTED
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture
 from manor.vagga.image_store.sparse import size_of
-from manor.vagga.inputs.build_credentials import VARIABLE, BuildCredentials
-from tests.vagga.dockerfiles import cases
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
 from tests.vagga.oci_images import layer, write_layout
 
@@ -23,30 +19,6 @@ def test_files_owners_modes_and_settings_are_those_of_the_recording(build):
     root = build(args=ARGUMENTS | {"BASE": "oci:base"})
     config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
     assert observations((root / "observed").read_text(), config) == json.loads(RECORDING.read_text())["observations"]
-
-
-@pytest.mark.targets
-@pytest.mark.parametrize("name", cases.CASES)
-def test_a_case_has_dockers_result_or_is_refused_before_the_first_step(build, project, url, name):
-    step = {"context": "app", "text": cases.CASES[name], "args": ARGUMENTS | {"BASE": "oci:base", "URL": url}}
-    step["ssh"] = {"key": "key"}
-    cases.write_key(project.root / "key")
-    project.environ[VARIABLE] = BuildCredentials(ssh={"key": str(project.root / "key")}).encode()
-    project.config(f"containers: {{ c: {{ setup: [!Dockerfile {json.dumps(step)}] }} }}")
-    result, expected = project.run("_build", "c"), json.loads(cases.RECORDING.read_text())[name]
-    output = result.stderr.decode()
-    if expected == cases.FAILS:
-        assert result.returncode != 0 or name in cases.MAY_SUCCEED
-    elif result.returncode == 0:
-        root = project.image("c")
-        config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
-        archive = subprocess.run(["tar", "-c", "out"], cwd=root, capture_output=True).stdout
-        both = cases.describe_image(archive, config), expected
-        found, recorded = ({key: one[key] for key in one.keys() - cases.MAY_DIFFER.get(name, ())} for one in both)
-        assert found == recorded
-    else:
-        assert name in cases.MAY_BE_REFUSED and "STEP" not in output, output.splitlines()[-1]
-        assert re.search(r"Dockerfile:\d+:1: .*--builder docker", output)
 
 
 def test_flags_that_are_newer_than_the_recorded_engine_follow_a_changed_context(build, project):

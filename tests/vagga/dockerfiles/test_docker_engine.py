@@ -1,6 +1,5 @@
 """Builds and pulls with a real Docker engine, in a test node. Most of them are in `make test-targets`."""
 
-import contextlib
 import json
 import os
 import subprocess
@@ -11,7 +10,7 @@ import pytest
 from manor.demo.wait import wait_until
 from manor.vagga.inputs.build_credentials import VARIABLE
 from tests.compose.stand_in_images import files_layer
-from tests.demo.docker import choose_image_store, client_environment, docker_node, run
+from tests.demo.docker import choose_image_store, client_environment, docker_node, forwarded, run
 from tests.vagga.dockerfiles.private_registry import private_registry
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
 from tests.vagga.moving_registry import moving_registry
@@ -29,16 +28,6 @@ def node():
     with docker_node() as cluster:
         run(cluster, "true")
         yield cluster
-
-
-@contextlib.contextmanager
-def forwarded(node, *options):
-    command = [node.ssh[0], "-oControlPath=none", "-oExitOnForwardFailure=yes", "-N", *options, *node.ssh[1:]]
-    with subprocess.Popen([*command, node.names[0]]) as tunnel:
-        try:
-            yield
-        finally:
-            tunnel.kill()
 
 
 @pytest.fixture(scope="module", params=[pytest.param("classic", marks=pytest.mark.targets), "containerd"])

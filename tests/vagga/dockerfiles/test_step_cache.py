@@ -128,14 +128,6 @@ def test_each_input_of_a_mounted_stage_reaches_the_result(build, project):
         assert found == dict.fromkeys(origins, value)
 
 
-@pytest.mark.targets
-def test_a_mounted_stage_follows_a_download(build, project, url):
-    text = f"FROM scratch AS file\nADD {url}/one.txt /\nFROM oci:base\nRUN --mount=from=file,target=/m cp /m/one.txt /"
-    for value in "12":
-        project.write("app/one.txt", value)
-        assert (build(text=text) / "one.txt").read_text() == value
-
-
 @pytest.mark.usefixtures("build")
 def test_containers_that_share_a_dockerfile_keep_their_steps(project):
     project.write("app/Dockerfile", f"FROM oci:base\nARG NAME\nRUN {STAMP} > /once\n")
