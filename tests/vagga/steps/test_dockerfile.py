@@ -136,6 +136,9 @@ def test_a_multi_stage_build_is_cached_by_layer_and_runs_its_entrypoint(request,
     assert project.out("_run", "--step", "1", "c", "cat", "/srv/text") == "two"
     failed = project.run("-q", "_build", "broken")
     assert failed.returncode == 121 and b'"RUN exit 7"' in failed.stderr and failed.stderr.count(b"\n") == 1
+    project.write("docker/Dockerfile", "FROM scratch\n && c")
+    malformed = project.run("-q", "_build", "broken")
+    assert malformed.returncode == 126 and b"Dockerfile:2:1: unknown instruction" in malformed.stderr
 
 
 @pytest.mark.parametrize(

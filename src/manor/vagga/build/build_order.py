@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import os
 import time
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from manor.config.errors import ManorError
 from manor.vagga.build.builder import Builder, BuildRequest
 from manor.vagga.build.deploy_checks import find_warnings, is_deployment
 from manor.vagga.build.explain import changes_of
@@ -18,7 +20,7 @@ from manor.vagga.build.image_lookup import Images, image_key
 from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.build.workers import run_all
 from manor.vagga.builder_choice import BuilderKind
-from manor.vagga.errors import NeedsBuild, PreparationError, UnknownVersion, WorkerFailed, warn
+from manor.vagga.errors import ConfigurationError, NeedsBuild, PreparationError, UnknownVersion, WorkerFailed, warn
 from manor.vagga.id_ranges import Maps
 from manor.vagga.image_store.store import Image, exclusive_lock
 from manor.vagga.inputs.downloads import Fetcher
@@ -171,7 +173,13 @@ def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
 
         with fetcher.held:
             fetcher.held.callback(record_pulls, store, name, fetcher.used_images)
-            directory = run_in_user_namespace(maps, work, lambda number: steps[number - 1].fetch(fetcher))
+            try:
+                directory = run_in_user_namespace(maps, work, lambda number: steps[number - 1].fetch(fetcher))
+            except WorkerFailed as error:
+                with contextlib.suppress(ManorError, OSError):  # such as a file that an earlier step was to create
+                    if any(step.is_malformed(images.versions.files) for step in steps):
+                        error.exit_status = ConfigurationError.exit_status
+                raise
         image = Image(name, store.roots / directory)
         store.point(image)
         return image.meta().version

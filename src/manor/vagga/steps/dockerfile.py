@@ -173,6 +173,10 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             return True
         return any(base.may_be_outdated(files, result) for base in self._built(parsed).values())
 
+    def is_malformed(self, files: ProjectFiles) -> bool:
+        parsed = self._parse(files)
+        return parsed.problem is not None or any(base.is_malformed(files) for base in self._built(parsed).values())
+
     def fetch(self, fetcher: Fetcher) -> Any:
         """Return the image that Docker has built, or else the base images for buildah."""
         files = ProjectFiles(fetcher.files.root)

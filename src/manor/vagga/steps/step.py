@@ -57,6 +57,10 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         """Return whether a cached result depends on more than `counts`, so that each build runs the step again."""
         return False
 
+    def is_malformed(self, files: ProjectFiles) -> bool:
+        """Return whether vagga cannot read the step's own file. Another program may, so the build is still tried."""
+        return False
+
     def fetch(self, fetcher: Fetcher) -> Any:
         """Do the work that needs the user's credentials, outside of the user namespace. Returns plain data."""
         raise NotImplementedError
