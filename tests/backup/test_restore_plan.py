@@ -220,7 +220,9 @@ def test_a_spare_expires_with_its_backup_and_takes_no_place_in_the_retention():
 def test_the_plan_says_what_is_given_up_and_whose_passwords_apply():
     cluster = facts([taken(45)], {DATA: pin(), "staging/data": pin("b")})
     text = describe_step(plan(cluster).steps[0], cluster, Space(needed=3 << 20, available=9 << 20))
-    assert "the live copy on a; the writes of the last 5h are given up" in text and "needs 3.0 MiB" in text
+    assert (
+        "the live copy on a; all writes since the backup, over 5h ago, are given up" in text and "needs 3.0 MiB" in text
+    )
     assert steps(cluster, into="staging", node="b") == {"staging/data": ("a45", "b")}
     assert "with the passwords of shop" in plan(cluster, into="staging").warnings[0]
 

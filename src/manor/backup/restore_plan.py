@@ -378,7 +378,7 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
         place += f", cluster {snapshot.cluster[:8]}"
     age = span_ms(max(0, facts.now - snapshot.time))
     is_own = snapshot.volume == step.volume and snapshot.cluster == facts.id
-    loss = f"the writes of the last {age} are given up" if is_own else "all of its content is given up"
+    loss = f"all writes since the backup, over {age} ago, are given up" if is_own else "all of its content is given up"
     if step.replaces == "new":
         replaces = "nothing that a service has written"
     else:
