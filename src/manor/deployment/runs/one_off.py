@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from manor.client.conditions.reports import describe_silent, unmanaged_remedy
 from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView, role_state
 from manor.model.declaration import Daemon, PerNode, holds
@@ -52,6 +53,9 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
     ]
     if volume_node and (volume_node not in view.nodes or view.nodes[volume_node].state == "dead"):
         raise ManorError(f"`{service}` must run on {volume_node}, which has its volume but is down; see `manor status`")
+    if volume_node and view.nodes[volume_node].state == "unmanaged":
+        cause = f"{describe_silent([volume_node])}, where `{service}` has its volume"
+        raise ManorError(f"{cause}; {unmanaged_remedy([volume_node])}")
     if not usable:
         where = f"{volume_node}, which has its volume" if volume_node else "a live node"
         raise ManorError(f"`{service}` must run on {where}; see `manor status`, or name it with --cluster USER@HOST")
