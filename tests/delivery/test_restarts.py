@@ -243,4 +243,4 @@ def test_a_node_that_dies_is_skipped(cluster, tmp_path, capsys):
         for name in cluster.names:
             cluster.states(name, {})
         cluster.start(victim)
-    assert f"{victim} is down; it fetches" in capsys.readouterr().out
+    assert f"{victim} or its verwalter is down; it fetches" in capsys.readouterr().out
