@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from manor.cli.runner import Context
 from manor.deployment import change
 from manor.deployment.execute import verifier
 from manor.deployment.services import ClusterView
@@ -43,10 +44,24 @@ def test_a_stop_waits_for_the_report_that_a_new_leader_lacks(shop, words, state)
 
 
 @pytest.mark.parametrize("words", STOPPING)
-def test_a_stop_names_a_dead_node(shop, words):
+def test_a_stop_names_a_dead_node(shop, words, monkeypatch):
+    monkeypatch.setattr(Context, "is_running", lambda *_: False)
     running = shop.cluster.view().nodes["node1"]
     after_the_action(shop.cluster, lambda _: replace(running, state="dead"))
     assert WARNING in shop.manor(words)
+
+
+@pytest.mark.parametrize("words", STOPPING)
+@pytest.mark.parametrize("last_report", ["with the service", "without it", None])
+def test_a_stop_fails_if_the_dead_node_is_only_cut_off(shop, words, last_report, monkeypatch):
+    monkeypatch.setattr(Context, "is_running", lambda _, node: node == "node1")
+    report = shop.cluster.view().nodes["node1"].report
+    reports = {"with the service": report, "without it": replace(report, instances={})}
+    after_the_action(shop.cluster, lambda _: NodeInfo(state="dead", report=reports.get(last_report)))
+    may_run = last_report != "without it"
+    output = shop.manor(words, status=int(may_run))
+    assert ("may still run: node1 is cut off from the cluster" in output) == may_run
+    assert ("shop/app: stopped" in output or "shop is removed;" in output) != may_run
 
 
 @pytest.mark.parametrize("words", STOPPING)

@@ -68,6 +68,13 @@ class Context:
 
         return Connection(self.agent, self.warn)
 
+    def is_running(self, node: str) -> bool:
+        """Return whether a node responds over SSH."""
+        from manor.volume_operations.access import VolumeAccess
+        from manor.volume_operations.fencing import probe_node
+
+        return probe_node(VolumeAccess(self.cluster, self.agent, self.warn), node) is None
+
     @cached_property
     def project(self) -> ProjectSelection:
         """The project chosen by `-p`, `-f`, `--env-file`, `COMPOSE_*` and the working directory."""

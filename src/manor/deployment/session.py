@@ -20,6 +20,7 @@ class Session:
     display: Display
     cluster: Cluster | None = None  # needed to deliver a release
     to_stderr: Callable[[str], None] | None = None  # set if the display is only for results
+    is_running: Callable[[str], bool] = lambda _: False  # whether a dead node responds over SSH
 
     @cached_property
     def connection(self) -> Connection:

@@ -24,5 +24,5 @@ def add_hazard_options(parser: Parser, hazards: str) -> None:
 
 def change_services(context: Context, change: Change, first: Callable[[], None] = lambda: None) -> None:
     """Apply a change that keeps the release. `first` runs once its plan is accepted."""
-    session = Session(context.agent, LinesDisplay(), to_stderr=context.warn)
+    session = Session(context.agent, LinesDisplay(), to_stderr=context.warn, is_running=context.is_running)
     apply_changes(session, [change], ChangeOptions.of(context.options), on_accepted=lambda _: first())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Callable
 from functools import partial
 
 from manor.cli.confirmation import confirm
@@ -20,7 +21,7 @@ from manor.config.errors import ManorError
 from manor.delivery.errors import BadUsage
 from manor.deployment.assemble.external_volumes import fetch_external_volumes
 from manor.deployment.execute.ingress_changes import wait_for_withdrawal
-from manor.deployment.execute.silent_nodes import warn_of_silent_nodes
+from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes, warn_of_silent_nodes
 from manor.deployment.execute.updates import send_action
 from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView, role_state
@@ -73,6 +74,7 @@ def _down(context: Context) -> None:
         effects.append(f"delete the {noun} {', '.join(doomed)} for good")
     if _is_removed(view.schedule, project) and not options.dry_run:  # an earlier command may not have seen it stop
         context.connection.wait(partial(project_stopped, project), within_s=SETTLES_WITHIN_S)
+        refuse_cut_off_nodes(context.agent, project, None, context.is_running)
     if not effects:
         print(f"{project} is not deployed {place}")
     elif _is_confirmed(context, f"{' and '.join(effects)} {place}", to_type=project if doomed else None):
@@ -82,7 +84,7 @@ def _down(context: Context) -> None:
         if is_deployed:
             for name in doomed:
                 check_removal(access, _plan_removal(access, name))
-            remove_project(context.agent, project, keeps_volumes=not options.volumes)
+            remove_project(context.agent, project, keeps_volumes=not options.volumes, is_running=context.is_running)
         for name in doomed:
             run_removal(access, _plan_removal(access, name), print)
             changes.made(name, f"the volume {name} is deleted")
@@ -146,8 +148,10 @@ def _external_volumes(selection: ProjectSelection) -> list[str]:
     return [] if selection.compose is None else external_volumes(selection.compose)
 
 
-def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> None:
-    """Remove a project, and wait until nothing of it runs on a live node."""
+def remove_project(
+    agent: Client, role: str, *, keeps_volumes: bool = True, is_running: Callable[[str], bool] = lambda _: False
+) -> None:
+    """Remove a project, and wait until nothing of it runs on a live node. `is_running` probes a dead one."""
     connection = Connection(agent)
     schedule = connection.view(needs_leader=True).schedule
     before = describe_roles(schedule, {}, ()).get(role, RoleInfo())
@@ -158,6 +162,7 @@ def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> N
         if not _is_removed(schedule, role):  # else this is a repetition
             raise
     connection.wait(partial(project_stopped, role), within_s=settles_within_s(before))
+    refuse_cut_off_nodes(agent, role, None, is_running)
     wait_for_withdrawal(agent, _warn)
     print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
     warn_of_silent_nodes(connection, [role], _warn)
@@ -184,7 +189,7 @@ remove = Command(
     "remove",
     "Stop all services and cron jobs of a project, without asking. Its volumes are kept, and `manor deploy` starts it "
     "again.",
-    lambda context: remove_project(context.agent, context.options.name),
+    lambda context: remove_project(context.agent, context.options.name, is_running=context.is_running),
     _remove_arguments,
     interrupted=changes.NONE_MADE,
 )

@@ -43,7 +43,7 @@ def _run(context: Context) -> int:
 
     view = context.connection.wait(print_exits, within_s=math.inf)
     if context.options.down_project and project in view.projects:
-        remove_project(context.agent, project)
+        remove_project(context.agent, project, is_running=context.is_running)
     return next(filter(None, statuses), 0)
 
 

@@ -6,6 +6,7 @@ cut off, or whose verwalter is stopped, keeps its instances.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 
 from manor.client.snapshot import ClusterView, Snapshot
@@ -13,6 +14,8 @@ from manor.client.timeouts import REJOINS_WITHIN_S
 from manor.client.wait import Done, Outcome, Unknown, Waiting
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, NodeInfo
+from manor.model.schedule import ENTRY_SUFFIX
+from manor.model.schedule_parts import sandbox_of
 from manor.model.views.services import role_state
 
 
@@ -35,6 +38,17 @@ def unreported_nodes(view: ClusterView, project: str) -> list[str]:
     """Return the nodes that may run anything of the project, for all that the leader knows. Dead ones are left out."""
     nodes = project_nodes(view, project)
     return [host for host, node in nodes.items() if node.report is None and node.state != "dead"]
+
+
+def dead_nodes_with(view: ClusterView, project: str, services: Collection[str] | None = None) -> list[str]:
+    """Return the dead nodes that ran one of these services, or any of the project, or that have left no report."""
+    entries = "[^/]+" if services is None else f"({'|'.join(map(re.escape, services))}){ENTRY_SUFFIX}"
+    pattern = re.compile(rf"{re.escape(sandbox_of(view.schedule, project))}/{entries}\.\d+")
+    return [
+        host
+        for host, node in project_nodes(view, project).items()
+        if node.state == "dead" and (node.report is None or any(map(pattern.fullmatch, node.report.instances or ())))
+    ]
 
 
 def require_reports(view: ClusterView, hosts: Collection[str], consequence: str) -> None:

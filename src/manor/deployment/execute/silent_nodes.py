@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from manor.client.conditions.reports import (
+    dead_nodes_with,
     describe_silent,
     is_silent,
     project_nodes,
@@ -45,6 +46,22 @@ def require_managed_nodes(
         raise DeployFailed(
             f"{outcome}: {describe_silent(hosts)}, where {project} runs {', '.join(sorted(services))}\n"
             f"First {unmanaged_remedy(hosts)}. Then repeat this command{alternative}."
+        )
+
+
+def refuse_cut_off_nodes(
+    agent: Client, project: str, services: Collection[str] | None, is_running: Callable[[str], bool]
+) -> None:
+    """Raise DeployFailed if stopped services may go on serving, on a node that only the cluster takes for dead."""
+    connection = Connection(agent)
+    if all(node.state != "dead" for node in connection.get("/v1/nodes?brief=1", dict[str, NodeInfo]).values()):
+        return
+    hosts = list(filter(is_running, dead_nodes_with(connection.view(), project, services)))
+    if hosts:
+        what = project if services is None else ", ".join(f"{project}/{name}" for name in services)
+        raise DeployFailed(
+            f"{what} may still run: {name_nodes(hosts, 'is', 'are')} cut off from the cluster, but not off; "
+            "repair the network (`manor doctor`) or switch the machine off, and repeat this command"
         )
 
 

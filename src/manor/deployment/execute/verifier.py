@@ -20,6 +20,7 @@ from manor.deployment.execute.ingress_changes import wait_for_withdrawal
 from manor.deployment.execute.rollback import report_abandoned_jobs, report_rollback
 from manor.deployment.execute.served_routes import check_served, describe_served
 from manor.deployment.execute.shipped_updates import fetch_shipped_notices
+from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes
 from manor.deployment.plan.goal import DATA_IN_PLACE, Goal
 from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView, ServiceStatus, schedule_of
@@ -34,7 +35,10 @@ def verify(session: Session, goals: Sequence[Goal], *, wait_for_verdict: bool = 
     _check_verdicts(session, goals, wait=wait_for_verdict)
     _check_replication(session, [goal.project for goal in goals if goal.replication])
     for goal in goals:
-        for service in settled_services(session.agent, goal, session.note):
+        services = list(settled_services(session.agent, goal, session.note))
+        if stopped := [service.service for service in services if not service.wanted and service.state != "job"]:
+            refuse_cut_off_nodes(session.agent, goal.project, stopped, session.is_running)
+        for service in services:
             session.display.say(_describe_count(goal, service))
     _check_routes(session, goals)
 
