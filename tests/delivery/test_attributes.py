@@ -104,6 +104,7 @@ def dry_run(root, old_hosts, images):
         service, node = Service(name="verwalter", version="1"), {"report": {"sandboxes": {"site": {"images": images}}}}
         service.get("/v1/nodes", lambda _: dict.fromkeys("abc", node))
         service.get("/v1/status", lambda _: {"hostname": "a"})
+        service.get("/v1/health", lambda _: {"ok": True})
         service.get("/v1/delivery/formats", formats)
         server = await start(service, "127.0.0.1", 0)
         try:
