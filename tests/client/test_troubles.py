@@ -435,3 +435,19 @@ def test_every_command_has_a_row_or_a_reason_to_need_none():
     assert sorted(name for name in names - ROWS.keys() if exempt.isdisjoint({name, name.split()[0]})) == []
     assert ROWS.keys() | exempt <= names | cli.SUBCOMMANDS.keys()
     assert exempt.isdisjoint({*ROWS, *(name.split()[0] for name in ROWS)})
+
+
+@pytest.mark.parametrize("command", [name for name, row in ROWS.items() if row.says_changed])
+def test_ctrl_c_without_a_leader_claims_no_change(cluster, command):
+    row = ROWS[command]
+    if row.after:
+        assert cluster.manor(row.after) == 0, cluster.output
+    row.prepare(cluster)
+    cluster.has_leader = False
+    cluster.before_sleep = lambda: interrupt(cluster)
+
+    status = cluster.manor(f"{command} {row.arguments}")
+
+    assert ("interrupted; " in cluster.output) == (status == INTERRUPTED), cluster.output
+    if not cluster.changes:
+        assert "may have arrived" in cluster.output or not re.search(row.says_changed, cluster.output)

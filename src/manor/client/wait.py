@@ -23,7 +23,7 @@ from manor.http.client import Client, ClientError, NoConnection, Refused
 EVERY_S: Final = 0.5
 QUIET_S: Final = 3.0  # a shorter wait is not worth a line
 QUICK_S: Final = 5.0  # timeout of a request that only shows whether a node responds
-_BLOCKED_S: Final = 6.0  # a check that takes this long is announced while it runs
+_BLOCKED_S: Final = 4.0  # a slower check is announced while it runs; two in a row must stay below 10 s
 _PAUSE_MAX_S: Final = 3.0  # a node that responds slowly needs its CPU, so the pause is as long as the check
 _NODES_NAMED: Final = 5
 _ANY_NODE: Final = "the cluster"

@@ -97,6 +97,7 @@ def _down_locally(context: Context, run: BackgroundRun) -> None:
     if (options.volumes or options.dry_run) and not _is_confirmed(context, effect, to_type=project):
         return
     was_running = run.is_running()
+    changes.made(project, f"{project} may be partly removed from this machine; repeat the command")
     run.stop()
     print(f"{project} is stopped on this machine" if was_running else f"{project} does not run in the background")
     if options.volumes:
@@ -184,6 +185,7 @@ down = Command(
     _down,
     _down_arguments,
     project=True,
+    interrupted=changes.NONE_MADE,
 )
 remove = Command(
     "remove",
