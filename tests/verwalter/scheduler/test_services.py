@@ -67,6 +67,16 @@ def test_the_old_side_of_an_update_drains_and_the_hidden_side_gets_nothing():
         assert "draining" not in backends(derive(nodes=nodes, slots="b", parents=[green], now=now))["x"]
 
 
+@pytest.mark.parametrize("has_report", [True, False])
+def test_a_removed_instance_goes_on_serving_while_its_node_cannot_be_told(has_report):
+    silent = {"x": node("unmanaged", a="ready") | ({} if has_report else {"report": None})}
+    network = derive(nodes={"x": node(a="ready")})
+    for now in (7, 7 + 10 * DRAINING_MS):
+        network = derive(nodes=silent, slots="", parents=[network], now=now)
+        assert backends(network) == {"x": {"draining": {"db-a": 7}}}
+    assert backends(derive(nodes={"x": node()}, slots="", parents=[network], now=now)) == {}
+
+
 def test_addresses_and_ports_stay_unique_and_stable_when_partitions_merge():
     left, right = derive(many("z", 10)), derive(many("a", 10))
     merged = derive(many("z", 10) | many("a", 10), parents=[left, right])["services"]

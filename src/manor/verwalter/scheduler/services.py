@@ -48,6 +48,7 @@ class _Declared(msgspec.Struct, frozen=True):
 class _Host(msgspec.Struct, frozen=True):
     instances: Mapping[str, Any] | None  # None: the node has not reported
     is_preferred: bool
+    is_unmanaged: bool = False  # it may not have heard that an instance is to stop
 
 
 _NO_BACKEND: Final = lithos.Backend()
@@ -298,6 +299,7 @@ def _living_hosts(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[
             None if node.get("report") is None else node["report"].get("instances") or {},
             node.get("state") != "suspect"
             and found_at(data, "state", "_cluster", "modes", host, "mode") != "maintenance",
+            node.get("state") == "unmanaged",
         )
         for host, node in (document.get("nodes") or {}).items()
         if node.get("state") != "dead"
@@ -319,7 +321,7 @@ def _backends(
     for name in sorted(placed.keys() | previous.keys()):
         if (host := hosts.get(name)) is None:
             continue
-        backend = _backend(sandbox, placed.get(name, {}), previous.get(name, _NO_BACKEND), host.instances, now)
+        backend = _backend(sandbox, placed.get(name, {}), previous.get(name, _NO_BACKEND), host, now)
         if backend.entries or backend.draining:
             found[name] = backend
         if backend.ready and host.is_preferred:
@@ -332,13 +334,13 @@ def _backends(
 
 
 def _backend(
-    sandbox: str, counts: Mapping[str, int], previous: lithos.Backend, instances: Mapping[str, Any] | None, now: int
+    sandbox: str, counts: Mapping[str, int], previous: lithos.Backend, host: _Host, now: int
 ) -> lithos.Backend:
     """Return a service's backend on one node.
 
     A node without a report, as after a leader election, is assumed to be unchanged.
     """
-    names, ready = tuple(counts), 0
+    names, ready, instances = tuple(counts), 0, host.instances
     if instances is None:
         ready = min(previous.ready or previous.standby, sum(counts.values()))
     else:
@@ -351,7 +353,7 @@ def _backend(
         entry: since
         for entry, since in (dict.fromkeys(previous.entries, now) | previous.draining).items()
         if entry not in counts
-        and now - since < DRAINING_MS
+        and (host.is_unmanaged or now - since < DRAINING_MS)
         and (instances is None or f"{sandbox}/{entry}.0" in instances)
     }
     return lithos.Backend(entries=names, ready=min(ready, lithos.READY_MAX), draining=draining)
