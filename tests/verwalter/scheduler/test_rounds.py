@@ -223,11 +223,11 @@ def test_a_result_is_forgotten_while_the_scheduler_has_no_queries(tmp_path, monk
         ("v9 v10", None, "", "v10"),
         ("v9 v10", None, "v10", "v9"),
         ("v2", None, "v2", None),
-        ("v1", None, "v1", None),
+        ("v1", None, "v1", "v1"),
         ("v1 v2", "v2", "v2", "v2"),
     ],
 )
-def test_a_shadow_schedules_only_if_it_is_named_as_active(tmp_path, present, active, shadows, chosen):
+def test_a_shadow_other_than_v1_schedules_only_if_it_is_named_as_active(tmp_path, present, active, shadows, chosen):
     for name in present.split():
         (tmp_path / "scheduler" / name).mkdir(parents=True)
     assert active_directory(tmp_path, active, shadows.split()) == (chosen and tmp_path / "scheduler" / chosen)

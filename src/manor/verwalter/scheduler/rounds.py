@@ -516,11 +516,11 @@ def round_ms(seconds: float) -> float:
 
 
 def active_directory(config_dir: Path, active: str | None, shadows: Collection[str] = ()) -> Path | None:
-    """Return the scheduler to run: as set, else `v1`, else the highest version. A shadow is never the default."""
+    """Return the scheduler to run: as set, else `v1`, else the highest version that is no shadow."""
     schedulers = config_dir / "scheduler"
     if active is not None:
         return schedulers / active
-    found = [path for path in schedulers.glob("[A-Za-z0-9]*") if path.is_dir() and path.name not in shadows]
-    if schedulers / "v1" in found:
+    if (schedulers / "v1").is_dir():
         return schedulers / "v1"
+    found = [path for path in schedulers.glob("[A-Za-z0-9]*") if path.is_dir() and path.name not in shadows]
     return max(found, key=lambda path: version_key(path.name), default=None)
