@@ -76,7 +76,7 @@ def test_a_load_and_a_promotion_warn_before_they_ask(shop, monkeypatch, capsys, 
         assert asks_anyway or refusal
         raise ManorError("not confirmed")
 
-    volume = SimpleNamespace(name=DATA, copies=["node2"], replicated=False, backups=[])
+    volume = SimpleNamespace(name=DATA, copies=["node2"], replicated=False, backups=[], off_site=SimpleNamespace(ts=0))
     monkeypatch.setattr(volumes, "prepare_load", lambda *_: LoadPlan(volume=volume, node="node1", warning=""))
     monkeypatch.setattr(volumes, "find_volume", lambda *_: volume)
     monkeypatch.setattr(volumes, "fetch_inventory", lambda _: None)
@@ -84,7 +84,9 @@ def test_a_load_and_a_promotion_warn_before_they_ask(shop, monkeypatch, capsys, 
     access = SimpleNamespace(schedule=lambda: shop.cluster.view().schedule, say=print)
     with pytest.raises(ManorError, match="not confirmed"):
         getattr(volumes.Volumes(access), command)(SimpleNamespace(name=DATA, file=None, node="node2", yes=False))
-    assert "warning: the data for shop/data may not have seen `migrate`" in "".join(capsys.readouterr())
+    output = "".join(capsys.readouterr())
+    assert "warning: the data for shop/data may not have seen `migrate`" in output
+    assert ("may be newer (`manor backup restore --lost`)" in output) == (command == "promote")
 
 
 @pytest.mark.parametrize(("into", "cluster", "release"), [(None, "own", "v1"), ("staging", "own", ""), (None, "b", "")])

@@ -374,7 +374,7 @@ def test_a_promotion_fails_if_the_service_does_not_start_on_the_copy(tmp_path, m
     def fail(*_, **__):
         raise ManorError("site/web keeps crashing")
 
-    stale = SimpleNamespace(name=KEY, copies={"n2": 1}, replicated=False, backups=[], users=["site/web"])
+    stale = SimpleNamespace(name=KEY, copies={"n2": 1}, replicated=False, backups=[], off_site=None, users=["site/web"])
     nodes = Nodes(tmp_path)
     monkeypatch.setattr(nodes, "act", lambda *_, **__: "promoted")
     monkeypatch.setattr("manor.cli.data.volumes.find_volume", lambda *_: stale)

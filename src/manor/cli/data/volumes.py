@@ -163,6 +163,8 @@ class Volumes:
         risk = f"the copy on {options.node} lacks all writes since {volume.name} left that node"
         if volume.backups:
             risk += f", and its backups will replace the one from {ago(volume.backups[0].ts)}"
+        if volume.off_site:
+            risk += f"; the off-site backup from {ago(volume.off_site.ts)} may be newer (`manor backup restore --lost`)"
         for warning in (risk, *self._migration_warnings(volume.name)):
             print(f"warning: {warning}", file=sys.stderr)
         refusal = "nothing was changed; accept this with --yes"
