@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from manor.vagga.errors import PreparationError, SetupError
+from manor.vagga.errors import SetupError, UsageError
 from manor.vagga.id_ranges import parse_ranges
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.file_index import read_entries
@@ -146,5 +146,5 @@ def test_arguments_become_variables() -> None:
         "VAGGAOPT_PATH": "p q r", "VAGGACLI_PATH": "p 'q r'",
     }  # fmt: skip
     assert variables("go", USAGE, ["--force"])["VAGGAOPT_FORCE"] == "true"
-    with pytest.raises(PreparationError, match="unknown option `--frce`\nUsage: vagga go"):
+    with pytest.raises(UsageError, match="unknown option `--frce`\nUsage: vagga go"):
         variables("go", USAGE, ["--frce"])
