@@ -1,8 +1,10 @@
 """What the table of troubles does not show about the commands that change services."""
 
 import math
+from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from manor.client.conditions.services import project_stopped, restarted
 from manor.client.conditions.target_ports import TargetsOpen
@@ -14,6 +16,7 @@ from manor.deployment.execute.scaling import send_counts
 from manor.deployment.execute.verifier import verify_services
 from manor.features import Feature
 from manor.model.ingress.routes import declared_routes
+from manor.model.responses import NodeInfo
 from manor.provision.clusters import Cluster
 from tests.cli.test_commands import nodes, schedule
 from tests.client.test_troubles import cluster as cluster
@@ -103,7 +106,7 @@ def test_a_one_way_partition_names_the_node_whose_response_is_missing(cluster):
     cluster.deaf.add(WORKER)
     with pytest.raises(ManorError, match=f"{WORKER} does not respond"):
         connection.wait(TargetsOpen(declared_routes("shop/app", {"domains": ["shop.test:80"]}), [WORKER]), within_s=0)
-    assert lines == [(6, f"waiting for {WORKER} to respond")]
+    assert lines == [(4, f"waiting for {WORKER} to respond")]
 
 
 def test_a_restart_on_a_dead_node_says_where_the_remedy_is(cluster):
@@ -129,6 +132,29 @@ def test_a_restart_is_not_over_because_its_project_is_missing_or_removed():
     assert outcome({"shop": {"restart_error": "it crashed"}}) == Failed(
         "the restart was rolled back: it crashed; see `manor logs shop/web`"
     )
+
+
+@pytest.mark.parametrize("node", [NodeInfo(state="unmanaged"), NodeInfo(state="dead")])
+def test_a_restart_names_the_node_of_a_service_that_cannot_be_placed(cluster, node):
+    view = cluster.view()
+    unplaced = replace(view.services("shop")["app"], state="unplaced", instances=[], error=f"{WORKER} has its volume")
+    role = SimpleNamespace(
+        update=SimpleNamespace(direction="forward", paused=False, overdue=None, waits_for="app to start")
+    )
+    seen = SimpleNamespace(
+        schedule=view.schedule,
+        nodes=view.nodes | {WORKER: node},
+        projects=view.projects,
+        services=lambda _: {"app": unplaced},
+        reported_instances=lambda *_: {},
+    )
+    snapshot = SimpleNamespace(roles={"shop": role}, view=seen, require_leader=lambda: None)
+    cluster.monkeypatch.setattr("manor.client.conditions.services.settles_within_s", lambda _: 1)
+    if node.state == "dead":
+        assert f"{WORKER} has its volume" in restarted("shop", "app", snapshot).what
+    else:
+        with pytest.raises(Unknown, match=f"verwalter on {WORKER} does not report"):
+            restarted("shop", "app", snapshot)
 
 
 def test_a_removed_project_does_not_wait_for_another_in_its_sandbox():

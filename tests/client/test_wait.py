@@ -64,7 +64,7 @@ def test_a_check_that_blocks_is_announced_meanwhile(virtual_clock):
         virtual_clock.sleep(30)
         return Done(None)
 
-    assert run(virtual_clock, check)[1] == [(6, "waiting for the cluster to respond")]
+    assert run(virtual_clock, check)[1] == [(4, "waiting for the cluster to respond")]
 
 
 def test_the_real_alarm_rings_only_while_its_block_runs():

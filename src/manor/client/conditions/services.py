@@ -145,8 +145,11 @@ def restarted(project: str, service: str, snapshot: Snapshot) -> Outcome[None]:
     view = snapshot.view
     status = view.services(project).get(service) if project in view.projects else None
     nodes = set() if status is None else changing_nodes(view, status)
-    require_reports(view, nodes, f"the restart of {service} cannot go on")
     what = update.waits_for or f"{service} to restart"
+    if status is not None and status.state == "unplaced":  # the node that it needs has no instance to name it by
+        nodes.update(unreported_nodes(view, project))
+        what = what if nodes else awaited_start(status, ()).what
+    require_reports(view, nodes, f"the restart of {service} cannot go on")
     return Waiting(
         what,
         nodes - set(what.replace(",", " ").split()),
