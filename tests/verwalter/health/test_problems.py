@@ -435,3 +435,15 @@ def test_the_advice_for_failing_requests_names_the_changed_service_and_knows_of_
     assert problem().remedy.startswith("Read the output of api, ")
     world.site |= {"version": "v1", "failed_versions": {"v2": {"manual": True}}}
     assert problem().remedy.startswith("v2 was rolled back. If the errors continue")
+
+
+@pytest.mark.parametrize(
+    ("state", "remedy"), [("unmanaged", "On n2, run `systemctl start"), ("alive", "Add or activate")]
+)
+def test_a_service_that_waits_for_its_volumes_node_does_not_ask_for_another(state, remedy):
+    world = World()
+    world.site |= {"unplaced": {"db": 1}, "volumes": {"data": "n2"}}
+    world.nodes["n2"]["state"] = state
+    world.look()
+    (problem,) = [one for one in world.problems if one.kind == Kind.UNPLACEABLE]
+    assert problem.remedy.startswith(remedy)

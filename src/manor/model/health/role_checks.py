@@ -208,6 +208,10 @@ def _unplaceable(
 
 
 def _placement_remedy(snapshot: Snapshot, role: str, waits: Sequence[VolumeWait]) -> tuple[str, Sequence[str]]:
+    volume_nodes = set(snapshot.roles[role].volumes.values())
+    unmanaged = [host for host, node in snapshot.nodes.items() if host in volume_nodes and node.state == "unmanaged"]
+    if not waits and unmanaged:
+        return f"On {name_nodes(unmanaged)}, run `systemctl start verwalter`.", ("manor", "doctor")
     if not waits:
         remedy = "Add or activate a node, or relax the daemon's `placement` or `resources`."
         if is_compose_project(snapshot.schedule, role):
