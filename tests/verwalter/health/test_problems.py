@@ -231,6 +231,15 @@ def test_requests_must_keep_failing_outside_maintenance():
     assert world.look() == []
 
 
+def test_the_failures_of_an_outage_are_not_blamed_on_the_instances_that_end_it():
+    world = World()
+    world.serve(error=100)
+    for instance in world.web.values():
+        instance["since"] = NOW - 2000
+    assert world.look() == []
+    assert world.look(after_s=30) == ["requests_failing"]
+
+
 def test_a_quiet_site_that_fails_every_request_is_a_problem():
     world = World()
     for period, errors in ("latest", 0), ("earlier", 6), ("sparse", 18):

@@ -8,9 +8,10 @@ from typing import Final
 
 from manor.model.health.role_checks import logs_command
 from manor.model.health.snapshot import Snapshot
-from manor.model.responses import Kind, Problem, RoleInfo
+from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
 from manor.model.schedule import found_at
 
+_EARLIER_UNTIL_MS: Final = 30_000  # the offset of `earlier_requests`
 _FAILURES_MIN: Final = 10
 _SHARE_WARNING: Final = 0.05
 _SHARE_CRITICAL: Final = 0.25
@@ -56,8 +57,10 @@ def _failing_requests(snapshot: Snapshot) -> Iterator[Problem]:
             share = 1.0
         if min(share, _failed_share(earlier[name, daemon])) < _SHARE_WARNING or _failed(both) < _FAILURES_MIN:
             continue
-        is_scheduled = any((instance.role, instance.daemon) == (name, daemon) for instance in snapshot.instances)
-        if not is_scheduled or daemon in snapshot.roles[name].maintenance_services:
+        instances = [instance for instance in snapshot.instances if (instance.role, instance.daemon) == (name, daemon)]
+        if all(_is_new(instance, snapshot.now) for instance in instances):  # the failures were not theirs
+            continue
+        if daemon in snapshot.roles[name].maintenance_services:
             continue
         behind = _changed_behind(snapshot, name, daemon)
         yield snapshot.problem(
@@ -69,6 +72,11 @@ def _failing_requests(snapshot: Snapshot) -> Iterator[Problem]:
             remedy=_advise(snapshot.roles[name], behind),
             command=logs_command(snapshot, name, *behind, daemon),
         )
+
+
+def _is_new(instance: InstanceInfo, now: int) -> bool:
+    """Return whether an instance first became ready after the earlier of the two periods."""
+    return instance.is_up and not instance.restarts and now - (instance.since or 0) < _EARLIER_UNTIL_MS
 
 
 def _changed_behind(snapshot: Snapshot, name: str, daemon: str) -> list[str]:
