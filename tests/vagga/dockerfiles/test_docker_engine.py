@@ -60,6 +60,11 @@ def test_the_engine_is_the_default_and_builds_the_recorded_image(build, project)
     root = project.image("c")
     config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
     assert observations((root / "observed").read_text(), config) == json.loads(RECORDING.read_text())["observations"]
+
+
+def test_another_builder_keeps_an_image_that_is_up_to_date(build):
+    step = '!Dockerfile { context: app, text: "FROM scratch\\nCOPY one.txt /" }'
+    assert "building with docker" in build(step)
     assert build(step, "--builder=buildah") == ""
 
 
