@@ -14,20 +14,26 @@ import pytest
 
 from manor.kernel import cgroups
 from manor.kernel.process import boottime
+from manor.lithos.formats.state import RecordStore
+from manor.lithos.master.bootstrap import read_master_config
+from manor.lithos.network.draining import MUTE_AHEAD_S
 from manor.lithos.network.relay import WAITING_MAX, Relay
+from manor.lithos.network.watcher import NetworkWatcher
+from manor.lithos.slots import changed
 from tests.lithos.machine import PATIENCE_S, wait_until
 from tests.lithos.network.lan import CONFIGS, Container, Lan, load
 
 pytestmark = pytest.mark.system
 
 MEMBERS = {name: CONFIGS[name] | {"networks": ["net"]} for name in ("server", "idle", "gated")}
+MEMBERS["stubborn"] = MEMBERS["server"] | {"stop-signal": "WINCH", "kill-timeout": 600}
 REQUEST = b"POST / HTTP/1.1\r\n\r\n"
 
 
 class Shop:
     """`db` runs on one node, and has a client on each. The test can serve port 81 in its containers."""
 
-    def __init__(self, lan, max_wait_s=120, listen=(80, 81), drain_delay=60):
+    def __init__(self, lan, max_wait_s=120, listen=(80, 81), drain_delay=60, db="server"):
         self.lan = lan
         self.here = lan.node("a", MEMBERS, **{"drain-delay": drain_delay})
         self.there = lan.node("b", MEMBERS)
@@ -35,7 +41,7 @@ class Shop:
             "services": {"db": {"listen": listen, "networks": ["net"]}, "web": {"listen": [81], "networks": ["net"]}},
             "allowed_pauses": {"db": {"max_wait_s": max_wait_s, "clients": ["shop/web"]}, "web": {"max_wait_s": 120}},
         }
-        lan.place(self.here, "shop", client="idle", db_1="server")
+        lan.place(self.here, "shop", client="idle", db_1=db)
         lan.place(self.there, "shop", client="idle", web_1="idle")
         lan.place(self.there, "blog", client="idle")
         lan.publish(wait=False)
@@ -57,10 +63,10 @@ class Shop:
         wait_until(lambda: self.lan.publish(confirm=True) or condition(), self.here.machine.describe)
         self.lan.publish(confirm=True)
 
-    def is_closed(self):
+    def rule_elements(self, name):
         with contextlib.suppress(FileNotFoundError):  # while the rules change
             applied = json.loads((self.here.machine.run_dir / "network/applied.json").read_bytes())
-            return applied["ruleset"]["elements"]["closed"]
+            return applied["ruleset"]["elements"][name]
 
     def has_stopped(self):
         return "shop/db_1.0" not in self.here.machine.states()
@@ -214,7 +220,7 @@ def test_requests_finish_and_keep_alive_connections_are_left_to_the_server(lan):
     in_progress = shop.accept(listener)
     assert in_progress.recv(100) == REQUEST
 
-    wait_until(shop.is_closed, shop.here.machine.describe)
+    wait_until(lambda: shop.rule_elements("closed"), shop.here.machine.describe)
     assert is_waiting(pooled, slow)
     served.sendall(b"the rest of its response")
     assert pooled.recv(100) == b"the rest of its response"
@@ -227,6 +233,39 @@ def test_requests_finish_and_keep_alive_connections_are_left_to_the_server(lan):
     shop.lead_until(shop.has_stopped)
     shop.resume()
     assert response(held) == "shop/db_2.0"
+
+
+def test_a_server_that_does_not_stop_gets_no_request_just_before_it_is_killed(lan):
+    shop = Shop(lan, drain_delay=1, db="stubborn")
+    listener = shop.listen(shop.old)
+    pairs = [(shop.connect(client, 81), shop.accept(listener)) for client in (shop.local, shop.remote, shop.here)]
+    shop.place(shop.here)
+    records = RecordStore(shop.here.machine.run_dir / "containers")
+    (record,) = wait_until(lambda: [one for one in records.read_all()[0] if one.term_sent_at])
+    for client, connection in pairs:
+        client.sendall(REQUEST)
+        assert connection.recv(100) == REQUEST
+
+    async def route_until_muted():
+        """Take the supervisor's place, so that nothing kills the server on time."""
+        watcher = NetworkWatcher(*read_master_config(shop.here.machine.config))
+        running = asyncio.create_task(watcher.run(asyncio.to_thread, lambda: None))
+        due_soon = changed(record, kill_at=boottime() + MUTE_AHEAD_S + 0.5)
+        records.write(due_soon)
+        watcher.record_changed(due_soon)
+        await asyncio.to_thread(wait_until, lambda: shop.rule_elements("muted"))
+        running.cancel()
+
+    shop.here.machine.kill()
+    shop.here.call(asyncio.run, route_until_muted())
+    for client, connection in pairs:
+        client.sendall(REQUEST)
+        connection.sendall(b"the rest of its response")
+        assert client.recv(100) == b"the rest of its response"
+        assert is_waiting(connection)
+
+    shop.here.call(shop.here.machine.start)
+    shop.lead_until(lambda: shop.has_stopped() and shop.rule_elements("muted") == {})
 
 
 @pytest.mark.slow

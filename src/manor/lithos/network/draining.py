@@ -3,6 +3,9 @@
 First no node may send it new connections: all have confirmed a service map without it, or `drain-delay` has passed.
 Then the connections that are open at that moment have to end. After `drain-delay` only those on the ports that the
 ingress sends requests to count, because a database's clients keep theirs for ever.
+
+A server may go on taking requests on those after its stop signal, until it is killed in the middle of a response.
+So shortly before that, its clients' data no longer reaches it.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from manor.lithos.network.routing import Routes
 
 _FIN_WAIT2, _TIME_WAIT, _LISTEN = "05", "06", "0A"  # include/net/tcp_states.h
 READINGS: Final = 2  # the kernel's list can skip an entry while others come and go
+MUTE_AHEAD_S: Final = 2.0
 
 
 class Connection(NamedTuple):
@@ -53,6 +57,13 @@ class DrainProgress:
             remaining = {connection for connection in remaining if connection.port in self._drain.request_ports}
         self._idle_readings = 0 if remaining else self._idle_readings + 1
         return self._idle_readings >= READINGS
+
+
+def muted_from(record: Record) -> float | None:
+    """Return when a container that has had its stop signal gets no more requests. None if its address is shared."""
+    if record.kill_at is None or record.link_group is None or record.shared_network is not None:
+        return None
+    return record.kill_at - min(MUTE_AHEAD_S, record.kill_timeout / 2)
 
 
 def open_connections(record: Record, drain: Drain) -> set[Connection]:

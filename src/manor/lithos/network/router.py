@@ -38,6 +38,7 @@ from manor.lithos.network import dead_peers, host_firewall, links, nftables
 from manor.lithos.network.access import Access, container_zone
 from manor.lithos.network.closed_ports import find_unallowed_ports
 from manor.lithos.network.dns import Zone
+from manor.lithos.network.draining import muted_from
 from manor.lithos.network.hosts_file import forward_hosts, prepare_hosts, update_hosts
 from manor.lithos.network.listeners import (
     Listeners,
@@ -292,7 +293,8 @@ class Router:
         self, services: ServiceMap, stamp: str, records: list[Record], old: _Applied, *, verify: bool
     ) -> tuple[_Applied, Routes]:
         joined = self._joined_networks(services)
-        listeners = find_listeners(services, records, old.listening, process.boottime())
+        now = process.boottime()
+        listeners = find_listeners(services, records, old.listening, now)
         candidates = [_unless_held_back(record, listeners) for record in records]
         routes = plan_routes(self._config, services, candidates, find_substitute_ports(services, records))
         routes.listening = {record.name for record in records if record.id in listeners.listening}
@@ -300,6 +302,7 @@ class Router:
         routes.expected = listeners.expected
         routes.with_own_ports = list(filter(has_own_ports, records))
         routes.expected_ports = expectations_of(services)
+        routes.muted = {one.address for one in records if one.address and (muted_from(one) or math.inf) <= now}
         holds = self._hold_connections(services, records, old, routes)
         groups = {Access.of(record): record.link_group for record in records if record.link_group is not None}
         routes.host_ports = {group: self._sandbox(access.sandbox).allow_host_ports for access, group in groups.items()}

@@ -76,6 +76,7 @@ class Routes:
         service_of: the service of each of `instances`.
         withdrawn: the ids of the stopping containers that no node with this map sends new connections to.
         closed: the local containers that finish their last requests before a pause: id -> address.
+        muted: the addresses of those that are about to be killed; see `draining.py`.
         diverted, never_held, pause_ends_at: virtual IPs, client addresses and the next deadline; see `pauses.py`.
         generation, confirmed_generation: of the map.
         routed: the running local containers that have a routed link.
@@ -109,6 +110,7 @@ class Routes:
     ingress_ports: list[tuple[str, int]] = field(default_factory=list)
     overlay_error: str = ""
     closed: dict[str, str | None] = field(default_factory=dict)
+    muted: set[str] = field(default_factory=set, kw_only=True)
     diverted: set[str] = field(default_factory=set)
     never_held: set[str] = field(default_factory=set)
     pause_ends_at: float | None = None

@@ -167,6 +167,8 @@ _HELD: Final = (
     "ip daddr @paused tcp flags & (syn | ack) == syn ip saddr != @never_held"
     f" meta priority != {PRIORITY >> 16:x}:{PRIORITY & 0xFFFF:x}"
 )
+# The last packet of what a client writes has PSH, and an acknowledgement of a response does not.
+_MUTED: Final = "ip daddr @muted ct direction original tcp flags & psh == psh"
 _FROM_OUTSIDE: Final = f'iifname != "{LINK_PREFIX}*" fib daddr type local'
 # What later releases have added, by one of its sets. It is not in the rules, so an upgrade keeps the table.
 _ADDITIONS: Final = {
@@ -180,6 +182,10 @@ insert rule {TABLE} translate {_HELD} dnat ip to ip daddr map @relay
 insert rule {TABLE} nat_output {_HELD} dnat ip to ip daddr map @relay
 insert rule {TABLE} untranslated {_HELD} drop
 insert rule {TABLE} from_tunnel ip daddr @closed goto refuse""",
+    "muted": f"""\
+add set {TABLE} muted {{ type ipv4_addr; }}
+insert rule {TABLE} filter_forward {_MUTED} drop
+insert rule {TABLE} filter_output {_MUTED} drop""",
     "mirror": f"""\
 add set {TABLE} mirror {{ type ipv4_addr; }}
 insert rule {TABLE} nat_prerouting iifname "{LINK_PREFIX}*" meta l4proto udp ip daddr @mirror dnat ip to ip saddr
@@ -225,6 +231,7 @@ def build_ruleset(
         "node_ports": {f"{key.protocol} . {key.port}": "" for key in node_ports},
         "allowed": {f"{group} . {address}": "" for group, addresses in allowed.items() for address in addresses},
         "hairpin": {f"{address} . {address}": "" for address in local},
+        "muted": dict.fromkeys(routes.muted, ""),
         "mirror": {mirror_address(config): ""},
         "served": dict.fromkeys(served, ""),
         "frontends": {key: f"goto balance_{len(endpoints)}" for key, endpoints in served.items()},

@@ -19,7 +19,7 @@ from manor.lithos.formats.service_map_file import standby_path
 from manor.lithos.formats.state import Drain, InstanceStatus, Record
 from manor.lithos.log import log
 from manor.lithos.network import nftables
-from manor.lithos.network.draining import DrainProgress, open_connections
+from manor.lithos.network.draining import DrainProgress, muted_from, open_connections
 from manor.lithos.network.last_requests import LastRequests
 from manor.lithos.network.listeners import is_listening, is_overdue
 from manor.lithos.network.monitor import NetworkMonitor
@@ -67,6 +67,8 @@ class NetworkWatcher:
         if self._router.in_use:
             if record.state == "running" and record.ready_at is not None:
                 self._unrouted[record.name] = record
+            if record.state == "stopping" and (mute_at := muted_from(record)) is not None:
+                asyncio.get_running_loop().call_later(mute_at - process.boottime(), self._wake.set)
             self._wake.set()
 
     def drain_delay(self, record: Record) -> float:
