@@ -201,24 +201,26 @@ def _unplaceable(
             message += f": {role.unplaced_reasons[first]}"
         may_serve = any(instance.is_up or instance.state == "unknown" for instance in instances[name, first])
         severity: Severity = "warning" if may_serve else "critical"
-        remedy, command = _placement_remedy(snapshot, name, waits)
+        remedy, command = _volume_remedy(snapshot, waits) if waits else _placement_remedy(snapshot, name)
         yield snapshot.problem(
             Kind.UNPLACEABLE, severity, message, role=name, subject=first, remedy=remedy, command=command
         )
 
 
-def _placement_remedy(snapshot: Snapshot, role: str, waits: Sequence[VolumeWait]) -> tuple[str, Sequence[str]]:
+def _placement_remedy(snapshot: Snapshot, role: str) -> tuple[str, Sequence[str]]:
     volume_nodes = set(snapshot.roles[role].volumes.values())
     unmanaged = [host for host, node in snapshot.nodes.items() if host in volume_nodes and node.state == "unmanaged"]
-    if not waits and unmanaged:
+    if unmanaged:
         return f"On {name_nodes(unmanaged)}, run `systemctl start verwalter`.", ("manor", "doctor")
-    if not waits:
-        remedy = "Add or activate a node, or relax the daemon's `placement` or `resources`."
-        if is_compose_project(snapshot.schedule, role):
-            remedy = "Add or activate a node, or relax the service's `deploy.placement` or `deploy.resources`."
-            if found_at(snapshot.schedule, "state", role, "update") is not None:
-                remedy += " With `order: stop-first`, an update needs no room for an extra instance."
-        return remedy, _explain_command(snapshot, role)
+    remedy = "Add or activate a node, or relax the daemon's `placement` or `resources`."
+    if is_compose_project(snapshot.schedule, role):
+        remedy = "Add or activate a node, or relax the service's `deploy.placement` or `deploy.resources`."
+        if found_at(snapshot.schedule, "state", role, "update") is not None:
+            remedy += " With `order: stop-first`, an update needs no room for an extra instance."
+    return remedy, _explain_command(snapshot, role)
+
+
+def _volume_remedy(snapshot: Snapshot, waits: Sequence[VolumeWait]) -> tuple[str, Sequence[str]]:
     first = waits[0]
     sentences = [VOLUME_REMEDIES[first.cause].format(node=first.node)]
     command: Sequence[str] = ("manor", "volumes")

@@ -8,10 +8,10 @@ from typing import Final
 
 from manor.model.health.role_checks import logs_command
 from manor.model.health.snapshot import Snapshot
+from manor.model.health.usage import EARLIER_OFFSET_S
 from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
 from manor.model.schedule import found_at
 
-_EARLIER_UNTIL_MS: Final = 30_000  # the offset of `earlier_requests`
 _FAILURES_MIN: Final = 10
 _SHARE_WARNING: Final = 0.05
 _SHARE_CRITICAL: Final = 0.25
@@ -76,7 +76,7 @@ def _failing_requests(snapshot: Snapshot) -> Iterator[Problem]:
 
 def _is_new(instance: InstanceInfo, now: int) -> bool:
     """Return whether an instance first became ready after the earlier of the two periods."""
-    return instance.is_up and not instance.restarts and now - (instance.since or 0) < _EARLIER_UNTIL_MS
+    return instance.is_up and not instance.restarts and now - (instance.since or 0) < 1000 * EARLIER_OFFSET_S
 
 
 def _changed_behind(snapshot: Snapshot, name: str, daemon: str) -> list[str]:

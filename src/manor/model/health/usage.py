@@ -12,6 +12,8 @@ from manor.model.ingress.outcomes import METRIC
 _WRITABLE: Final = 'node_filesystem_readonly{fstype!~"tmpfs|ramfs"} == 0'
 # As in df, reserved blocks are neither used nor available.
 _USED_BYTES: Final = "(node_filesystem_size_bytes - node_filesystem_free_bytes)"
+_REQUESTS: Final = f'{METRIC}{{sandbox=""}}'
+EARLIER_OFFSET_S: Final = 30
 
 QUERIES: Final = {
     "disk": f"({_USED_BYTES} / ({_USED_BYTES} + node_filesystem_avail_bytes)) and {_WRITABLE}",
@@ -20,9 +22,9 @@ QUERIES: Final = {
     "cpu": 'sum by (instance) (rate(node_cpu_seconds_total{mode!~"idle|iowait"}[5m]))'
     ' / count by (instance) (node_cpu_seconds_total{mode="idle"})',
     "clock": "node_time_seconds",
-    "latest_requests": f'sum by (role, daemon, outcome) (increase({METRIC}{{sandbox=""}}[15s]))',
-    "sparse_requests": f'sum by (role, daemon, outcome) (increase({METRIC}{{sandbox=""}}[3m]))',
-    "earlier_requests": f'sum by (role, daemon, outcome) (increase({METRIC}{{sandbox=""}}[1m] offset 30s))',
+    "latest_requests": f"sum by (role, daemon, outcome) (increase({_REQUESTS}[15s]))",
+    "sparse_requests": f"sum by (role, daemon, outcome) (increase({_REQUESTS}[3m]))",
+    "earlier_requests": f"sum by (role, daemon, outcome) (increase({_REQUESTS}[1m] offset {EARLIER_OFFSET_S}s))",
 }
 
 
