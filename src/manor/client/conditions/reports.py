@@ -6,7 +6,6 @@ cut off, or whose verwalter is stopped, keeps its instances.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping
 
 from manor.client.snapshot import ClusterView, Snapshot
@@ -14,9 +13,8 @@ from manor.client.timeouts import REJOINS_WITHIN_S
 from manor.client.wait import Done, Outcome, Unknown, Waiting
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, NodeInfo
-from manor.model.schedule import ENTRY_SUFFIX
 from manor.model.schedule_parts import sandbox_of
-from manor.model.views.services import role_state
+from manor.model.views.services import instance_pattern, role_state
 
 
 def is_silent(node: NodeInfo) -> bool:
@@ -42,8 +40,7 @@ def unreported_nodes(view: ClusterView, project: str) -> list[str]:
 
 def dead_nodes_with(view: ClusterView, project: str, services: Collection[str] | None = None) -> list[str]:
     """Return the dead nodes that ran one of these services, or any of the project, or that have left no report."""
-    entries = "[^/]+" if services is None else f"({'|'.join(map(re.escape, services))}){ENTRY_SUFFIX}"
-    pattern = re.compile(rf"{re.escape(sandbox_of(view.schedule, project))}/{entries}\.\d+")
+    pattern = instance_pattern(sandbox_of(view.schedule, project), services)
     return [
         host
         for host, node in project_nodes(view, project).items()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import cached_property
 from typing import Literal
 
@@ -175,7 +175,7 @@ class ClusterServices(DataStruct, frozen=True, dict=True):
 
     def reported_instances(self, project: str, service: str) -> dict[str, list[str]]:
         """Return the service's reported instances by node, scheduled or not. Dead nodes are left out."""
-        pattern = re.compile(re.escape(f"{self.project(project).sandbox}/{service}") + rf"{ENTRY_SUFFIX}\.\d+")
+        pattern = instance_pattern(self.project(project).sandbox or project, [service])
         reports = {host: node.report for host, node in self.nodes.items() if node.state != "dead" and node.report}
         found = {host: sorted(filter(pattern.fullmatch, report.instances or ())) for host, report in reports.items()}
         return {host: names for host, names in found.items() if names}
@@ -184,3 +184,9 @@ class ClusterServices(DataStruct, frozen=True, dict=True):
         """Return whether a node still reports an instance of the service that is no longer scheduled."""
         reported = {(host, name) for host, names in self.reported_instances(project, service).items() for name in names}
         return bool(reported - {(instance.node, instance.name) for instance in scheduled})
+
+
+def instance_pattern(sandbox: str, services: Collection[str] | None) -> re.Pattern[str]:
+    """Return the pattern for the names of these services' instances in a node's report. None: of all."""
+    entries = "[^/]+" if services is None else f"({'|'.join(map(re.escape, services))}){ENTRY_SUFFIX}"
+    return re.compile(rf"{re.escape(sandbox)}/{entries}\.\d+")
