@@ -8,7 +8,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTEST = .venv/bin/python -m pytest
 STAGES = .venv/bin/python -m tests.stages
 
-.PHONY: setup demo deb test test-quick test-smoke test-changed test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage test-future chaos-storage test-benchmarks test-examples test-soaks nightly nightly-status test-all simulate simulate-random chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
+.PHONY: setup demo deb test test-containers test-quick test-smoke test-changed test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage test-future chaos-storage test-benchmarks test-examples test-soaks nightly nightly-status test-all simulate simulate-random chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
 setup:
 	@scripts/setup demo
 
@@ -19,7 +19,7 @@ deb: web
 	@.venv/bin/manor package
 
 # tests/stages/table.py says which tests each of the following targets runs, and when.
-test:
+test test-containers:
 	@scripts/setup demo test
 	$(PYTEST) --stage=$@ -n $(PYTEST_WORKERS) --dist worksteal $(ARGS)
 
@@ -31,7 +31,7 @@ test-smoke:
 	@scripts/setup demo test smoke
 	$(PYTEST) --stage=$@ -n 2 --whole-files $(ARGS)
 
-# The tests outside CI that cover what has changed since BASE; see tests/stages/coverage.py
+# The tests outside `make test` that cover what has changed since BASE; see tests/stages/coverage.py
 BASE ?= main
 test-changed: venv
 	@$(STAGES) changed $(BASE)

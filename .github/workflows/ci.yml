@@ -21,7 +21,7 @@ jobs:
           && '["test-slow", "test-demo", "test-machines-quick", "sequences", "chaos", "chaos-storage", "simulate-random", "fuzz",
           "test-chaos", "test-backups", "test-storage", "test-examples", "test-soaks", "test-install", "test-targets",
           "test-future", "test-benchmarks", "test-machines", "simulate"]'
-          || '["lint", "test", "test-smoke"]') }}
+          || '["lint", "test", "test-containers", "test-smoke"]') }}
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:

@@ -33,7 +33,7 @@ def main():
     night.add_argument("--minutes", type=float, default=NIGHT_MINUTES, help="start nothing after this time")
     commands.add_parser("all", help="every stage that has not passed on the same inputs")
     commands.add_parser("status", help="list those")
-    commands.add_parser("changed", help="the tests outside CI that cover a change").add_argument("base")
+    commands.add_parser("changed", help="the tests outside `make test` that cover a change").add_argument("base")
     commands.add_parser("digest", help="of the inputs of a stage").add_argument("line", help="`make TARGET ...`")
     options = parser.parse_args()
     os.chdir(ROOT)
@@ -98,13 +98,13 @@ def run_changed(base):
     lines = []
     RESULTS.mkdir(exist_ok=True)
     for stage in STAGES:
-        if stage.schedule is not Schedule.CI and stage in files:
+        if stage.target != "test" and stage in files:
             listing = RESULTS / f"{stage.target}.changed"
             listing.write_text("".join(f"{path}\n" for path in sorted(files[stage])))
             print(f"{stage.target}: {' '.join(sorted(files[stage]))}", flush=True)
             lines.append(f"make {stage.target} ARGS=@{listing.relative_to(ROOT)}")
     if not lines:
-        print(f"CI has all tests that cover the changes since {base}")
+        print(f"`make test` has all tests that cover the changes since {base}")
         return
     run_stages(*lines)
 

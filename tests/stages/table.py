@@ -35,8 +35,10 @@ _SMOKE = (
     "tests/system/test_upgrade_compose.py",
     "tests/system/test_demo.py",
 )
+_CONTAINERS = ("tests/builder", "tests/container", "tests/lithos", "tests/vagga")
 STAGES = (
     Stage("test", Schedule.CI, "fast"),
+    Stage("test-containers", Schedule.CI, "containers", _CONTAINERS),
     Stage("test-smoke", Schedule.CI, "smoke", _SMOKE),
     Stage("test-slow", Schedule.NIGHTLY, "slow"),
     Stage("test-demo", Schedule.NIGHTLY, "serial", ("tests/system/test_demo.py",)),
@@ -73,7 +75,8 @@ _KINDS = ("backups", "chaos", "install", "targets", "benchmark", "example", "soa
 def kind_of(path, markers):
     by_directory = [kind for directory, kind in _KIND_OF_DIRECTORY.items() if is_below(path, [directory])]
     by_marker = [kind for kind in _KINDS if kind in markers]
-    return [*by_directory, *by_marker, "fast"][0]
+    starts_containers = "system" in markers and is_below(path, _CONTAINERS)
+    return [*by_directory, *by_marker, "containers" if starts_containers else "fast"][0]
 
 
 def home_of(path, markers):

@@ -31,6 +31,9 @@ def targets(*schedules):
     [
         ("tests/cli/test_a.py", {"system"}, "test"),
         ("tests/cli/test_a.py", {"simulate"}, "test"),
+        ("tests/lithos/test_a.py", set(), "test"),
+        ("tests/lithos/test_a.py", {"system"}, "test-containers"),
+        ("tests/lithos/test_a.py", {"system", "slow"}, "test-slow"),
         ("tests/cli/test_a.py", {"slow"}, "test-slow"),
         ("tests/cli/test_a.py", {"slow", "example"}, "test-examples"),
         ("tests/backup/test_a.py", {"slow", "backups"}, "test-backups"),
