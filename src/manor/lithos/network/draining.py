@@ -61,7 +61,8 @@ class DrainProgress:
 
 def muted_from(record: Record) -> float | None:
     """Return when a container that has had its stop signal gets no more requests. None if its address is shared."""
-    if record.kill_at is None or record.link_group is None or record.shared_network is not None:
+    has_own_address = record.link_group is not None and record.shared_network is None
+    if record.state != "stopping" or record.kill_at is None or not has_own_address:
         return None
     return record.kill_at - min(MUTE_AHEAD_S, record.kill_timeout / 2)
 

@@ -67,7 +67,7 @@ class NetworkWatcher:
         if self._router.in_use:
             if record.state == "running" and record.ready_at is not None:
                 self._unrouted[record.name] = record
-            if record.state == "stopping" and (mute_at := muted_from(record)) is not None:
+            if (mute_at := muted_from(record)) is not None:
                 asyncio.get_running_loop().call_later(mute_at - process.boottime(), self._wake.set)
             self._wake.set()
 
