@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from manor.cantal.fanout.messages import CorruptData, decode_request
-from manor.cantal.gossip.codec import Codec
+from manor.cantal.gossip.codec import Codec, Refusal, encode_payload
 from manor.cantal.gossip.core import Gossip
-from manor.cantal.gossip.messages import Send
+from manor.cantal.gossip.messages import News, Packet, Send
 from manor.cantal.integrations.statsd import Statsd, StatsdConfig
 from manor.compose.parser.interpolation import interpolate
 from manor.verwalter.election import messages
@@ -27,6 +27,19 @@ def test_a_stored_gossip_member_whose_clock_was_set_back_can_decode_the_reply():
         if isinstance(action, Send):
             other.receive(codec.decode(codec.encode(action.packet)), ping.target, 0)
     assert other.record.incarnation > gossip.WALL_MS + 1000
+
+
+def test_a_gossip_entry_with_the_age_of_a_report_that_it_lacks_is_refused():
+    packet = Packet(cluster="c", sender=gossip.IDS[1], start=1, counter=1, body=News(), records=(gossip.ENTRIES[0],))
+    document, codec = cbor2.loads(encode_payload(packet)), Codec(gossip.KEYS)
+    header = codec.encode(packet)[:5]
+
+    def decoded():
+        return codec.decode(header[:4] + gossip.KEYS.seal(header, cbor2.dumps(document)))
+
+    assert decoded() == packet
+    document["r"][0][4] = None
+    assert decoded() is Refusal.BAD_PACKET
 
 
 def test_election_packets_with_shared_references_are_not_decoded():

@@ -251,7 +251,7 @@ def _entry_in(item: Any) -> Entry:
         record=_record_in(record),
         rank=_rank(incarnation, state),
         age_ms=_age(_number(age_ms)),
-        report=None if report is None else _report_in(report),
+        report=_report_in(report) if rest else None,
         report_age_ms=_age(_number(report_age_ms)),
         roundtrip_ms=None if roundtrip_ms is None else _number(roundtrip_ms),
     )
