@@ -1,6 +1,7 @@
 """A pytest plugin that records failures in $STAGE_FAILURE_LOG and skips in $STAGE_SKIP_LOG, for scripts/run-stages."""
 
 import os
+from pathlib import Path
 
 _CAUSE_LINES_MAX = 8
 _LINE_CHARACTERS_MAX = 300
@@ -34,8 +35,17 @@ class _SkipLog:
 
 
 class _FailureLog:
+    """Also keeps a file with the latest test's name, which remains only if pytest dies, whatever its exit status."""
+
     def __init__(self, path):
         self._path = path
+        self._latest = Path(f"{path}.running-{os.getpid()}")
+
+    def pytest_runtest_logstart(self, nodeid):
+        self._latest.write_text(f"{nodeid}\n    pytest died after this test began\n", errors="backslashreplace")
+
+    def pytest_unconfigure(self):
+        self._latest.unlink(missing_ok=True)
 
     def pytest_runtest_logreport(self, report):
         if report.failed:

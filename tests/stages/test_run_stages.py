@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 TESTS = """
 import pytest
@@ -43,6 +45,16 @@ def test_all_stages_run_and_the_summary_names_each_failure_once(tmp_path):
     assert "1 skipped in test_a.py: needs a tape drive\n" in summary
     for cause in ("disk full", "No module named 'missing'", "exit 3: exit status 3\n  no test failed"):
         assert summary.count(cause) == 1
+
+
+@pytest.mark.parametrize("death", ["os._exit(0)", "os.kill(os.getpid(), 9)"])
+def test_a_test_that_ends_pytest_is_named_and_a_broken_file_stops_no_other(tmp_path, death):
+    (tmp_path / "test_a.py").write_text("import missing")
+    (tmp_path / "test_b.py").write_text(f"import os\ndef test_dies(): {death}")
+    status, summary = run_stages(tmp_path, f"{shlex.quote(sys.executable)} -m pytest -p tests.failure_log", "true")
+    assert status == 1
+    assert re.findall(r"(?m)^(ok|FAILED) ", summary) == ["FAILED", "ok", "FAILED"]
+    assert summary.endswith("  test_b.py::test_dies\n      pytest died after this test began\n")
 
 
 def test_a_stage_without_pytest_names_its_failure_too(tmp_path):
