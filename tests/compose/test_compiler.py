@@ -24,7 +24,7 @@ from manor.lithos.validation.resolve import resolve_instance
 from manor.model.declaration import Role
 from manor.model.ingress.routes import declared_routes, grant
 from manor.vagga.project.loader import Config
-from tests.docs.test_build import ROOT
+from tests.docs.pages import DOCS
 
 
 @pytest.fixture(autouse=True)
@@ -292,7 +292,7 @@ services:
 
 
 def test_the_reference_lists_every_extension():
-    page = (ROOT / "docs/reference/compose.md").read_text()
+    page = (DOCS / "reference/compose.md").read_text()
     assert [key for key in support.EXTENSIONS if f"`{key}`" not in page] == []
 
 

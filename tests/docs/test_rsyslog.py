@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from manor.lithos.instance.log_rotation import rotate_open
-from tests.docs.test_build import ROOT
+from tests.docs.pages import DOCS
 from tests.lithos.desired_state import limits
 
 pytestmark = pytest.mark.system
@@ -17,7 +17,7 @@ def test_lines_written_after_a_rotation_are_forwarded(tmp_path):
     log = tmp_path / "output/shop/web.0.log"
     log.parent.mkdir(parents=True)
     log.write_text("filler line\n" * 6000 + "before\n")
-    config = re.search(r"(?s)```text\n(module.*?)```", (ROOT / "docs/howto/logs.md").read_text())[1]
+    config = re.search(r"(?s)```text\n(module.*?)```", (DOCS / "howto/logs.md").read_text())[1]
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(60)
         config, replaced = re.subn(

@@ -1,7 +1,9 @@
 """Choose the stages for `make nightly`, `test-all` or `test-changed`, and give them to scripts/run-stages."""
 
 import argparse
+import contextlib
 import datetime
+import io
 import os
 import random
 import shlex
@@ -12,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.stages.coverage import covering_tests
+from tests.stages.coverage import covering_tests, unlisted_paths
 from tests.stages.inputs import Checkout, list_files
 from tests.stages.results import OLDEST
 from tests.stages.selection import traits
@@ -36,9 +38,11 @@ def main():
     commands.add_parser("changed", help="the tests outside `make test` that cover a change").add_argument("base")
     commands.add_parser("digest", help="of the inputs of a stage").add_argument("line", help="`make TARGET ...`")
     options = parser.parse_args()
+    if os.environ.get("ARGS"):
+        parser.error("ARGS is for a single stage, as in `make test-slow ARGS=...`")
     os.chdir(ROOT)
     # Otherwise a variable such as MINUTES would reach every stage.
-    for name in ("MAKEFLAGS", "ARGS", "MINUTES", "SEED", "SEEDS", "COMMANDS", "FAULTS", "REPLAY", "DEBIAN"):
+    for name in ("MAKEFLAGS", "MINUTES", "SEED", "SEEDS", "COMMANDS", "FAULTS", "REPLAY", "DEBIAN"):
         os.environ.pop(name, None)
     match options.command:
         case "nightly":
@@ -94,6 +98,8 @@ def run_changed(base):
     except subprocess.CalledProcessError:
         sys.exit(f"cannot compare with {base}; set BASE to a branch or commit")
     changed |= list_files(ROOT, "ls-files", "--others", "--exclude-standard")
+    if unlisted := unlisted_paths(changed):
+        print(f"every test is selected, because tests/stages/coverage.py has no row for {unlisted[0]}", flush=True)
     files = files_by_stage(covering_tests(Checkout(ROOT), changed))
     lines = []
     RESULTS.mkdir(exist_ok=True)
@@ -118,8 +124,10 @@ def files_by_stage(test_files):
                 files.setdefault(home_of(path, markers), set()).add(path)
 
     environment = os.environ.copy()  # conftest.py changes it
-    if test_files and pytest.main(["--collect-only", "-qqq", *sorted(test_files)], plugins=[Collector()]):
-        sys.exit("cannot collect the tests")
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        has_failed = test_files and pytest.main(["--collect-only", "-qqq", *sorted(test_files)], plugins=[Collector()])
+    if has_failed:
+        sys.exit(f"{output.getvalue()}cannot collect the tests")
     os.environ.clear()
     os.environ.update(environment)
     return files

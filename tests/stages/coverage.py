@@ -41,13 +41,14 @@ OTHER_PATHS = {
 
 def covering_tests(checkout, changed_paths):
     """Return the test files that cover these paths; all of them if the table lacks one."""
-    prefixes = []
-    for path in filter(is_product, changed_paths):
-        row = _row_of(path)
-        if row is None:
-            return checkout.tests
-        prefixes += [f"tests/{name}" for name in row.split()]
+    if unlisted_paths(changed_paths):
+        return checkout.tests
+    prefixes = [f"tests/{name}" for path in filter(is_product, changed_paths) for name in _row_of(path).split()]
     return {test for test in checkout.tests if is_below(test, prefixes) or checkout.test_code(test) & changed_paths}
+
+
+def unlisted_paths(changed_paths):
+    return sorted(path for path in changed_paths if is_product(path) and _row_of(path) is None)
 
 
 def _row_of(path):

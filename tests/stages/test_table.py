@@ -109,4 +109,6 @@ def test_a_change_selects_the_tests_that_cover_it(checkout):
     assert covering("tests/system/test_nodes.py") == {"tests/system/test_nodes.py"}
     assert "tests/system/test_nodes.py" in covering("docs/howto/reboot.md")
     assert "tests/system/test_nodes.py" not in covering("docs/glossary.md")
+    assert "tests/delivery/test_restarts.py" not in covering("docs/glossary.md")
     assert covering() == set()
+    assert coverage.unlisted_paths({"notes.txt", "docs/glossary.md", "web/index.html"}) == ["notes.txt"]

@@ -30,7 +30,7 @@ from tests.compose.reference.listings import (
 from tests.compose.reference.scenario import RECORDING, TIMEOUT_S, copy_project, observe
 from tests.compose.test_local import command
 from tests.demo.snapshot import installed_machines
-from tests.docs.test_build import ROOT
+from tests.docs.pages import DOCS
 from tests.vagga.conftest import own_network, users_project  # noqa: F401
 from tests.vagga.oci_images import write_layout
 
@@ -205,7 +205,7 @@ def test_the_project_uses_every_supported_key(tmp_path):
 
 
 def test_the_manual_lists_exactly_the_accepted_differences():
-    page = (ROOT / "docs/reference/docker-differences.md").read_text().partition("## Inside a container")[2]
+    page = (DOCS / "reference/docker-differences.md").read_text().partition("## Inside a container")[2]
     sections = dict(section.split("\n", 1) for section in page.split("\n### ")[1:])
     assert list(sections) == list(DIFFERENCES)
     for heading, accepted in DIFFERENCES.items():
