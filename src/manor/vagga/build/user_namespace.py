@@ -23,7 +23,7 @@ from manor.kernel import mounts, namespaces, process
 from manor.vagga.errors import PreparationError, WorkerFailed, describe_os_error
 from manor.vagga.id_ranges import Maps
 
-MESSAGE_BYTES_MAX: Final = 1 << 17
+MESSAGE_BYTES_MAX: Final = 1 << 17  # of one read
 DEFECT: Final = 120
 
 CallParent = Callable[[Any], Any]
@@ -50,7 +50,7 @@ def run_in_user_namespace(
     """
     sys.stdout.flush()
     sys.stderr.flush()
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     caller = os.getpid()
     child = os.fork()
     if child == 0:
@@ -145,16 +145,18 @@ def _outcome(work: Callable[[], Any]) -> _Message:
 
 
 def _send(line: socket.socket, message: _Message) -> None:
-    line.send(msgspec.json.encode(message))
+    line.sendall(msgspec.json.encode(message) + b"\n")
 
 
 def _receive(line: socket.socket) -> _Message | None:
-    """Receive a message; None if the other process has exited."""
-    try:
-        text = line.recv(MESSAGE_BYTES_MAX)
-    except ConnectionError:
-        return None
-    return _MESSAGES.decode(text) if text else None
+    """Receive a message; None if the other process has exited. The two take turns, so no other can follow it."""
+    text = bytearray()
+    with contextlib.suppress(ConnectionError):
+        while part := line.recv(MESSAGE_BYTES_MAX):
+            text += part
+            if part.endswith(b"\n"):
+                return _MESSAGES.decode(text)
+    return None
 
 
 def why_no_namespaces(error: OSError) -> str:
