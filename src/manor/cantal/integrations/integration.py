@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import re
 import ssl
 import threading
@@ -78,8 +77,10 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
     def headers(self) -> dict[str, str]:
         if self.basic_auth is not None:
-            login = f"{self.basic_auth.username}:{_secret(self.basic_auth.password_file)}"
-            return {"Authorization": f"Basic {base64.b64encode(login.encode()).decode()}"}
+            import aiohttp
+
+            password = _secret(self.basic_auth.password_file)
+            return {"Authorization": aiohttp.BasicAuth(self.basic_auth.username, password, "utf-8").encode()}
         if self.bearer_token_file is not None:
             return {"Authorization": f"Bearer {_secret(self.bearer_token_file)}"}
         return {}
