@@ -247,12 +247,10 @@ def test_a_server_that_does_not_stop_gets_no_request_just_before_it_is_killed(la
         assert connection.recv(100) == REQUEST
 
     async def route_until_muted():
-        """Take the supervisor's place, so that nothing kills the server on time."""
+        """Start in the supervisor's place, so that nothing kills the server on time."""
+        records.write(changed(record, kill_at=boottime() + MUTE_AHEAD_S + 1))
         watcher = NetworkWatcher(*read_master_config(shop.here.machine.config))
         running = asyncio.create_task(watcher.run(asyncio.to_thread, lambda: None))
-        due_soon = changed(record, kill_at=boottime() + MUTE_AHEAD_S + 0.5)
-        records.write(due_soon)
-        watcher.record_changed(due_soon)
         await asyncio.to_thread(wait_until, lambda: shop.rule_elements("muted"))
         running.cancel()
 

@@ -11,7 +11,7 @@ So shortly before that, its clients' data no longer reaches it.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from manor.kernel.tcp_sockets import tcp_tables
@@ -59,7 +59,14 @@ class DrainProgress:
         return self._idle_readings >= READINGS
 
 
-def muted_from(record: Record) -> float | None:
+def mute_before_kill(records: Iterable[Record], routes: Routes, now: float) -> None:
+    """Note in the routes which containers get no more requests, and when the next one is due."""
+    times = [(record.address, _muted_from(record)) for record in records]
+    routes.muted = {address for address, at in times if address and at is not None and at <= now}
+    routes.next_mute_at = min((at for _, at in times if at is not None and at > now), default=None)
+
+
+def _muted_from(record: Record) -> float | None:
     """Return when a container that has had its stop signal gets no more requests. None if its address is shared."""
     has_own_address = record.link_group is not None and record.shared_network is None
     if record.state != "stopping" or record.kill_at is None or not has_own_address:

@@ -38,7 +38,7 @@ from manor.lithos.network import dead_peers, host_firewall, links, nftables
 from manor.lithos.network.access import Access, container_zone
 from manor.lithos.network.closed_ports import find_unallowed_ports
 from manor.lithos.network.dns import Zone
-from manor.lithos.network.draining import muted_from
+from manor.lithos.network.draining import mute_before_kill
 from manor.lithos.network.hosts_file import forward_hosts, prepare_hosts, update_hosts
 from manor.lithos.network.listeners import (
     Listeners,
@@ -302,7 +302,7 @@ class Router:
         routes.expected = listeners.expected
         routes.with_own_ports = list(filter(has_own_ports, records))
         routes.expected_ports = expectations_of(services)
-        routes.muted = {one.address for one in records if one.address and (muted_from(one) or math.inf) <= now}
+        mute_before_kill(records, routes, now)
         holds = self._hold_connections(services, records, old, routes)
         groups = {Access.of(record): record.link_group for record in records if record.link_group is not None}
         routes.host_ports = {group: self._sandbox(access.sandbox).allow_host_ports for access, group in groups.items()}

@@ -76,7 +76,7 @@ class Routes:
         service_of: the service of each of `instances`.
         withdrawn: the ids of the stopping containers that no node with this map sends new connections to.
         closed: the local containers that finish their last requests before a pause: id -> address.
-        muted: the addresses of those that are about to be killed; see `draining.py`.
+        muted, next_mute_at: the addresses of those about to be killed, and when one is added; see `draining.py`.
         diverted, never_held, pause_ends_at: virtual IPs, client addresses and the next deadline; see `pauses.py`.
         generation, confirmed_generation: of the map.
         routed: the running local containers that have a routed link.
@@ -111,12 +111,17 @@ class Routes:
     overlay_error: str = ""
     closed: dict[str, str | None] = field(default_factory=dict)
     muted: set[str] = field(default_factory=set, kw_only=True)
+    next_mute_at: float | None = field(default=None, kw_only=True)
     diverted: set[str] = field(default_factory=set)
     never_held: set[str] = field(default_factory=set)
     pause_ends_at: float | None = None
     relay_port: int | None = None
     routed: list[Record] = field(default_factory=list)
     unallowed: list[ClosedPort] = field(default_factory=list)
+
+    def next_deadline(self) -> float | None:
+        """Return when time alone will make these routes out of date."""
+        return min((at for at in (self.pause_ends_at, self.next_mute_at) if at is not None), default=None)
 
     def is_stale(self, flow: Flow) -> bool:
         """Return whether to forget a tracked flow.

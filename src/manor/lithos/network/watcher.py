@@ -19,7 +19,7 @@ from manor.lithos.formats.service_map_file import standby_path
 from manor.lithos.formats.state import Drain, InstanceStatus, Record
 from manor.lithos.log import log
 from manor.lithos.network import nftables
-from manor.lithos.network.draining import DrainProgress, muted_from, open_connections
+from manor.lithos.network.draining import DrainProgress, open_connections
 from manor.lithos.network.last_requests import LastRequests
 from manor.lithos.network.listeners import is_listening, is_overdue
 from manor.lithos.network.monitor import NetworkMonitor
@@ -67,8 +67,6 @@ class NetworkWatcher:
         if self._router.in_use:
             if record.state == "running" and record.ready_at is not None:
                 self._unrouted[record.name] = record
-            if (mute_at := muted_from(record)) is not None:
-                asyncio.get_running_loop().call_later(mute_at - process.boottime(), self._wake.set)
             self._wake.set()
 
     def drain_delay(self, record: Record) -> float:
@@ -206,14 +204,15 @@ class NetworkWatcher:
     async def _wait(self, *, poll: bool) -> None:
         while not self._wake.is_set() and self._router.map_stamp() == self._stamp:
             idle_s = INGRESS_POLL_S if self._routes.frontends else None
+            deadline = self._routes.next_deadline()
             if self._routes.held_back and self._error is None:
                 idle_s = LISTENER_POLL_S
-            elif poll or self._routes.overlay_addresses or self._routes.pause_ends_at is not None:
+            elif poll or self._routes.overlay_addresses or deadline is not None:
                 idle_s = POLL_INTERVAL_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(idle_s):
                     await self._wake.wait()
-            if self._routes.pause_ends_at is not None and process.boottime() >= self._routes.pause_ends_at:
+            if deadline is not None and process.boottime() >= deadline:
                 break
             if self._routes.frontends and self._router.ingress_stamp() != self._ingress_stamp:
                 break
