@@ -64,6 +64,18 @@ def test_a_stop_fails_if_the_dead_node_is_only_cut_off(shop, words, last_report,
     assert ("shop/app: stopped" in output or "shop is removed;" in output) != may_run
 
 
+@pytest.mark.parametrize("ran_it", [True, False])
+def test_ps_does_not_call_a_service_stopped_that_a_dead_node_ran(shop, ran_it):
+    report = shop.cluster.view().nodes["node1"].report
+    shop.manor("stop shop/app")
+    stopped = shop.cluster.view()
+    node = NodeInfo(state="dead", report=report if ran_it else stopped.nodes["node1"].report)
+    shop.cluster.view = lambda: ClusterView(stopped.schedule, {"node1": node})
+    (row,) = [line for line in shop.manor("ps").splitlines() if line.startswith("app ")]
+    assert row.split()[1] == ("unknown" if ran_it else "stopped")
+    assert ("it may still run on node1" in row) == ran_it
+
+
 @pytest.mark.parametrize("words", STOPPING)
 def test_a_stop_fails_if_a_node_never_reports(shop, words):
     after_the_action(shop.cluster, lambda _: NodeInfo(state="unmanaged"))

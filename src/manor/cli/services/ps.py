@@ -8,7 +8,7 @@ from typing import Final, get_args
 from manor.cli.develop.local import add_local_option, local_run, local_services, print_services
 from manor.cli.listing import warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
-from manor.client.conditions.reports import silent_nodes
+from manor.client.conditions.reports import dead_nodes_with, silent_nodes
 from manor.client.tables import ago, span_ms
 from manor.deployment.services import ClusterView, ServiceStatus, pick_services
 from manor.http.client import ClientError
@@ -96,8 +96,12 @@ def _services(view: ClusterView, project: str) -> dict[str, ServiceStatus]:
     """Return a project's services.
 
     A service that is not deployed is listed as a job while it has a one-off container.
+    A stopped one is unknown while a dead node may have it, because that node may only be cut off.
     """
     services = view.services(project)
+    for name, service in services.items():
+        if service.state == "stopped" and (hosts := dead_nodes_with(view, project, [name])):
+            service.state, service.error = "unknown", f"it may still run on {name_nodes(hosts)}"
     runs = view.runs(project)
     for name in sorted({run.service for run in runs} - services.keys()):
         own = [run for run in runs if run.service == name]
