@@ -40,12 +40,17 @@ class _FailureLog:
     def __init__(self, path):
         self._path = path
         self._latest = Path(f"{path}.running-{os.getpid()}")
+        self._has_quit = False
 
     def pytest_runtest_logstart(self, nodeid):
         self._latest.write_text(f"{nodeid}\n    pytest died after this test began\n", errors="backslashreplace")
 
+    def pytest_keyboard_interrupt(self, excinfo):
+        self._has_quit = getattr(excinfo.value, "returncode", None) == 0  # `pytest.exit`
+
     def pytest_unconfigure(self):
-        self._latest.unlink(missing_ok=True)
+        if not self._has_quit:
+            self._latest.unlink(missing_ok=True)
 
     def pytest_runtest_logreport(self, report):
         if report.failed:

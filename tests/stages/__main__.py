@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import datetime
+import fcntl
 import io
 import os
 import random
@@ -25,6 +26,8 @@ RESULTS = ROOT / ".nightly"
 DIGEST = f"{shlex.quote(sys.executable)} -m tests.stages digest"
 # The longest tests take half an hour, so a night ends within three hours.
 NIGHT_MINUTES = 150
+# They change what a single stage runs, so they must not reach one whose result is remembered.
+STAGE_VARIABLES = ("COMMANDS", "DEBIAN", "FAULTS", "MINUTES", "MIX", "REPLAY", "SECONDS", "SEED", "SEEDS", "TARGET")
 
 
 def main():
@@ -41,8 +44,7 @@ def main():
     if os.environ.get("ARGS"):
         parser.error("ARGS is for a single stage, as in `make test-slow ARGS=...`")
     os.chdir(ROOT)
-    # Otherwise a variable such as MINUTES would reach every stage.
-    for name in ("MAKEFLAGS", "MINUTES", "SEED", "SEEDS", "COMMANDS", "FAULTS", "REPLAY", "DEBIAN"):
+    for name in ("MAKEFLAGS", *STAGE_VARIABLES):
         os.environ.pop(name, None)
     match options.command:
         case "nightly":
@@ -133,7 +135,20 @@ def files_by_stage(test_files):
     return files
 
 
+def exclude_other_runs(results):
+    """Hold a lock until the stages have ended: two runs would starve each other, and share their results."""
+    results.mkdir(exist_ok=True)
+    lock = os.open(results / "lock", os.O_WRONLY | os.O_CREAT, 0o644)
+    os.set_inheritable(lock, True)
+    try:
+        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # unlike `flock`, it passes to no daemon that a stage starts
+    except BlockingIOError:
+        sys.exit(f"another run uses {results}; wait for it to end")
+
+
 def run_stages(*arguments, pytest_options=()):
+    if arguments[0] != "--status":
+        exclude_other_runs(RESULTS)
     os.environ["PYTEST_ADDOPTS"] = shlex.join([f"--results={RESULTS}", *pytest_options])
     os.execv("scripts/run-stages", ["scripts/run-stages", *map(str, arguments)])
 

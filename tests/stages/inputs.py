@@ -1,6 +1,7 @@
 """The files of a checkout on which a test's result depends."""
 
 import ast
+import contextlib
 import hashlib
 import os
 import re
@@ -45,6 +46,7 @@ class Checkout:
         self.tests = set(filter(_is_test, self.files))
         self.product = set(filter(is_product, self.files))
         self._prose = set(filter(_is_prose, self.files))
+        self._times = {path: self._time_of(path) for path in self.files}
         for name in ("test_code", "_hash", "_neighbours", "_imported_by", "_mentions"):
             setattr(self, name, cache(getattr(self, name)))
 
@@ -65,8 +67,17 @@ class Checkout:
         lines = [*settings, *(f"{path} {self._hash(path)}" for path in paths)]
         return hashlib.sha256(os.fsencode("\n".join(sorted(lines)))).hexdigest()[:16]
 
+    def edited_meanwhile(self):
+        """Return the files that have been written or deleted since the checkout was listed."""
+        return {path for path, time in self._times.items() if self._time_of(path) != time}
+
+    def _time_of(self, path):
+        with contextlib.suppress(FileNotFoundError):
+            return (self.root / path).stat().st_mtime_ns
+
     def _hash(self, path):
-        return hashlib.sha256((self.root / path).read_bytes()).hexdigest()
+        file = self.root / path
+        return f"{os.access(file, os.X_OK)} {hashlib.sha256(file.read_bytes()).hexdigest()}"
 
     def _neighbours(self, path):
         imported = self._imported_by(path) - self.product

@@ -33,6 +33,8 @@ class _Results:
         self._directory.mkdir(parents=True, exist_ok=True)
         self._checkout = Checkout(config.rootpath)
         self._digests = {}
+        self._inputs = {}
+        self._selected = []
         self._due = []
         self._is_postponed = False
         self._has_passed = True
@@ -40,6 +42,9 @@ class _Results:
     @pytest.hookimpl(wrapper=True)
     def pytest_collection_modifyitems(self, config, items):
         yield
+        if not items:
+            raise pytest.UsageError("no test is selected")
+        self._selected = list(items)
         keep_only(config, items, self._is_due)
         self._due = list(items)
         if config.option.until:
@@ -60,8 +65,7 @@ class _Results:
         self._is_postponed = until is not None and time.time() > until
         self._has_passed = True
         if self._is_postponed:
-            if path := os.environ.get("STAGE_UNFINISHED"):  # scripts/run-stages
-                Path(path).touch()
+            _leave_stage_unfinished()
             pytest.skip("the time is up")
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -70,9 +74,15 @@ class _Results:
         self._has_passed &= report.passed
         if report.when == "teardown" and not self._is_postponed:
             self._record(item).write_text(self._digest(item) if self._has_passed else "")
+        if report.when == "teardown" and report.failed:  # any test of the file may have spoilt a shared fixture
+            self._forget(other for other in self._selected if other.path == item.path)
         return report
 
     def pytest_sessionfinish(self, session, exitstatus):
+        edited = self._checkout.edited_meanwhile()
+        if uncertain := [item for item in self._due if not edited.isdisjoint(self._inputs_of(item))]:
+            self._forget(uncertain)
+            _leave_stage_unfinished()
         if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
             session.exitstatus = pytest.ExitCode.OK
         is_whole = self._config.args_source is not pytest.Config.ArgsSource.ARGS and not self._config.option.keyword
@@ -85,6 +95,10 @@ class _Results:
         digest, record = self._digest(item), self._record(item)
         return not record.exists() or record.read_text() != digest
 
+    def _forget(self, items):
+        for record in filter(Path.exists, map(self._record, items)):
+            record.write_text("")
+
     def _result_time(self, item):
         record = self._record(item)
         return record.stat().st_mtime if record.exists() else 0
@@ -93,13 +107,24 @@ class _Results:
         return self._directory / hashlib.sha256(item.nodeid.encode()).hexdigest()[:24]
 
     def _digest(self, item):
+        inputs = self._inputs_of(item)
+        if inputs not in self._digests:
+            self._digests[inputs] = self._checkout.digest(inputs)
+        return self._digests[inputs]
+
+    def _inputs_of(self, item):
         """A simulation runs in this process, so it depends only on what it imports."""
         path, markers = traits(item)
         is_in_process = "simulate" in markers and "system" not in markers
-        if (path, is_in_process) not in self._digests:
+        if (path, is_in_process) not in self._inputs:
             checkout = self._checkout
             product = checkout.product
             if is_in_process:
                 product = checkout.imported_source(path) | (product & {"requirements.lock"})
-            self._digests[path, is_in_process] = checkout.digest(product | checkout.test_code(path))
-        return self._digests[path, is_in_process]
+            self._inputs[path, is_in_process] = frozenset(product | checkout.test_code(path))
+        return self._inputs[path, is_in_process]
+
+
+def _leave_stage_unfinished():
+    if path := os.environ.get("STAGE_UNFINISHED"):  # scripts/run-stages
+        Path(path).touch()

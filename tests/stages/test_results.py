@@ -66,20 +66,47 @@ def test_an_edit_makes_only_the_tests_due_that_depend_on_it(root):
 
 def test_only_the_tests_that_did_not_pass_are_repeated(root):
     tests = """
-@pytest.fixture
-def node():
-    yield
-    raise OSError("it does not stop")
-
 def test_fails(): ran("fails"); assert False
 def test_passes(): ran("passes")
 def test_skips(): ran("skips"); pytest.skip()
-def test_leaves_a_node(node): ran("leaves")
 """
     write(root, {"tests/test_mixed.py": HEADER + tests})
     options = ("--stage=test", "-p", "xdist.plugin", "-n1")
-    assert run(root, *options, status=1) == [*ALL, "fails", "passes", "skips", "leaves"]
-    assert run(root, *options, status=1) == ["fails", "skips", "leaves"]
+    assert run(root, *options, status=1) == [*ALL, "fails", "passes", "skips"]
+    assert run(root, *options, status=1) == ["fails", "skips"]
+
+
+def test_a_file_that_becomes_executable_has_changed(root):
+    run(root)
+    (root / "tests/b/sample.yaml").chmod(0o755)
+    assert run(root) == ["page"]
+
+
+def test_a_failed_teardown_makes_its_whole_file_due(root):
+    tests = """
+@pytest.fixture(scope="module")
+def leftovers():
+    yield (found := [])
+    assert not found
+
+def test_spoils(leftovers): ran("spoils"); leftovers.append("a node")
+def test_is_last(leftovers): ran("last")
+"""
+    write(root, {"tests/test_shared.py": HEADER + tests})
+    run(root, status=1)
+    assert run(root, status=1) == ["spoils", "last"]
+
+
+def test_a_pass_does_not_count_if_an_input_was_edited_meanwhile(root):
+    edit = "def test(): ran('editor'); os.utime('tests/b/sample.yaml', (1, 1))\n"
+    write(root, {"tests/a/test_editor.py": f"{HEADER}import os\n{edit}"})
+    assert run(root) == ["editor", *ALL]
+    assert (root / "unfinished.log").exists()
+    assert run(root) == ["page"]
+
+
+def test_a_stage_without_tests_fails(root):
+    assert run(root, "--stage=test-soaks", status=pytest.ExitCode.USAGE_ERROR) == []
 
 
 def test_with_a_time_limit_the_oldest_results_come_first(root):

@@ -47,10 +47,10 @@ def test_all_stages_run_and_the_summary_names_each_failure_once(tmp_path):
         assert summary.count(cause) == 1
 
 
-@pytest.mark.parametrize("death", ["os._exit(0)", "os.kill(os.getpid(), 9)"])
+@pytest.mark.parametrize("death", ["os._exit(0)", "os.kill(os.getpid(), 9)", "pytest.exit('', returncode=0)"])
 def test_a_test_that_ends_pytest_is_named_and_a_broken_file_stops_no_other(tmp_path, death):
     (tmp_path / "test_a.py").write_text("import missing")
-    (tmp_path / "test_b.py").write_text(f"import os\ndef test_dies(): {death}")
+    (tmp_path / "test_b.py").write_text(f"import os, pytest\ndef test_dies(): {death}")
     status, summary = run_stages(tmp_path, f"{shlex.quote(sys.executable)} -m pytest -p tests.failure_log", "true")
     assert status == 1
     assert re.findall(r"(?m)^(ok|FAILED) ", summary) == ["FAILED", "ok", "FAILED"]
@@ -103,3 +103,9 @@ def test_a_stage_that_ran_out_of_time_has_not_passed(tmp_path):
     assert results(tmp_path, "--resume", "passed", "true", "--until", "0", *stages) == (0, ["later", "later", "ok"])
     assert results(tmp_path, "--resume", "passed", "true", *stages) == (0, ["partly", "ok", "ok"])
     assert results(tmp_path, "--status", "passed", "true", *stages) == (1, ["due", "ok"])
+
+
+def test_a_stage_that_skipped_a_test_stays_due(tmp_path):
+    stages = ("passed", "true", 'echo "needs a tape drive" > "$STAGE_SKIP_LOG"')
+    assert results(tmp_path, "--resume", *stages) == (0, ["ok", "ok"])
+    assert results(tmp_path, "--status", *stages) == (1, ["due"])

@@ -4,11 +4,13 @@ import datetime
 import json
 import os
 import re
+import subprocess
+import sys
 
 import pytest
 
 from tests.stages import coverage
-from tests.stages.__main__ import ROOT, nightly_commands
+from tests.stages.__main__ import ROOT, STAGE_VARIABLES, exclude_other_runs, nightly_commands
 from tests.stages.inputs import Checkout
 from tests.stages.table import BY_TARGET, STAGES, Schedule, home_of, is_below
 
@@ -52,6 +54,20 @@ def test_the_makefile_gives_pytest_each_stage():
     for stage in STAGES:
         program = stage.program and stage.program.removesuffix(".py").removesuffix("/__main__").replace("/", ".")
         assert (f"-m {program} " if program else "--stage=$@ ") in recipe_of[stage.target]
+
+
+def test_no_variable_that_reduces_a_stage_reaches_a_night():
+    makefile = (ROOT / "Makefile").read_text()
+    recipes = [re.search(rf"(?m)^(\S+ )?{stage.target}( \S+)?:.*\n((\t.*\n)+)", makefile)[3] for stage in STAGES]
+    constants = set(re.findall(r"(?m)^(\w+) = ", makefile))
+    assert set(re.findall(r"\$\(([A-Z]+)\b", "".join(recipes))) - constants == {"ARGS", *STAGE_VARIABLES}
+
+
+def test_a_second_run_is_refused(tmp_path):
+    exclude_other_runs(tmp_path)
+    script = f"from tests.stages.__main__ import *; exclude_other_runs(Path({str(tmp_path)!r}))"
+    second = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True)
+    assert (second.returncode, second.stderr) == (1, f"another run uses {tmp_path}; wait for it to end\n")
 
 
 def test_ci_and_the_github_workflow_run_their_stages():
