@@ -78,16 +78,23 @@ def test_a_dead_or_stopped_lithos_and_a_pending_sandbox_change_are_reported(tmp_
     (tmp_path / "a/run/status.json").write_text(
         json.dumps({"written": 0, "boot_id": "", "master": no_such_pid, "instances": [instance]})
     )
+
+    def report():
+        return cluster.ask("a", "nodes")[1]["a"]["report"]
+
     try:
         cluster.start()
         until(lambda: "lithos_tree is not running" in cluster.status("a").get("errors", {}).get("config", ""))
-        assert cluster.ask("a", "nodes")[1]["a"]["report"]["instances"]["site/web-a.0"]["error"] == "changed"
+        assert report()["instances"]["site/web-a.0"]["error"] == "changed"
+        until(lambda: report()["supervisor_stopped"])
 
         running = {"written": 0, "boot_id": "", "master": os.getpid(), "instances": []}
         write_whole(tmp_path / "a/run/status.json", json.dumps(running).encode())
         until(lambda: "config" not in cluster.status("a").get("errors", {}))
+        until(lambda: not report()["supervisor_stopped"])
         (tmp_path / "a/run/status.json").unlink()  # as `systemctl stop lithos` does
         until(lambda: "lithos_tree is not running" in cluster.status("a").get("errors", {}).get("config", ""))
+        assert report()["supervisor_stopped"]
     finally:
         cluster.close()
 

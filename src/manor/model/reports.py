@@ -128,6 +128,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     commands: dict[str, CommandContainer] | None = None  # by instance name; None: the node is too old
     features: list[str] | None = None  # read it with `has_feature`; None: the node or its leader is too old
     failed_deliveries: list[str] | None = None  # images as SANDBOX/NAME, and background tasks; None: likewise
+    supervisor_stopped: bool = False  # lithos is installed, but does not run
     boot_id: str = ""
     reboot_pending: bool = False  # an update, such as of the kernel, is not in effect yet
     storage: StorageReport | None = None  # None: replicated storage is not enabled on it

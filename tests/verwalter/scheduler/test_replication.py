@@ -206,6 +206,19 @@ def test_it_goes_only_where_its_service_may_run(play, agents):
     assert agents.pin.replication.obstacle.startswith("no other active node")
 
 
+@pytest.mark.parametrize("choose", [min, max])
+def test_it_does_not_go_to_a_node_whose_lithos_is_stopped(play, agents, choose):
+    agents.deploy(data=REPLICATED)
+    others = play.machines.keys() - {agents.pin.host}
+    stopped = choose(others)
+    edit_input(play, lambda document: document["nodes"][stopped]["report"].update(supervisor_stopped=True))
+    for action in ("check_volume_move", "move_replicated_volume"):
+        assert f"lithos does not run on {stopped}" in volume_action(play, action, node=stopped)["error"]
+    agents.kill(agents.pin.host)
+    after(play, 1)
+    assert set(agents.hosts()) == others - {stopped}
+
+
 def test_it_follows_a_shipped_directory_that_was_written_to(play, agents):
     deploy(play, "v1", {"daemons": {"db": {"volumes": ["data"]}}, "volumes": {"data": REPLICATED}})
     play.runtime["site"]["v1"]["daemons"]["db"]["shipped_volumes"] = ["files"]

@@ -509,6 +509,7 @@ export type NodeReport = {
   commands?: Record<string, CommandContainer> | null
   features?: Array<string> | null
   failed_deliveries?: Array<string> | null
+  supervisor_stopped?: boolean
   boot_id?: string
   reboot_pending?: boolean
   storage?: StorageReport | null

@@ -52,6 +52,7 @@ class Node(DataStruct, frozen=True):
     storage: StorageReport | None = None
     commands: Mapping[str, Any] = {}  # its `CommandContainer`s, by instance name
     runs_operations: bool = True  # it is not known to be too old for them
+    supervisor_stopped: bool = False  # so it starts no container
 
     @property
     def can_attach(self) -> bool:
@@ -134,6 +135,7 @@ def read_nodes(
             ingress=report.get("ingress") or {},
             volume_operations=report.get("volume_operations") or {},
             runs_operations=report.get("volume_operations", {}) is not None,
+            supervisor_stopped=report.get("supervisor_stopped", False),
             reported_ts=report.get("at", 0),
             storage=storage,
             commands=report.get("commands") or {},

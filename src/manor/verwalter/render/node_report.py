@@ -351,6 +351,7 @@ class Reporter:
             storage=None if storage is None else _storage_report(self._sandboxes, storage),
             volume_operations=None if self.volume_workers is None else self.volume_workers.progress(),
             commands=self._commands(),
+            supervisor_stopped=self.lithos is not None and (status is None or status.master == self._dead_master),
             boot_id=boot_id(),
             reboot_pending=is_reboot_pending(),
             backups=_backup_report(sandboxes),

@@ -194,6 +194,8 @@ class PinActions:
         node = self.nodes.get(host)
         if node is None or (node.state, node.mode) != ("alive", "active"):
             raise VolumeActionRefused(f"node `{host}` is not alive and active")
+        if node.supervisor_stopped:
+            raise VolumeActionRefused(f"lithos does not run on {host}; run `systemctl start lithos` there")
         together = {key}
         for role in self.roles:
             together.update(*(group for group in role.groups if key in group))

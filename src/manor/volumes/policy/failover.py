@@ -121,7 +121,9 @@ class FailoverPolicy(ReplicationFacts):
     def _candidates(self, services: list[Service], leaving: str) -> Iterator[NodeFacts]:
         for node in self.nodes.values():
             is_available = node.host != leaving and (node.state, node.mode) == ("alive", "active") and node.can_attach
-            if not is_available or any(service.why_not_on(node.host) for service in services):
+            if not is_available or node.supervisor_stopped:
+                continue
+            if any(service.why_not_on(node.host) for service in services):
                 continue
             if self.capacity.fits(node.host, services):
                 yield node
