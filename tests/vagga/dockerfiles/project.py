@@ -2,6 +2,7 @@
 
 import contextlib
 import gzip
+import re
 import shutil
 import threading
 from functools import partial
@@ -62,6 +63,14 @@ def serve(directory):
             yield f"http://127.0.0.1:{server.server_port}"
         finally:
             server.shutdown()
+
+
+def with_archive_owners(recorded):
+    """Return a recording as BuildKit 0.23 and later would make it: `ADD --chown` also applies inside an archive."""
+    return {
+        path: re.sub(r"\d+:\d+", "7:8", value, count=1) if "out/add/owned/" in path else value
+        for path, value in recorded.items()
+    }
 
 
 def observations(observed, config):

@@ -9,7 +9,7 @@ from manor.vagga.image_store.buildah_history import BUILDS_KEPT, BUILDS_MAX
 from manor.vagga.image_store.buildah_storage import COMMITTED
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture
 from manor.vagga.image_store.sparse import size_of
-from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
+from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, with_archive_owners, write_project
 from tests.vagga.oci_images import layer, write_layout
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -18,7 +18,8 @@ pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 def test_files_owners_modes_and_settings_are_those_of_the_recording(build):
     root = build(args=ARGUMENTS | {"BASE": "oci:base"})
     config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
-    assert observations((root / "observed").read_text(), config) == json.loads(RECORDING.read_text())["observations"]
+    expected = with_archive_owners(json.loads(RECORDING.read_text())["observations"])
+    assert observations((root / "observed").read_text(), config) == expected
 
 
 def test_flags_that_are_newer_than_the_recorded_engine_follow_a_changed_context(build, project):

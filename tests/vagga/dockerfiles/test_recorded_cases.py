@@ -22,7 +22,7 @@ from tests.demo.docker import (
     with_debian_13_buildah,
 )
 from tests.vagga.dockerfiles import cases
-from tests.vagga.dockerfiles.project import serve
+from tests.vagga.dockerfiles.project import serve, with_archive_owners
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.targets, pytest.mark.timeout(900)]
 
@@ -128,5 +128,6 @@ def test_a_case_has_dockers_result_or_is_refused_before_the_first_step(build, bu
             assert is_buildah and name in cases.MAY_BE_REFUSED and "STEP" not in output, output[-2000:]
             assert re.search(r"Dockerfile:\d+:1: ", output)
         else:
-            found, expected = ({key: one[key] for key in one.keys() - ignored} for one in (image, recorded[edit]))
+            dockers = with_archive_owners(recorded[edit]) if is_buildah else recorded[edit]
+            found, expected = ({key: one[key] for key in one.keys() - ignored} for one in (image, dockers))
             assert found == expected, edit and f"after the edit of {edit}"

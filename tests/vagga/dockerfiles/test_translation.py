@@ -1,5 +1,8 @@
 """Rewriting and refusing instructions, without buildah."""
 
+import tarfile
+import zipfile
+
 import pytest
 
 from manor.config import expansion
@@ -20,6 +23,10 @@ def translate(tmp_path):
     for name in ("context", "staged"):
         (tmp_path / name).mkdir()
     (tmp_path / "context/file").touch()
+    with tarfile.open(tmp_path / "context/packed", "w:xz") as archive:
+        archive.add(tmp_path / "context/file", "inner/file")
+    with zipfile.ZipFile(tmp_path / "context/zipped", "w") as archive:
+        archive.writestr("file", "")
     (tmp_path / "context/outside").symlink_to(tmp_path)
 
     def translate(text, version=(1, 28)):
@@ -54,6 +61,7 @@ def translate(tmp_path):
         ("RUN --mount=type=cache,from=first,target=/a true\nCOPY --from=first /a /a", "4:1: reading a stage after"),
         ("ADD --unpack=false file /", "3:1: `ADD --unpack`"),
         ("ADD --exclude=a file /", "3:1: `ADD --exclude`"),
+        ("ADD --chown=1 file packed /", "3:1: `ADD --chown` has an archive beside other sources"),
         ("COPY file", "3:1: COPY needs a source and a destination"),
         ("RUN --mount=from=first,target=/a,rw true\nCOPY --from=first /a /a", "4:1: reading a stage after"),
     ],
@@ -143,3 +151,14 @@ def test_the_base_image_gives_the_directory_variables_and_volumes(translate):
 )
 def test_variables_and_quotes(text, expected):
     assert expand(text, {"A": "a/b.c", "EMPTY": ""}) == expected
+
+
+def test_an_archive_with_an_owner_is_unpacked_and_copied(translate, tmp_path):
+    line, _ = translate("ADD --chown=app --chmod=600 pack* /opt")
+    assert line == 'COPY --from=vagga-staged --chown=app ["1/", "/opt/"]'
+    assert (tmp_path / "staged/1/inner/file").is_file()
+
+
+@pytest.mark.parametrize("source", ["file", "zipped", "outside", ".", "https://example.org/a.tar"])
+def test_what_add_does_not_unpack_is_left_to_buildah(translate, source):
+    assert translate(f"ADD --chown=app {source} /opt")[0].startswith("ADD --chown=app ")

@@ -81,6 +81,15 @@ def unpack(
     return unpacking.newest
 
 
+def is_tar(path: Path) -> bool:
+    """Return whether a file begins as a tar archive with a member, compressed or not."""
+    with open(path, "rb") as file:
+        try:
+            return next(_tar_members(file), None) is not None
+        except _corruption_errors():
+            return False
+
+
 def list_members(archive: Path) -> list[tarfile.TarInfo] | None:
     """None unless it is an intact, uncompressed tar file."""
     try:
@@ -303,8 +312,13 @@ def _members(file: IO[bytes]) -> Iterator[Member]:
     magic = file.read(6)
     file.seek(0)
     if magic.startswith((b"PK\x03\x04", b"PK\x05\x06", b"PK\x07\x08")):
-        yield from _zip_members(file)
-        return
+        return _zip_members(file)
+    return _tar_members(file)
+
+
+def _tar_members(file: IO[bytes]) -> Iterator[Member]:
+    magic = file.read(6)
+    file.seek(0)
     stream: IO[bytes] = file
     if magic.startswith(b"\x1f\x8b"):
         stream = cast("IO[bytes]", gzip.GzipFile(fileobj=file))

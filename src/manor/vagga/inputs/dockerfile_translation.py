@@ -323,6 +323,10 @@ class Translation:
             raise self._refuse(one, "`ADD --checksum`", "check the file with `RUN sha256sum -c`", CHECKSUM_SINCE)
         if one.keyword == "ADD" and any(map(_GIT_SOURCE.match, sources)):
             raise self._refuse(one, "ADD of a git repository", "use `RUN git clone`")
+        sets_owner = one.keyword == "ADD" and "chown" in given and not one.heredocs
+        if sets_owner and (unpacked := self._staged.unpacked(sources)):  # buildah would keep the archive's owners
+            owned = _written([("from", STAGED), ("chown", given["chown"])])  # Docker ignores `--chmod` for an archive
+            return Instruction(one.line, "COPY", owned, _paths(unpacked, f"{destination.rstrip('/')}/"), [])
         symbolic_mode = "" if given.get("chmod", "0").isdigit() else given["chmod"]
         parents = given.get("parents", "false") != "false"
         exclude = [value for name, value in flags if name == "exclude"]

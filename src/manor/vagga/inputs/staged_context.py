@@ -10,7 +10,8 @@ import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from manor.vagga.errors import ConfigurationError
+from manor.vagga.errors import ConfigurationError, PreparationError
+from manor.vagga.inputs.archives import is_tar, unpack
 from manor.vagga.inputs.dockerignore import DockerIgnore
 
 
@@ -70,16 +71,38 @@ class StagedContext:
         is_one_file = not parents and len(matches) == 1 and matches[0][1] and (target / matches[0][1]).exists()
         return f"{target.name}/{matches[0][1] if is_one_file else ''}"
 
+    def unpacked(self, sources: Sequence[str]) -> str | None:
+        """Return a directory with the content of the archives among ADD's sources. None if there is no archive."""
+        matches = [[source] if "://" in source else self._glob(source) for source in sources]
+        files = [Path(os.path.realpath(self._context / name)) for names in matches for name in names]
+        archives = [file for file in files if file.is_relative_to(self._context) and file.is_file() and is_tar(file)]
+        if not archives:
+            return None
+        if archives != files:
+            raise CannotStage("`ADD --chown` has an archive beside other sources; add them separately")
+        self._count += 1
+        target = self._root / str(self._count)
+        target.mkdir()
+        for archive in archives:
+            try:
+                unpack(archive, target)
+            except PreparationError as error:
+                raise CannotStage(str(error)) from None
+        return f"{target.name}/"
+
     def is_unmatched_wildcard(self, source: str) -> bool:
         if not glob.has_magic(source) or {"\\", ":"} & set(source):  # an escape or a URL
             return False
-        return not glob.glob(_inside(source).replace("[^", "[!"), root_dir=self._context, include_hidden=True)
+        return not self._glob(source)
+
+    def _glob(self, source: str, *, recursive: bool = False) -> list[str]:
+        pattern = _inside(source).replace("[^", "[!")
+        return sorted(glob.glob(pattern, root_dir=self._context, recursive=recursive, include_hidden=True))
 
     def _matches(self, source: str, *, parents: bool) -> Iterator[tuple[Path, str]]:
         """Yield what a source names, with its path below the destination."""
-        pattern = _inside(source).replace("[^", "[!")
-        names = sorted(glob.glob(pattern, root_dir=self._context, recursive=parents, include_hidden=True))
-        if not names and not glob.has_magic(pattern):
+        names = self._glob(source, recursive=parents)
+        if not names and not glob.has_magic(source):
             raise CannotStage(f"`{source}` is not in the build context; correct it, or check .dockerignore")
         pivot = len(Path(_inside(source.partition("/./")[0])).parts) if "/./" in source else 0
         for name in names:
