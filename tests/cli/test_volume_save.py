@@ -15,6 +15,8 @@ from manor.deployment.execute import replicated_volumes
 from manor.model.reports import NodeReport
 from manor.model.responses import NodeInfo
 from manor.model.views.storage import ReplicatedVolume
+from manor.model.views.volumes import Inventory, VolumeInfo
+from manor.volume_operations.save import SaveRequest, save_volume
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import VolumePin
 from manor.volumes.replication import PoolHealth, Replication, Stage
@@ -103,3 +105,12 @@ def test_it_does_not_wait_for_a_replicated_volume_that_its_node_has_lost(tmp_pat
     with pytest.raises(ManorError, match=message), open(tmp_path / "saved", "wb") as output:
         transfer.save("shop/data", "node1", output)
     assert list(states) == []
+
+
+@pytest.mark.parametrize("off_site", [None, SimpleNamespace()])
+def test_without_a_backup_on_a_node_the_error_has_a_remedy(monkeypatch, off_site):
+    inventory = Inventory({"site/data": VolumeInfo("site/data", node="n1", off_site=off_site)}, {"n1"})
+    monkeypatch.setattr("manor.volume_operations.save.fetch_inventory", lambda _: inventory)
+    with pytest.raises(ManorError, match="leave out --last-backup") as raised:
+        save_volume(None, SaveRequest(name="site/data", last_backup=True))
+    assert ("`manor backup restore` reads" in str(raised.value)) == bool(off_site)

@@ -80,7 +80,9 @@ def _last_backup(inventory: Inventory, volume: VolumeInfo) -> _Source:
         for host in backup.hosts:
             if host in inventory.live_nodes:
                 return _Source(host, ["cat", f"{BACKUPS_DIR}/{volume.name}/{backup.file}"], backup.file)
-    raise ManorError(f"no live node has a backup of {volume.name}")
+    off_site = ", and only `manor backup restore` reads those in the repository" if volume.off_site else ""
+    remedy = "leave out --last-backup to save its present content"
+    raise ManorError(f"no live node has a backup of {volume.name}{off_site}; {remedy}")
 
 
 def _live_source(access: VolumeAccess, inventory: Inventory, volume: VolumeInfo, *, archive: bool) -> _Source:

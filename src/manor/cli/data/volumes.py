@@ -222,7 +222,7 @@ def _save_arguments(parser: Parser) -> None:
     parser.add_argument("file", metavar="FILE", nargs="?", type=Path, help=text)
     source = parser.add_mutually_exclusive_group()
     source.add_argument("--archive", action="store_true", help="write a tar.gz even if there is a backup command")
-    source.add_argument("--last-backup", action="store_true", help="download the newest scheduled backup instead")
+    source.add_argument("--last-backup", action="store_true", help="download its newest backup on a node instead")
 
 
 def _load_arguments(parser: Parser) -> None:
