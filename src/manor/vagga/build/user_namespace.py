@@ -25,6 +25,7 @@ from manor.vagga.id_ranges import Maps
 
 MESSAGE_BYTES_MAX: Final = 1 << 17  # of one read
 DEFECT: Final = 120
+_ENDING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 CallParent = Callable[[Any], Any]
 
@@ -52,10 +53,12 @@ def run_in_user_namespace(
     sys.stderr.flush()
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     caller = os.getpid()
-    child = os.fork()
-    if child == 0:
+
+    def perform() -> int:
         ours.close()
-        in_child(lambda: _perform(theirs, caller, work))
+        return _perform(theirs, caller, work)
+
+    child = start_child(perform)
     theirs.close()
     try:
         first = _receive(ours)
@@ -81,11 +84,30 @@ def run_in_user_namespace(
         os.waitpid(child, 0)
 
 
+def start_child(work: Callable[[], int]) -> int:
+    """Run `work` in a forked child, and return its pid.
+
+    Signals wait meanwhile, because Python discards what a handler raises during the callbacks of a fork.
+    """
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _ENDING_SIGNALS)
+
+    def unblock_and_work() -> int:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return work()
+
+    try:
+        if (child := os.fork()) == 0:
+            in_child(unblock_and_work)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    return child
+
+
 def in_child(work: Callable[[], int]) -> None:
     """Run `work` in a forked child and exit with its status. Never returns."""
     status = DEFECT
     try:
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+        for number in _ENDING_SIGNALS:
             signal.signal(number, signal.SIG_DFL)
         status = work()
     except BaseException:

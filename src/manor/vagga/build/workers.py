@@ -16,7 +16,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.kernel import process
 from manor.vagga.build.progress import Progress
-from manor.vagga.build.user_namespace import in_child
+from manor.vagga.build.user_namespace import start_child
 from manor.vagga.errors import WorkerFailed, cleanup_on_signal, describe_os_error
 
 BLOCK_BYTES: Final = 65536
@@ -83,21 +83,19 @@ def _start(name: str, work: Callable[[str], str | None]) -> _Worker:
     sys.stderr.flush()
     (output, said), (result, answer) = os.pipe(), os.pipe()
     caller = os.getpid()
-    pid = os.fork()
-    if pid == 0:
 
-        def perform() -> int:
-            process.set_parent_death_signal(signal.SIGKILL)
-            if os.getppid() != caller:
-                return 0
-            os.dup2(said, 2)
-            os.dup2(said, 1)
-            for fd in (output, said, result):
-                os.close(fd)
-            os.write(answer, msgspec.json.encode(_outcome(name, work)))
+    def perform() -> int:
+        process.set_parent_death_signal(signal.SIGKILL)
+        if os.getppid() != caller:
             return 0
+        os.dup2(said, 2)
+        os.dup2(said, 1)
+        for fd in (output, said, result):
+            os.close(fd)
+        os.write(answer, msgspec.json.encode(_outcome(name, work)))
+        return 0
 
-        in_child(perform)
+    pid = start_child(perform)
     os.close(said)
     os.close(answer)
     return _Worker(name, pid, output, result)
