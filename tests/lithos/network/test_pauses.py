@@ -18,7 +18,8 @@ from manor.lithos.formats.state import RecordStore
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.network.draining import MUTE_AHEAD_S
 from manor.lithos.network.relay import WAITING_MAX, Relay
-from manor.lithos.network.watcher import NetworkWatcher
+from manor.lithos.network.routing import Routes
+from manor.lithos.network.watcher import NetworkWatcher, idle_time
 from manor.lithos.slots import changed
 from tests.lithos.machine import PATIENCE_S, wait_until
 from tests.lithos.network.lan import CONFIGS, Container, Lan, load
@@ -264,6 +265,14 @@ def test_a_server_that_does_not_stop_gets_no_request_just_before_it_is_killed(la
 
     shop.here.call(shop.here.machine.start)
     shop.lead_until(lambda: shop.has_stopped() and shop.rule_elements("muted") == {})
+
+
+@pytest.mark.parametrize(
+    ("mute_at", "poll", "expected"),
+    [(100.25, True, 0.25), (130.0, False, 30.0), (130.0, True, 0.5), (99.0, False, 0.0), (None, False, None)],
+)
+def test_the_watcher_sleeps_no_longer_than_until_a_server_must_be_muted(mute_at, poll, expected):
+    assert idle_time(Routes(None, [], [], next_mute_at=mute_at), 100.0, poll=poll) == expected
 
 
 @pytest.mark.slow

@@ -203,12 +203,8 @@ class NetworkWatcher:
 
     async def _wait(self, *, poll: bool) -> None:
         while not self._wake.is_set() and self._router.map_stamp() == self._stamp:
-            idle_s = INGRESS_POLL_S if self._routes.frontends else None
             deadline = self._routes.next_deadline()
-            if self._routes.held_back and self._error is None:
-                idle_s = LISTENER_POLL_S
-            elif poll or self._routes.overlay_addresses or deadline is not None:
-                idle_s = POLL_INTERVAL_S
+            idle_s = POLL_INTERVAL_S if self._error else idle_time(self._routes, process.boottime(), poll=poll)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(idle_s):
                     await self._wake.wait()
@@ -278,6 +274,20 @@ class NetworkWatcher:
         with contextlib.suppress(OSError):  # a kernel without netfilter, which reconciling reports
             events = resources.enter_context(nftables.subscribe())
             _add_reader(events.fileno(), changed, resources)
+
+
+def idle_time(routes: Routes, now: float, *, poll: bool) -> float | None:
+    """Return how long to wait for an event before looking again. None is for ever."""
+    limits = []
+    if routes.frontends:
+        limits.append(INGRESS_POLL_S)
+    if routes.held_back:
+        limits.append(LISTENER_POLL_S)
+    if poll or routes.overlay_addresses:
+        limits.append(POLL_INTERVAL_S)
+    if (deadline := routes.next_deadline()) is not None:
+        limits.append(max(0.0, deadline - now))
+    return min(limits, default=None)
 
 
 def _add_reader(fd: int, callback: Callable[[], None], resources: contextlib.ExitStack) -> None:
