@@ -38,12 +38,12 @@ class StagedContext:
 
     def symlinks(self, targets: Mapping[str, str]) -> str:
         """Create symlinks by their relative paths, in one directory."""
-        self._count += 1
+        directory = self._new_directory()
         for path, target in targets.items():
-            link = self._root / str(self._count) / path
+            link = directory / path
             link.parent.mkdir(parents=True, exist_ok=True)
             link.symlink_to(target)
-        return str(self._count)
+        return directory.name
 
     def private_copy(self, source: str) -> str:
         """Return a copy of a file or directory that may be changed."""
@@ -59,9 +59,7 @@ class StagedContext:
         is_private: bool = False,
     ) -> str:
         """Return the directory, or the single file, that a plain COPY must take for the same result."""
-        self._count += 1
-        target = self._root / str(self._count)
-        target.mkdir()
+        target = self._new_directory()
         taken = DockerIgnore("\n".join(exclude))
         matches = [match for source in sources for match in self._matches(source, parents=parents)]
         for found, name in matches:
@@ -80,9 +78,7 @@ class StagedContext:
             return None
         if archives != files:
             raise CannotStage("`ADD --chown` has an archive beside other sources; add them separately")
-        self._count += 1
-        target = self._root / str(self._count)
-        target.mkdir()
+        target = self._new_directory()
         for archive in archives:
             try:
                 unpack(archive, target)
@@ -94,6 +90,12 @@ class StagedContext:
         if not glob.has_magic(source) or {"\\", ":"} & set(source):  # an escape or a URL
             return False
         return not self._glob(source)
+
+    def _new_directory(self) -> Path:
+        self._count += 1
+        directory = self._root / str(self._count)
+        directory.mkdir()
+        return directory
 
     def _glob(self, source: str, *, recursive: bool = False) -> list[str]:
         pattern = _inside(source).replace("[^", "[!")
