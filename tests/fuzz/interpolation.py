@@ -1,17 +1,12 @@
 """Compose interpolation: only a one-line ValueError, bounded output, and escaping round-trips."""
 
-from manor.compose.parser.interpolation import NESTING_MAX, VALUE_LENGTH_MAX, interpolate
+from manor.compose.parser.interpolation import VALUE_LENGTH_MAX, interpolate
 from tests.fuzz.mutations import pumped, texts
 
 VARIABLES = {"SET": "$EMPTY", "EMPTY": "", "BIG": "x" * 100_000}
 OPENINGS = [f"${{{name}{operator}" for name in ("SET", "EMPTY", "A") for operator in (":-", "-", ":+", "+", ":?", "?")]
 TOKENS = [*OPENINGS, *"}}}}}}}}{$ \n", "$$", "${", "$A", "${SET}", "$BIG"]
 CASES = texts(*TOKENS) | pumped(texts(*TOKENS))
-
-
-def linear_cpu_s(text):
-    """Allow for reading the text once at each level of nesting."""
-    return len(text) * NESTING_MAX * 2e-6
 
 
 def check(text):

@@ -1,7 +1,4 @@
-"""Run a fuzz target: a module with a strategy `CASES`, and a function `check` that raises for a defect.
-
-Its function `linear_cpu_s`, if it has one, gives a long input more time.
-"""
+"""Run a fuzz target: a module with a strategy `CASES`, and a function `check` that raises for a defect."""
 
 import importlib
 import math
@@ -15,7 +12,6 @@ TARGETS = ("gossip", "election", "manifest", "statsd", "dotenv", "interpolation"
 def fuzz(name, *, seed, cases, case_cpu_s=math.inf, shrink=True):
     """Return the number of cases that ran."""
     target, count = importlib.import_module(f"tests.fuzz.{name}"), 0
-    linear_cpu_s = getattr(target, "linear_cpu_s", lambda case: 0)
 
     @hypothesis.seed(seed)
     @hypothesis.settings(
@@ -31,7 +27,7 @@ def fuzz(name, *, seed, cases, case_cpu_s=math.inf, shrink=True):
         count += 1
         began = time.process_time()
         target.check(case)
-        assert time.process_time() - began < case_cpu_s + linear_cpu_s(case), "this input takes too much CPU time"
+        assert time.process_time() - began < case_cpu_s, "this input takes too much CPU time"
 
     run()
     return count

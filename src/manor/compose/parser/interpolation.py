@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, Protocol
 
 NESTING_MAX: Final = 32
@@ -23,68 +25,93 @@ class OnUse(Protocol):
 
 
 def interpolate(
-    text: str,
-    variables: Mapping[str, str],
-    on_unset: Callable[[str], None],
-    _depth: int = 0,
-    *,
-    on_use: OnUse | None = None,
+    text: str, variables: Mapping[str, str], on_unset: Callable[[str], None], *, on_use: OnUse | None = None
 ) -> str:
     """Substitute variables. One that is unset and has no default becomes empty, and is passed to `on_unset`.
 
     Raises:
         ValueError: invalid syntax, or a required variable is missing.
     """
-    if _depth > NESTING_MAX:
-        raise ValueError(f"variables are nested more than {NESTING_MAX} deep; simplify the value")
-    pieces: list[str] = []
-    offset = length = 0
-    while match := _REFERENCE.search(text, offset):
-        pieces.append(text[offset : match.start()])
-        offset = match.end()
-        dollar, bare, braced, operator = match.groups()
-        name = bare or braced
-        if dollar:
-            value = "$"
-        elif not name:
-            raise ValueError(_MALFORMED)
-        elif operator in (None, "}"):
-            if name not in variables:
-                on_unset(name)
-            value = variables.get(name, "")
-            if on_use is not None:
-                on_use(name, has_value=bool(value), is_needed=bool(value))
-        else:
-            end = _closing_brace(text, offset)
-            value = variables.get(name, "")
-            is_set = bool(value) if operator[0] == ":" else name in variables
-            if on_use is not None:
-                is_default = operator[-1] == "-" and value == text[offset:end]
-                on_use(name, has_value=is_set, is_needed=is_set and not is_default)
-            if is_set == (operator[-1] == "+"):
-                value = interpolate(text[offset:end], variables, on_unset, _depth + 1, on_use=on_use)
-                if operator[-1] == "?":
-                    remedy = " ".join(value[:REMEDY_LENGTH_MAX].split()) or "set it in .env or in the environment"
-                    raise ValueError(f"the required variable {name} has no value; {remedy}")
-            offset = end + 1
-        length += len(value)
-        if length > VALUE_LENGTH_MAX:
-            raise ValueError("the value is longer than 1 MiB after substituting variables; put it in a file")
-        pieces.append(value)
-    return "".join(pieces) + text[offset:]
+    return _Substitution(text, variables, on_unset, on_use).between(0, len(text), depth=0)
 
 
 def unset_warning(name: str) -> str:
     return f"the variable {name} is not set and is read as empty; set it in .env or in the environment"
 
 
-def _closing_brace(text: str, start: int) -> int:
-    depth = 1
-    for brace in _BRACE.finditer(text, start):
-        depth += 1 if brace[0] == "{" else -1
-        if depth == 0:
-            return brace.start()
-    last = text.rfind("}", start)
-    if last >= 0:  # a default may contain an unbalanced `{`
-        return last
-    raise ValueError(_MALFORMED)
+@dataclass
+class _Substitution:
+    """Substitutes the variables in parts of one text, whose braces it pairs only once."""
+
+    text: str
+    variables: Mapping[str, str]
+    on_unset: Callable[[str], None]
+    on_use: OnUse | None
+
+    def between(self, offset: int, limit: int, depth: int) -> str:
+        if depth > NESTING_MAX:
+            raise ValueError(f"variables are nested more than {NESTING_MAX} deep; simplify the value")
+        pieces: list[str] = []
+        length = 0
+        while match := _REFERENCE.search(self.text, offset, limit):
+            pieces.append(self.text[offset : match.start()])
+            offset = match.end()
+            dollar, bare, braced, operator = match.groups()
+            name = bare or braced
+            if dollar:
+                value = "$"
+            elif not name:
+                raise ValueError(_MALFORMED)
+            elif operator in (None, "}"):
+                value = self._plain(name)
+            else:
+                end = self._closing_brace(match.start() + 1, limit)
+                value = self._with_operator(name, operator, offset, end, depth)
+                offset = end + 1
+            length += len(value)
+            if length > VALUE_LENGTH_MAX:
+                raise ValueError("the value is longer than 1 MiB after substituting variables; put it in a file")
+            pieces.append(value)
+        return "".join(pieces) + self.text[offset:limit]
+
+    def _plain(self, name: str) -> str:
+        if name not in self.variables:
+            self.on_unset(name)
+        value = self.variables.get(name, "")
+        if self.on_use is not None:
+            self.on_use(name, has_value=bool(value), is_needed=bool(value))
+        return value
+
+    def _with_operator(self, name: str, operator: str, start: int, end: int, depth: int) -> str:
+        value = self.variables.get(name, "")
+        is_set = bool(value) if operator[0] == ":" else name in self.variables
+        if self.on_use is not None:
+            is_default = operator[-1] == "-" and value == self.text[start:end]
+            self.on_use(name, has_value=is_set, is_needed=is_set and not is_default)
+        if is_set != (operator[-1] == "+"):
+            return value
+        operand = self.between(start, end, depth + 1)
+        if operator[-1] == "?":
+            remedy = " ".join(operand[:REMEDY_LENGTH_MAX].split()) or "set it in .env or in the environment"
+            raise ValueError(f"the required variable {name} has no value; {remedy}")
+        return operand
+
+    def _closing_brace(self, opening: int, limit: int) -> int:
+        end = self._closing_braces.get(opening, limit)
+        if end >= limit:  # a default may contain an unbalanced `{`
+            end = self.text.rfind("}", opening, limit)
+        if end < 0:
+            raise ValueError(_MALFORMED)
+        return end
+
+    @cached_property
+    def _closing_braces(self) -> dict[int, int]:
+        """The position of each `}`, by that of its `{`."""
+        pairs: dict[int, int] = {}
+        unclosed: list[int] = []
+        for brace in _BRACE.finditer(self.text):
+            if brace[0] == "{":
+                unclosed.append(brace.start())
+            elif unclosed:
+                pairs[unclosed.pop()] = brace.start()
+        return pairs
