@@ -162,3 +162,17 @@ def test_an_archive_with_an_owner_is_unpacked_and_copied(translate, tmp_path):
 @pytest.mark.parametrize("source", ["file", "zipped", "outside", ".", "https://example.org/a.tar"])
 def test_what_add_does_not_unpack_is_left_to_buildah(translate, source):
     assert translate(f"ADD --chown=app {source} /opt")[0].startswith("ADD --chown=app ")
+
+
+@pytest.mark.parametrize(
+    ("args", "line", "extra"),
+    [
+        ({}, 'ENV TARGETPLATFORM="linux/riscv64"', {"TARGETPLATFORM"}),
+        ({"TARGETPLATFORM": "linux/s390x"}, "ARG TARGETPLATFORM", set()),
+    ],
+)
+def test_buildah_gets_no_default_for_an_argument_of_the_platform(tmp_path, args, line, extra):
+    parsed = ParsedDockerfile("FROM scratch\nARG TARGETPLATFORM=linux/riscv64", "Dockerfile", None, args)
+    translation = Translation(parsed, {}, StagedContext(tmp_path, tmp_path), (1, 39))
+    assert parsed.render({}, rewriter=translation).splitlines()[1:] == [line]
+    assert translation.extra_variables == extra

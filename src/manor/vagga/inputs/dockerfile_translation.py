@@ -36,6 +36,7 @@ _FLAGS: Final = {
     "HEALTHCHECK": ("interval", "timeout", "start-period", "start-interval", "retries"),
 }
 _ROOT: Final = ("", "0", "root")
+_PLATFORM_ARGUMENT: Final = re.compile("(BUILD|TARGET)(PLATFORM|OS|ARCH|VARIANT)")
 _GIT_SOURCE: Final = re.compile(r"git@|(?:git|ssh)://|https?://.*\.git(?:[#?]|$)")
 _PATTERN_VARIABLE: Final = r"\$\{\w+(?:[#%/]|[-+]|:?\?)(?:[^{}]|\{\w+\})*\}"
 
@@ -96,6 +97,11 @@ class Translation:
         """Those of the last stage."""
         return self._scope.volumes
 
+    @property
+    def extra_variables(self) -> set[str]:
+        """The names that buildah's image has in its environment only because they stand for arguments."""
+        return set(filter(self._needs_env, self._scope.arguments)) - self._scope.environment.keys()
+
     def begin_stage(self, number: int, base: int | BaseImage) -> list[str]:
         if isinstance(base, int):
             self._scope = copy.deepcopy(self._scopes[base])
@@ -112,7 +118,8 @@ class Translation:
                 # or buildah would reuse another architecture's steps
                 return [f"ARG VAGGA_FOR_{without_variant(architecture)}=1"]
         # Docker passes them on to a stage that is built on another.
-        return [f"ARG {keyed_argument(self._argument(name))}" for name in self._scope.arguments]
+        inherited = [name for name in self._scope.arguments if not self._needs_env(name)]
+        return [f"ARG {keyed_argument(self._argument(name))}" for name in inherited]
 
     def end_stage(self) -> list[Instruction]:
         restored, self._scope.shadowed = self._scope.shadowed, {}
@@ -183,7 +190,14 @@ class Translation:
             scope.shadowed.setdefault(name, scope.environment[name])
             scope.environment[name] = value
             return [_env(name, value)]
-        return [one if has_default else one._replace(rest=self._argument(name))]
+        if self._needs_env(name):
+            return [_env(name, value)]
+        keeps_default = has_default and not _PLATFORM_ARGUMENT.fullmatch(name)
+        return [one if keeps_default else one._replace(rest=self._argument(name))]
+
+    def _needs_env(self, name: str) -> bool:
+        """Whether an ARG cannot set this variable: newer buildah ignores or refuses a default for a platform's."""
+        return name not in self._parsed.given_args and _PLATFORM_ARGUMENT.fullmatch(name) is not None
 
     def _argument(self, name: str) -> str:
         self._spend(len(self._scope.arguments[name]))

@@ -403,7 +403,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
             steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             refuse_link(job / "config.json")
-            config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation.volumes)
+            config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation)
             restore_holes(export.take_image(self.architecture, result, config), cache / "storage")
             steps += [f"{name}:latest" for name in (*names.values(), "localhost/result") if steps]
             record_build(cache, f"{self.target} {self.architecture}", steps, owner)
@@ -494,13 +494,15 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         return paths
 
 
-def _completed(config: bytes, start_interval_s: float | None, volumes: set[str]) -> bytes:
-    """Put what buildah was not given into the image's config."""
+def _completed(config: bytes, start_interval_s: float | None, translation: Translation) -> bytes:
+    """Put what buildah was not given into the image's config, and remove what it was given in addition."""
     document = json.loads(config)
     settings = document["config"]
     if start_interval_s is not None:
         settings.setdefault("Healthcheck", {})["StartInterval"] = round(start_interval_s * 1e9)
-    if volumes:
+    if extra := translation.extra_variables:
+        settings["Env"] = [pair for pair in settings["Env"] if pair.partition("=")[0] not in extra]
+    if volumes := translation.volumes:
         settings["Volumes"] = {path: {} for path in sorted(volumes.union(settings.get("Volumes") or ()))}
     return json.dumps(document).encode()
 
