@@ -3,30 +3,15 @@
 With the argument `missing`, only the cases and edits that have no result yet are built.
 """
 
-import base64
 import json
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 from tests.demo.docker import docker_node, run
 from tests.vagga.dockerfiles import cases
+from tests.vagga.dockerfiles.plain_docker import BUILD, CONFIG, SERVER, build, options, pack
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations
-
-SERVER = "127.0.0.1:8000"  # in the node
-BUILD = "docker build -t built --secret id=token,src=token"
-ACCESS = "--allow network.host --ssh key=key --build-context extra=extra --build-context aliased=docker-image://other"
-CONFIG = "docker inspect --format '{{json .Config}}' built"
-EDITED = ("app", "extra", "served", "Dockerfile")
-
-
-def pack(root, *names):
-    return subprocess.run(["tar", "-c", *names], cwd=root, capture_output=True, check=True).stdout
-
-
-def options(arguments):
-    return " ".join(f"--build-arg {name}={value}" for name, value in arguments.items())
 
 
 def record_reference(cluster, root):
@@ -40,18 +25,6 @@ def record_reference(cluster, root):
     observed = run(cluster, "docker run --rm --entrypoint cat built /observed")
     engine = run(cluster, "docker version --format '{{.Server.Version}}'").strip()
     return {"engine": engine, "observations": observations(observed, json.loads(run(cluster, CONFIG)))}
-
-
-def build(cluster, inputs):
-    (inputs.root / "Dockerfile").write_text(inputs.text)
-    command = f"{BUILD} {ACCESS} {options(inputs.arguments(f'http://{SERVER}/served'))} -f Dockerfile app > log 2>&1"
-    describe = f"{CONFIG} && docker cp $(docker create built true):/out - | base64"
-    script = f"rm -r {' '.join(EDITED)} && tar -x && if {command}; then {describe}; else tail -n 1 log; fi"
-    first_line, _, archive = run(cluster, script, pack(inputs.root, *EDITED)).partition("\n")
-    if not first_line.startswith("{"):
-        print(first_line)
-        return cases.FAILS
-    return cases.describe_image(base64.b64decode(archive), json.loads(first_line))
 
 
 def record_case(cluster, root, name, known):

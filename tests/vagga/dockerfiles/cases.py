@@ -25,6 +25,8 @@ MAY_DIFFER = {
     "tmpfs": {"out/mode"},
 }
 MAY_SUCCEED = ("copy-directory-over-symlink",)
+# Docker obeys `--link` only with the containerd store, and the recording is from the classic one.
+DEPEND_ON_STORE = ("copy-link-into-directory", "copy-link-over-symlink")
 IMAGES = ("base", "other", "triggers")
 TRIGGERS = ["COPY .env /out/", "ARG URL", "ADD $URL/version /out/"]
 MODES = {

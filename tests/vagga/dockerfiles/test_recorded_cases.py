@@ -21,7 +21,7 @@ from tests.demo.docker import (
     run,
     with_debian_13_buildah,
 )
-from tests.vagga.dockerfiles import cases
+from tests.vagga.dockerfiles import cases, plain_docker
 from tests.vagga.dockerfiles.project import serve, with_archive_owners
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.targets, pytest.mark.timeout(900)]
@@ -111,13 +111,15 @@ def build(request, builder, project, tmp_path, url):
 
 @pytest.mark.parametrize("name", cases.CASES)
 @pytest.mark.parametrize("builder", ["buildah", "debian-13", "node", "docker"])
-def test_a_case_has_dockers_result_or_is_refused_before_the_first_step(build, builder, project, url, name):
+def test_a_case_has_dockers_result_or_is_refused_before_the_first_step(request, build, builder, project, url, name):
     is_buildah = builder != "docker"
     inputs = cases.Inputs(project.root, name)
     recorded = cases.recorded_results(name)
     ignored = cases.MAY_DIFFER.get(name, ()) if is_buildah else ()
     for edit in inputs.states():
         image, output = build(inputs, url)
+        if builder == "docker" and name in cases.DEPEND_ON_STORE:
+            recorded[edit] = plain_docker.build(request.getfixturevalue("engine")[0], inputs)
         if recorded[edit] == cases.FAILS:
             assert image is None or (is_buildah and name in cases.MAY_SUCCEED)
         elif image is None and builder == "node" and "type=ssh" in inputs.text:
