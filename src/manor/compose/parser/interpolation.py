@@ -25,14 +25,19 @@ class OnUse(Protocol):
 
 
 def interpolate(
-    text: str, variables: Mapping[str, str], on_unset: Callable[[str], None], *, on_use: OnUse | None = None
+    text: str,
+    variables: Mapping[str, str],
+    on_unset: Callable[[str], None],
+    _depth: int = 0,
+    *,
+    on_use: OnUse | None = None,
 ) -> str:
     """Substitute variables. One that is unset and has no default becomes empty, and is passed to `on_unset`.
 
     Raises:
         ValueError: invalid syntax, or a required variable is missing.
     """
-    return _Substitution(text, variables, on_unset, on_use).between(0, len(text), depth=0)
+    return _Substitution(text, variables, on_unset, on_use).between(0, len(text), _depth)
 
 
 def unset_warning(name: str) -> str:
