@@ -120,6 +120,7 @@ def test_a_case_has_dockers_result_or_is_refused_before_the_first_step(request, 
         image, output = build(inputs, url)
         if builder == "docker" and name in cases.DEPEND_ON_STORE:
             recorded[edit] = plain_docker.build(request.getfixturevalue("engine")[0], inputs)
+            assert recorded[edit] != cases.FAILS
         if recorded[edit] == cases.FAILS:
             assert image is None or (is_buildah and name in cases.MAY_SUCCEED)
         elif image is None and builder == "node" and "type=ssh" in inputs.text:
