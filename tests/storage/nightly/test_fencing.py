@@ -81,13 +81,14 @@ def test_a_wrong_schedule_makes_no_second_writer(bed):
 
 
 def test_a_node_without_its_mount_starts_no_empty_service(bed):
-    """Two nodes are lost, and the third boots with the service in its configuration."""
+    """Two nodes are lost, and the third boots with the service in its configuration and is told to start it."""
     node = bed.holder()
     with bed.powered_off(*bed.others(node)):
         with bed.powered_off(node):
             pass
         status = bed.cluster.file(node, "/run/lithos/status.json")
-        wait_until("the refusal", lambda: "is not attached now" in status.read_text(), within_s=WAIT_S)
+        wait_until("the wait for a leader", lambda: "awaits_schedule" in status.read_text(), within_s=WAIT_S)
+        assert "is not attached now" in bed.manor("node", "start-services", node, "--yes", status=1)
         assert not bed.runs_app(node)
         assert not bed.cluster.file(node, "/var/lib/manor/volumes/ledger/files").exists()
     bed.check()
