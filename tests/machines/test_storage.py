@@ -70,10 +70,17 @@ class StorageMachine(Node):
         self.write("/var/lib/verwalter/next", msgspec.json.encode(own).decode())
         self.run("cd /var/lib/verwalter; mv next volumes.json")
 
+    def held(self):
+        return msgspec.json.decode(self.wait_for(f"sleep 1; cat {STATUS_FILE}"), type=StorageStatus).report.held
+
+    def withdraw(self):
+        """Unassign the volume, and wait for the end of an attempt to map it, which could still win the lock."""
+        self.schedule()
+        wait_until(f"the release on {self.name}", lambda: IMAGE not in self.held(), within_s=DEADLINE_S)
+
     def wait_until_held(self, condition=lambda held: held.is_done):
         def check():
-            status = msgspec.json.decode(self.wait_for(f"sleep 1; cat {STATUS_FILE}"), type=StorageStatus)
-            held = status.report.held.get(IMAGE, HeldVolume())
+            held = self.held().get(IMAGE, HeldVolume())
             if held.generation != self.generation or not condition(held):
                 raise ValueError(held)
             return held
@@ -154,7 +161,7 @@ def test_takeover_fencing_and_growth(ceph_image, tmp_path):
         first.wait_for("test -z \"$(pgrep -f 'echo wrot[e]')\"")
         assert first.acknowledged() == before
 
-        first.schedule()
+        first.withdraw()
         written = second.acknowledged()
         second.run("systemctl stop manor-storage")
         assert second.run("ls /sys/bus/rbd/devices") == ""
