@@ -227,3 +227,30 @@ def test_the_check_of_a_move_tells_whether_the_services_fit(memory, has_room):
     assert cluster.settle()
     response = answer_to(cluster.play, role="_cluster", action="check_volume_move", volume="shop/uploads", node="n1")
     assert response["has_room"] == has_room
+
+
+def stop_lithos(cluster, stopped):
+    def report(document):
+        for host, node in document["nodes"].items():
+            node["report"]["supervisor_stopped"] = host in stopped
+
+    edit_input(cluster.play, report)
+
+
+@pytest.mark.parametrize("working", NODES)
+def test_no_volume_or_instance_goes_to_a_node_whose_lithos_is_stopped(cluster, working):
+    stop_lithos(cluster, set(NODES) - {working})
+    cluster.deploy(db=service("rows"), web=service(instances=3))
+    assert cluster.settle() == {"rows": working}
+    assert cluster.hosts("web") == [working] * 3
+
+
+def test_a_new_volume_waits_for_lithos_on_the_node_of_the_others(cluster, home):
+    stopped = {home}
+    stop_lithos(cluster, stopped)
+    cluster.deploy(db=service("rows"), web=service("uploads"))
+    after(cluster.play, 0.5)
+    assert cluster.volumes() == {"rows": home} and cluster.hosts("db") == [home]
+    assert f"{home}, which does not run lithos" in str(cluster.play.schedule["roles"][cluster.project])
+    stopped.clear()
+    assert cluster.settle() == {"rows": home, "uploads": home}

@@ -191,7 +191,7 @@ def is_worth_awaiting(node: Node) -> bool:
 
 
 def _is_active(node: Node) -> bool:
-    return (node.state, node.mode) == ("alive", "active")
+    return (node.state, node.mode) == ("alive", "active") and not node.supervisor_stopped
 
 
 def _why_not_ready(node: Node) -> str:
@@ -199,6 +199,8 @@ def _why_not_ready(node: Node) -> str:
         return "does not respond"
     if node.mode != "active":
         return f"is in maintenance; run `manor node activate {node.host}`"
+    if node.supervisor_stopped:
+        return "does not run lithos; see `systemctl status lithos` there"
     return "does not have the image yet"
 
 

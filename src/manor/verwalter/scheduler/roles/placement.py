@@ -99,6 +99,8 @@ def exclusion(request: Request, node: Node, slot: str) -> str | None:
         return node.mode
     if not node.reported:
         return "no report yet"
+    if node.supervisor_stopped and request.sandbox is not None:
+        return "lithos does not run; see `systemctl status lithos` there"
     if node.container_format < request.container_formats.get(slot, 1):  # it was down during an upgrade
         return "its manor is too old; run `manor setup`"
     if not node.can_run(architecture := request.architectures.get(request.images[slot])):
