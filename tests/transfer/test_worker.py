@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from manor.backup import stored
+from manor.client.conditions.volumes import awaited_locks
 from manor.config.errors import ManorError
 from manor.http.client import NoConnection
 from manor.http.errors import HttpProblem
@@ -185,6 +186,10 @@ def test_a_restore_waits_for_a_backup_while_the_service_runs_and_then_swaps_all_
         cluster.submit("n1", contents=cluster.archives())
         cluster.run(until=lambda: cluster.workers["n1"]._progress.stage == Milestone.PREPARED)
         assert cluster.operation.phase == Phase.PREPARING and running(cluster.play)
+        cluster.workers["n1"].tick()
+        report = SimpleNamespace(volume_operations=cluster.daemons["n1"].progress())
+        [waiting] = awaited_locks(ID, {"n1": SimpleNamespace(report=report)})
+        assert str(waiting) == f"a change of volumes/data (process {backup.pid}) on n1"
     cluster.run()
     for name in cluster.names:
         assert (cluster.path("n1", name) / "saved").exists()

@@ -6,9 +6,11 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final
 
 from manor.backup import deferred, drill
+from manor.backup.drill_lock import volumes_being_read
 from manor.backup.leader_contact import is_cut_off
 from manor.backup.model import BackupFailed, excluded_volumes, failure_of
 from manor.backup.node import Node, now_ms
@@ -16,6 +18,7 @@ from manor.backup.restore import is_being_replaced
 from manor.backup.restore_points import publish_point
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
+from manor.kernel.forked_call import ForkedCall
 from manor.model.backup_status import LATE_AFTER_MS, BackupFailure, VolumeBackupStatus
 from manor.model.cron import last_due, next_due
 from manor.verwalter.backup_files import read_backup_status
@@ -84,7 +87,12 @@ def take_due_backups(node: Node) -> None:
                 expiring.append(key)
             elif status.retention_retry is not None and status.retention_retry <= now_ms():
                 expiring.append(key)
-    if expiring and is_cut_off():  # its copies may be stale by now
+    if not expiring or is_cut_off():  # its copies may be stale by now
+        return
+    if volumes_being_read(node):  # pruning would delete files under the reader
+        for key in expiring:
+            if node.status(key).retention_retry is None:
+                node.update_status(key, retention_retry=now_ms())
         return
     with _logging_errors("retention"):
         expire_backups(node, expiring)
@@ -130,14 +138,35 @@ def publish_due_times(node: Node) -> None:
     node.publish_due_times(due, expected_since if expected_since > enabled_at else 0)
 
 
-def run_due_drill(node: Node) -> None:
-    """Run one drill that is due. Backups that come due meanwhile go before the next."""
+def _due_drill(node: Node) -> str | None:
+    """Return a volume whose drill is due and can begin."""
     for key in live_volumes(node):
         with _logging_errors(key):
             drill.remove_leftovers(node, key)
-            if drill.is_due(node.status(key), node.config().drill_schedule, now_ms()):
-                print(f"{key}: drill: {drill.run_drill(node, key).text}", flush=True)
-                return
+            is_due = drill.is_due(node.status(key), node.config().drill_schedule, now_ms())
+            if is_due and not volumes_being_read(node) and not is_being_replaced(node, key):
+                return key
+    return None
+
+
+def run_due_drill(node: Node) -> None:
+    """Run one drill that is due."""
+    if (key := _due_drill(node)) is not None:
+        with _logging_errors(key):
+            print(f"{key}: drill: {drill.run_drill(node, key).text}", flush=True)
+
+
+class _Drills:
+    """Runs one drill at a time in a child process, so that the backups go on meanwhile."""
+
+    _running: ForkedCall | None = None
+
+    def start_due_drill(self, node: Node) -> None:
+        if self._running is not None and self._running.output() is not None:
+            self._running.close()
+            self._running = None
+        if self._running is None and _due_drill(node) is not None:
+            self._running = ForkedCall(partial(run_due_drill, node))
 
 
 def _notice_killed_backup(node: Node, key: str) -> None:
@@ -160,7 +189,7 @@ TASKS: Final[tuple[Callable[[Node], None], ...]] = (
     load_deferred_dumps,
     publish_restore_points,
     take_due_backups,
-    run_due_drill,
+    _Drills().start_due_drill,
 )
 
 

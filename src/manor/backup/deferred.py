@@ -61,7 +61,7 @@ def end_transfer(target: Target, transfer: str, *, is_committed: bool) -> None:
 
 def load_if_deployed(node: Node, key: str) -> None:
     """Create the volume from its dump. A failure is recorded in the node's status. Raises ManorError, OSError."""
-    with node.locked(key):
+    with node.locked(key, purpose="the loading of a dump"):
         target, failure = node.target(key), node.status(key).load_failure
         if target.path.exists() or not target.daemons():
             return

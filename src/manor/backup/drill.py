@@ -1,15 +1,23 @@
-"""Drills: restore a volume's newest backup into a scratch directory, and start its service on it with no network."""
+"""Drills: restore a volume's newest backup into a scratch directory, and start its service on it with no network.
+
+A child process does that work. Its parent holds the drill's lock, and kills the child at the deadline, when a restore
+or backup asks for it (see `drill_lock.py`), or when the command that has started it is gone.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import shutil
+import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from manor.backup import dumps, history, isolated
-from manor.backup.config import NEVER
+import msgspec
+
+from manor.backup import drill_lock, dumps, history, isolated
+from manor.backup.config import NEVER, TRANSFER_WITHIN_S
 from manor.backup.damage import check_repository, recording
 from manor.backup.data_checks import check_server, check_sqlite_files
 from manor.backup.databases import find_servers
@@ -19,6 +27,7 @@ from manor.backup.redis_stores import find_stores, require_read
 from manor.backup.restore import fetch
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
+from manor.kernel.forked_call import ForkedCall
 from manor.lithos.formats.state import Record
 from manor.model.backup_status import Drill, VolumeBackupStatus
 from manor.model.cron import last_due
@@ -27,6 +36,9 @@ from manor.volumes.disk.volume import Volume
 FIRST_AFTER_MS: Final = 3_600_000  # since the node first saw the volume, so that a first deployment is left alone
 RETRY_AFTER_MS: Final = 6 * 3_600_000
 FREE_BYTES_MIN: Final = 1 << 30
+_INTERRUPTIONS_MAX: Final = 3
+_WITHIN_S: Final = 3600.0
+_SECONDS_PER_BYTE: Final = 600 / (1 << 30)  # added for the volume's size
 
 
 def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
@@ -39,30 +51,70 @@ def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
     return (last_due(schedule, "UTC", now) or 0) > status.drill.time
 
 
-def run_drill(node: Node, key: str) -> Drill:
-    """Record the result in the node's status, and return it. Raises ManorError, OSError."""
-    target, cluster = node.target(key), node.config().cluster
-    with node.locked(key) as directory:
+def run_drill(node: Node, key: str, *, is_abandoned: Callable[[], bool] = lambda: False) -> Drill:
+    """Record the result in the node's status, and return it.
+
+    Raises ManorError and OSError, also if the drill was ended early. It then stays due.
+    """
+    node.config()
+    target = node.target(key)
+    size = Volume(target.path).size() if target.path.exists() else 0
+    within_s = min(_WITHIN_S + size * _SECONDS_PER_BYTE, TRANSFER_WITHIN_S)
+    directory = node.directory_of(key)
+    with drill_lock.drilling(node, key):
         _clean_up(target, directory)
         try:
-            newest = history.newest_own(node.restic().snapshots(key), cluster, node.pin(key))
-            if newest is None:
-                raise ManorError("the repository has no backup of it; run `manor backup now`")
-            node.update_status(key, drilled=newest.id)
-            drill = Drill(time=now_ms(), text=_restore_and_start(node, target, newest, directory))
-            node.update_status(key, verified=newest.id)
-        except (ManorError, OSError) as error:
-            drill = Drill(time=now_ms(), failed=True, text=str(error))
+            with contextlib.closing(ForkedCall(lambda: msgspec.json.encode(_attempt(node, key, directory)))) as child:
+                drill = _await_result(node, key, child, within_s, is_abandoned)
         finally:
             _clean_up(target, directory)
-        node.update_status(key, drill=drill)
+        node.update_status(key, drill=drill, interrupted_drills=0)
+    return drill
+
+
+def _await_result(node: Node, key: str, child: ForkedCall, within_s: float, is_abandoned: Callable[[], bool]) -> Drill:
+    deadline = time.monotonic() + within_s
+    while (output := child.output()) is None:
+        if (request := drill_lock.find_request(node, key)) is not None:
+            return _give_way(node, key, request.purpose)
+        if is_abandoned():
+            raise ManorError("the drill was interrupted")
+        if time.monotonic() > deadline:
+            return Drill(time=now_ms(), failed=True, text=f"it did not end within {within_s / 60:.0f} minutes")
+        time.sleep(isolated.POLL_S)
+    if not output:
+        return Drill(time=now_ms(), failed=True, text="its process was killed, or has crashed")
+    return msgspec.json.decode(output, type=Drill)
+
+
+def _give_way(node: Node, key: str, purpose: str) -> Drill:
+    """Raise ManorError, so that the drill stays due. If that goes on happening, return a failure instead."""
+    interruptions = node.status(key).interrupted_drills + 1
+    if interruptions >= _INTERRUPTIONS_MAX:
+        cause = f"it has given way {interruptions} times in a row, last to {purpose}"
+        return Drill(time=now_ms(), failed=True, text=f"{cause}; if the node lacks disk space for both, free some")
+    node.update_status(key, interrupted_drills=interruptions)
+    raise ManorError(f"the drill has given way to {purpose}; repeat it afterwards")
+
+
+def _attempt(node: Node, key: str, directory: Path) -> Drill:
+    try:
+        newest = history.newest_own(node.restic().snapshots(key), node.config().cluster, node.pin(key))
+        if newest is None:
+            raise ManorError("the repository has no backup of it; run `manor backup now`")
+        node.update_status(key, drilled=newest.id)
+        drill = Drill(time=now_ms(), text=_restore_and_start(node, node.target(key), newest, directory))
+        node.update_status(key, verified=newest.id)
+    except (ManorError, OSError) as error:
+        return Drill(time=now_ms(), failed=True, text=str(error))
     return drill
 
 
 def remove_leftovers(node: Node, key: str) -> None:
     """Clean up after a drill that was killed. It stays due."""
-    with contextlib.suppress(BlockingIOError), node.locked(key, wait=False) as directory:
-        if (directory / "drill").exists():
+    directory = node.directory_of(key)
+    if (directory / "drill").exists():
+        with contextlib.suppress(BlockingIOError), drill_lock.drilling(node, key, wait=False):
             _clean_up(node.target(key), directory)
 
 

@@ -44,6 +44,7 @@ HEALTHY_WITHIN_S: Final = 300.0
 STAYS_UP_S: Final = 15.0  # what a service without a health check must survive
 STOPS_WITHIN_S: Final = 300.0
 POLL_S: Final = 0.2
+_PROBE_INTERVAL_MAX_S: Final = 5.0
 
 
 class Exited(Exception):
@@ -223,7 +224,7 @@ async def _wait_until_healthy(instance: Instance, record: Record, host: Host, st
                 return None
         elif (done := await prober.run(RunProbe(instance, record, probe, False))).failure is None and not done.waited:
             return None
-        elif age_s >= max(HEALTHY_WITHIN_S, probe.probe.start_period):
+        elif age_s >= max(HEALTHY_WITHIN_S, probe.probe.slow_start_s):
             return f"it is not healthy after {age_s:.0f} s"
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(min(max(POLL_S, age_s / 10), _PROBE_INTERVAL_MAX_S))
     return "it has exited"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -18,6 +17,7 @@ from manor.backup.model import Target
 from manor.backup.restic import Restic
 from manor.config.errors import ManorError
 from manor.kernel.files import locked_directory, write_whole
+from manor.kernel.locks import named_lock
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, is_plain_name
 from manor.model.backup_status import NodeBackups, RepositoryInUse, VolumeBackupStatus
 from manor.trust.node_name import node_name
@@ -80,14 +80,19 @@ class Node:
         sandbox, _, name = key.partition("/")
         return Target(sandbox, name, find_current_local_volume(self.master, key).path, self.schedule(), self.master)
 
-    @contextlib.contextmanager
-    def locked(self, key: str, *, wait: bool = True) -> Iterator[Path]:
-        """Exclude other backups of a volume, and yield its private directory. Raises BlockingIOError unless `wait`."""
+    def directory_of(self, key: str) -> Path:
+        """Return a volume's private directory."""
         if not all(map(is_plain_name, key.split("/"))):
             raise ManorError(f"invalid volume name `{key}`")
         directory = self._private() / "volumes" / key
         directory.mkdir(parents=True, exist_ok=True)
-        with locked_directory(directory, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB)):
+        return directory
+
+    @contextlib.contextmanager
+    def locked(self, key: str, *, wait: bool = True, purpose: str = "the backup") -> Iterator[Path]:
+        """Exclude other backups of a volume, and yield its private directory. Raises BlockingIOError unless `wait`."""
+        directory = self.directory_of(key)
+        with named_lock(directory, f"{purpose} of {key}", wait=wait):
             yield directory
 
     def status(self, key: str) -> VolumeBackupStatus:

@@ -14,6 +14,7 @@ from manor.backup.protocol import Request, Response
 from manor.backup.restic import Restic
 from manor.backup.restore_points import list_points
 from manor.config.errors import ManorError
+from manor.kernel.files import is_output_closed
 from manor.model.backup_status import UNSAFE
 from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.attached import NotAttached
@@ -48,7 +49,7 @@ def perform(node: Node, request: Request) -> Response:
             except DumpDeferred:
                 return Response(deferred=True)
         case "drill":
-            drill.run_drill(node, request.volume)
+            drill.run_drill(node, request.volume, is_abandoned=is_output_closed)
             return Response(status=read_backup_status(node.status_file))
         case "measure":
             return Response(space=restore.measure(node, request.snapshot, request.volume))

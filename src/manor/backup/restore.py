@@ -10,6 +10,7 @@ from typing import Final
 
 from manor.backup import damage, deferred, dumps, isolated, stored
 from manor.backup.content_check import check_staged
+from manor.backup.drill_lock import end_drills, without_drill
 from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot, Target
 from manor.backup.node import Node
 from manor.backup.sparse_files import download, plan_download
@@ -48,16 +49,26 @@ def _move_copies(copies: Path, data: Path) -> None:
 
 
 def measure(node: Node, snapshot: Snapshot | None, key: str) -> Space:
-    """Return what `stage` needs, and what the volume `key` has available. Either may be left out."""
-    available = Volume(node.target(key).path).available() if key else 0
-    if snapshot is None:
-        return Space(available=available)
+    """Return what `stage` needs, and what the volume `key` has available. Either may be left out.
+
+    Drills give way if they take space that is needed.
+    """
+    needed = 0 if snapshot is None else _needed_bytes(node, snapshot)
+    if not key:
+        return Space(needed=needed)
+    volume = Volume(node.target(key).path)
+    if volume.available() < needed:
+        end_drills(node, f"the restore of {key}")
+    return Space(needed=needed, available=volume.available())
+
+
+def _needed_bytes(node: Node, snapshot: Snapshot) -> int:
     if snapshot.method == STORED:
         size = loaded = stored.unpacked_size(node, snapshot)
     else:
         size = plan_download(node.restic(), snapshot).needed_bytes
         loaded = snapshot.size or size
-    return Space(needed=size + loaded if snapshot.is_dump else size, available=available)
+    return size + loaded if snapshot.is_dump else size
 
 
 def _loads_on_disk(node: Node, snapshot: Snapshot, target: Target, directory: Path) -> bool:
@@ -68,7 +79,7 @@ def _loads_on_disk(node: Node, snapshot: Snapshot, target: Target, directory: Pa
     if not (snapshot.is_dump and target.path.is_relative_to(RUNTIME_DIRECTORY) and target.path.exists()):
         return False
     disk, volume = shutil.disk_usage(directory), shutil.disk_usage(target.path)
-    most = measure(node, snapshot, "").needed + volume.free  # no more could be copied into the volume
+    most = _needed_bytes(node, snapshot) + volume.free  # no more could be copied into the volume
     return most <= available_bytes(disk.free, disk.total)
 
 
@@ -90,8 +101,11 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer:
     With `may_defer`, the dump of a new volume whose service is not deployed is kept for later: see DumpDeferred.
     """
     target = node.target(key)
-    # The lock is needed because a running backup would block the swap.
-    with node.locked(key) as directory, Volume(target.path).staging(transfer) as data:
+    with (
+        without_drill(node, key, f"the restore of {key}"),
+        node.locked(key, purpose="the restore") as directory,  # a running backup would block the swap
+        Volume(target.path).staging(transfer) as data,
+    ):
         beside, on_disk = data.with_name("snapshot"), directory / "restore"
         remove_tree(data)  # an earlier attempt would take space
         for leftover in filter(Path.exists, (beside, on_disk)):  # of a restore that was killed

@@ -8,13 +8,15 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import stat
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
-from manor.backup import damage, methods
+from manor.backup import damage, methods, paused_copy
+from manor.backup.drill_lock import end_drills
 from manor.backup.dump_coverage import has_tables
 from manor.backup.model import BackupFailed, Capture, Snapshot, Target, failure_of
 from manor.backup.node import Node, now_ms
@@ -40,7 +42,7 @@ def back_up(node: Node, key: str) -> Snapshot:
         try:
             remove_tree(work)
             work.mkdir()
-            with Volume(node.target(key).path).locked():
+            with Volume(node.target(key).path).locked(purpose="the backup"):
                 snapshot = _take(node, key, work)
         except (ManorError, OSError) as error:
             node.update_status(key, running_since=None, failure=failure_of(error))
@@ -83,6 +85,8 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
         size=Volume(target.path).size(),
         release=release_of_data(target.schedule, key),
     )
+    if shutil.disk_usage(work).free < (snapshot.size or 0) + paused_copy.FREE_BYTES_MIN:
+        end_drills(node, f"the backup of {key}")
     with contextlib.ExitStack() as undo:
         for capture in methods.captures(target, work):
             snapshot = replace(

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import select
 import stat
 import sys
 from collections.abc import Callable, Iterator
@@ -80,6 +81,13 @@ def append_whole(fd: int, content: bytes) -> None:
     if (written := os.write(fd, content)) < len(content):
         os.ftruncate(fd, os.fstat(fd).st_size - written)
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+def is_output_closed() -> bool:
+    """Return whether the reader of standard output has gone, as when an SSH session has ended."""
+    poll = select.poll()
+    poll.register(1, select.POLLERR)
+    return bool(poll.poll(0))
 
 
 def sync_directory(path: Path) -> None:

@@ -10,7 +10,6 @@ from manor.lithos.validation.results import ResolvedProbe
 
 FIRST_PROBES_S: Final = 0.2  # the default readiness interval starts here, and grows with the time since the start
 FIRST_CONNECTS_S: Final = 0.02  # likewise for `tcp`, which costs a closed port nothing
-_ENDLESS_START_PERIOD_S: Final = 86400.0  # the maximum, which serves only to shorten the interval
 
 
 def probe_interval_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool) -> float:
@@ -42,7 +41,7 @@ def is_probe_program_due(settled: ResolvedProbe, uptime_s: float) -> bool:
     An entrypoint may install it during `start-period`, and an eager probe runs before the entrypoint has done anything.
     """
     probe = settled.probe
-    return probe.timing == "docker" and not uptime_s < probe.start_period < _ENDLESS_START_PERIOD_S
+    return probe.timing == "docker" and uptime_s >= probe.slow_start_s
 
 
 def longest_stop_s(record: Record) -> float:

@@ -56,6 +56,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     verified: str | None = None  # a snapshot that is known to restore; retention keeps it
     drill: Drill | None = None  # the last one
     drilled: str | None = None  # the snapshot that it used
+    interrupted_drills: int = 0  # since the last one that ended
     load_failure: LoadFailure | None = None
     published_point: RestorePoint | None = None  # the last one that was copied into the repository
     publish_retry: int = 0  # not before this time

@@ -22,6 +22,7 @@ from manor.http.ssh import (
     session_command,
     strip_greeting,
 )
+from manor.provision.remote_errors import collecting_errors
 
 COMMAND_TIMEOUT_S: Final = 600.0
 ERROR_CHARACTERS_MAX: Final = 300
@@ -76,7 +77,11 @@ class Remote:
         shell = shlex.join(["sh", "-euc", prelude + script, "sh"])
         command = self._shell(PRINT_MARKER + as_root(f'{shell} "${{SSH_CONNECTION:-}}" {shlex.join(arguments)}'))
         try:
-            done = subprocess.run(command, input=data, capture_output=True, timeout=timeout_s)
+            with collecting_errors(self.login) as errors:
+                done = subprocess.run(
+                    command, input=data, stdout=subprocess.PIPE, stderr=errors.file, timeout=timeout_s
+                )
+                done.stderr = errors.read()
         except subprocess.TimeoutExpired as error:
             raise RemoteFailed(f"{self.login}: timed out after {timeout_s:.0f} s") from error
         has_started = _IS_ROOT in done.stdout

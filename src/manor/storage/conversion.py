@@ -100,7 +100,7 @@ class Conversion:
         self._fill_image(self.local, final=False)
 
     def switch_in(self, *, has_existed: bool) -> None:
-        with self.local.locked():
+        with self.local.locked(purpose="the conversion"):
             unhide(self.local)
             if self.local.path.exists():
                 self._move_in()

@@ -66,8 +66,9 @@ class Worker:
         """Report progress, and start what is due. Return False once the worker has cleaned up."""
         self._collect()
         is_waiting = self._progress.stage == Milestone.PREPARED and not self._lock()
+        progress = Progress(error=self._progress.error) if is_waiting else self._progress
         try:
-            view = self._agents.report(Progress(error=self._progress.error) if is_waiting else self._progress)
+            view = self._agents.report(replace(progress, waits_for=self._awaited_holder()))
         except ManorError:
             goes_on = self._journal_file.exists() or time.monotonic() - self._heard_at < _CUT_OFF_MAX_S
         else:
@@ -146,13 +147,22 @@ class Worker:
             try:
                 with contextlib.ExitStack() as locks:
                     for step in (*self._order.incoming, *self._order.outgoing):
-                        locks.enter_context(self._stager.volume(step.volume).locked(wait=False))
+                        locks.enter_context(self._stager.volume(step.volume).locked(wait=False, purpose="the swap"))
                     self._locks = locks.pop_all()
             except BlockingIOError:
                 return False
             except (ManorError, OSError) as error:
                 self._fail(str(error))
         return self._locks is not None
+
+    def _awaited_holder(self) -> str:
+        """Return who has the lock of one of the order's volumes, which the worker needs before any service stops."""
+        if self._locks is None:
+            for step in (*self._order.incoming, *self._order.outgoing):
+                with contextlib.suppress(ManorError, OSError):  # the task reports it
+                    if (holder := self._stager.volume(step.volume).lock_holder()) is not None:
+                        return str(holder)
+        return ""
 
     def _clean_up(self) -> None:
         for task in filter(None, (self._task, self._sender)):

@@ -6,12 +6,12 @@ import contextlib
 import os
 import select
 import subprocess
-import tempfile
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import IO, Final
 
 from manor.config.errors import ManorError
 from manor.config.program_errors import last_errors
+from manor.provision.remote_errors import collecting_errors
 
 Watch = Callable[[], None]  # is called while a command is silent, and ends it by raising ManorError
 
@@ -46,8 +46,10 @@ def read_output(
 
     The command starts at the first read, and is killed if the generator is closed early.
     """
-    with tempfile.TemporaryFile() as errors:
-        with subprocess.Popen(command, stdin=stdin or subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors) as ssh:
+    with collecting_errors(node) as errors:
+        with subprocess.Popen(
+            command, stdin=stdin or subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors.file
+        ) as ssh:
             assert ssh.stdout is not None
             try:
                 while chunk := _read_chunk(ssh.stdout, watch):
@@ -56,7 +58,6 @@ def read_output(
             finally:
                 ssh.kill()
         if ssh.returncode != 0:
-            errors.seek(0)
             raise ManorError(f"{node}: {last_lines(errors.read())} (exit status {ssh.returncode})")
 
 

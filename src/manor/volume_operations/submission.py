@@ -16,6 +16,7 @@ from manor.backup.model import STORED
 from manor.client import changes
 from manor.client.conditions.volumes import (
     OperationEnded,
+    awaited_locks,
     describe_phase,
     participants_report,
 )
@@ -162,7 +163,7 @@ class Operations:
     def _wait(self, id: str) -> Operation:
         """Wait for the end of an operation, and show its phases."""
         has_ended = OperationEnded(id)
-        shown = set()
+        shown: set[int | str] = set()
 
         def check(snapshot: Snapshot) -> Outcome[Operation]:
             running = read_operations(snapshot.schedule).get(id)
@@ -171,6 +172,11 @@ class Operations:
                 for key in running.volumes:
                     changes.made(key, _describe_submitted(running))
                 self.say(f"{', '.join(running.volumes)}: {describe_phase(running)} ({', '.join(running.nodes)})")
+            if running is not None and running.phase == Phase.PREPARING:
+                for waiting in awaited_locks(id, snapshot.nodes):
+                    if str(waiting) not in shown:
+                        shown.add(str(waiting))
+                        self.say(f"waiting for {waiting}")
             return has_ended(snapshot)
 
         operation = self._connection.wait(check, within_s=math.inf, every_s=0.25, unknown_within_s=_LEADER_WITHIN_S)

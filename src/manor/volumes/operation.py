@@ -63,6 +63,7 @@ class Progress(_Record, frozen=True, kw_only=True):
     error: str = ""
     deferred: list[str] = []  # volumes whose dump is loaded when their service is deployed
     kept: dict[str, str] = {}  # volume -> the directory with its previous content
+    waits_for: str = ""  # the holder of a lock that the node needs
 
 
 class Operation(_Record, frozen=True, kw_only=True):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -30,6 +30,14 @@ _ACTIVITIES: Final[dict[int, str]] = {
 
 def describe_phase(operation: Operation) -> str:
     return _ACTIVITIES.get(operation.phase, "working")
+
+
+def awaited_locks(id: str, nodes: Mapping[str, NodeInfo]) -> Iterator[Waiting]:
+    """Yield the holder of each lock for which a node's part of an operation waits."""
+    for name, node in nodes.items():
+        operations = None if node.report is None else node.report.volume_operations
+        if operations and id in operations and operations[id].waits_for:
+            yield Waiting(operations[id].waits_for, [name])
 
 
 def participants_report(

@@ -14,7 +14,6 @@ from manor.delivery.source import shared_layers
 from manor.deployment.release import BuiltRelease, BuiltService
 from manor.lithos.formats.container import DataVolume
 from manor.model.release import ReleaseSpec
-from manor.vagga.steps.image_probes import PROBE_SECONDS_MAX
 
 CHECKS_AWAITED: Final = 2  # the first may come too early
 STARTS_WITHIN_S: Final = 60  # apart from the waits for checks
@@ -30,8 +29,7 @@ def extend_up_timeout(release: BuiltRelease) -> BuiltRelease:
         if probe is None or probe.timing != "docker":
             continue
         needed_s += CHECKS_AWAITED * (probe.start_interval if probe.start_period else probe.interval or 0)
-        if probe.start_period < PROBE_SECONDS_MAX:  # the longest period only shortens the interval
-            longest_period_s = max(longest_period_s, probe.start_period)
+        longest_period_s = max(longest_period_s, probe.slow_start_s)
     needed_s += longest_period_s
     update = (release.spec.role or {})["update"]
     if needed_s <= float(update["up-timeout"]):

@@ -190,6 +190,7 @@ PROBE_KINDS: Final = ("tcp", "http", "exec", "notify", "file")
 
 PortText = Annotated[str, Pattern(r"\d{1,5}|@\{[^}]*\}", "write a port 1..65535 or `@{variable}`")]
 ProbeSeconds = Annotated[Duration, Range(0.01, 86400)]
+_ENDLESS_START_PERIOD_S: Final = 86400.0
 
 
 class HttpProbe(msgspec.Struct, frozen=True, kw_only=True):
@@ -217,7 +218,7 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
     deadline: ProbeSeconds = 60.0
     on_deadline: Literal["restart", "wait", "ready"] = "restart"
     timing: Literal["eager", "docker"] = "eager"  # docker: an interval passes before each run, even the first
-    start_period: Annotated[Duration, Range(0, 86400)] = 0.0  # in which `start-interval` replaces `interval`
+    start_period: Annotated[Duration, Range(0, 86400)] = 0.0  # in which `start-interval` applies; see `slow_start_s`
     start_interval: ProbeSeconds = 5.0
 
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
@@ -234,6 +235,14 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
     def port(self) -> str | None:
         """The port of a tcp or http probe, as written."""
         return self.http.port if self.http is not None else self.tcp
+
+    @property
+    def slow_start_s(self) -> float:
+        """How long the service is said to need for its start.
+
+        The longest `start-period` says nothing about that: it only applies `start-interval` until the first success.
+        """
+        return 0.0 if self.start_period >= _ENDLESS_START_PERIOD_S else self.start_period
 
     @property
     def port_path(self) -> OptionPath:

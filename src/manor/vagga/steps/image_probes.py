@@ -61,6 +61,7 @@ def _start_period(check: Healthcheck, rules: StartRules) -> dict[str, float]:
     if check.start_period:
         return {"start-period": _in_range(check.start_period_s), "start-interval": _in_range(check.start_interval_s)}
     if rules.interval_max is not None and check.interval_s > rules.interval_max:
+        # The longest period means "until the first success"; see `Probe.slow_start_s`.
         return {"start-period": PROBE_SECONDS_MAX, "start-interval": rules.interval_max}
     return {}
 

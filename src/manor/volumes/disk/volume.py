@@ -29,6 +29,7 @@ from manor.config.errors import ManorError
 from manor.config.program_errors import first_errors
 from manor.kernel.file_systems import exchange, sync_file_system
 from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
+from manor.kernel.locks import Holder, find_holder, named_lock
 from manor.kernel.mounts import read_mounts
 from manor.volumes.disk.volumes_dir import VOLUMES_DIR_MODE, make_volumes_dir
 from manor.volumes.presence import remove_label
@@ -81,13 +82,22 @@ class Volume:
         return available_bytes(usage.free + staged, usage.total)
 
     @contextlib.contextmanager
-    def locked(self, *, wait: bool = True) -> Iterator[None]:
+    def locked(self, *, wait: bool = True, purpose: str = "a change") -> Iterator[None]:
         """Exclude backups, and whatever replaces or deletes the volume. Raises BlockingIOError unless `wait`."""
-        lock = _LOCKS / hashlib.blake2b(os.fsencode(self.path), digest_size=12).hexdigest()
         _LOCKS.mkdir(mode=0o700, exist_ok=True)
-        lock.mkdir(exist_ok=True)
-        with locked_directory(lock, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB)):
+        self._lock.mkdir(exist_ok=True)
+        with named_lock(self._lock, self._describe(purpose), wait=wait):
             yield
+
+    def lock_holder(self) -> Holder | None:
+        return find_holder(self._lock)
+
+    @property
+    def _lock(self) -> Path:
+        return _LOCKS / hashlib.blake2b(os.fsencode(self.path), digest_size=12).hexdigest()
+
+    def _describe(self, purpose: str) -> str:
+        return f"{purpose} of {self.path.parent.name}/{self.path.name}"
 
     def is_locked(self) -> bool:
         try:
@@ -212,7 +222,7 @@ class Volume:
         """Yield the directory to fill for `activate`. It counts as complete only if the block succeeds."""
         staging = self.hidden(".incoming")
         staging.mkdir(exist_ok=True)
-        with locked_directory(staging):
+        with named_lock(staging, self._describe("the new content")):
             (staging / "complete").unlink(missing_ok=True)
             (staging / "data").mkdir(exist_ok=True)
             yield staging / "data"
@@ -291,7 +301,7 @@ class Volume:
         self._delete(self.hidden(".moved"))
 
     def remove(self, *, wait: bool = True) -> None:
-        with self.locked(wait=wait):
+        with self.locked(wait=wait, purpose="the removal"):
             self.require_unused()
             for kind in _UNFINISHED:
                 self._delete(self.path.parent / kind / self.path.name)
@@ -303,7 +313,7 @@ class Volume:
         name = self.path.name
         kept = [path for path in parent.glob(".replaced/*") if re.fullmatch(rf"{re.escape(name)}\.[0-9]+", path.name)]
         unfinished = [parent / kind / name for kind in _UNFINISHED]
-        with self.locked(wait=wait):
+        with self.locked(wait=wait, purpose="the removal"):
             for path in (*kept, *unfinished, parent / ".shipped" / name / "replaced"):
                 if path.exists():
                     Volume(path).require_unused()
