@@ -13,6 +13,7 @@ import pytest
 
 from manor.backup import on_node, restore, stored, take
 from manor.backup.content_check import check_staged, require_used
+from manor.backup.databases import find_servers
 from manor.backup.dump_coverage import has_more_than_a_database, require_covered
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request
@@ -292,3 +293,9 @@ def test_a_deployed_project_must_mount_what_it_is_given():
     for keys in (["site/old"], ["site/old", "site/files"]):
         with pytest.raises(ManorError, match=r"no service mounts that \(they use site/data"):
             check(*keys)
+
+
+def test_the_scratch_store_of_mongodb_is_no_second_server(tmp_path):
+    for name in ("db/WiredTiger", "db/_tmp/spilldb/WiredTiger", "db/copy/WiredTiger"):
+        create(tmp_path / name)
+    assert sorted(find_servers(tmp_path)) == ["db", "db/copy"]

@@ -52,6 +52,7 @@ MONGODB: Final = Server(
     engines.MONGODB.name, engines.MONGODB.control_file, engines.MONGODB.programs, check=shell_script("mongodb_check")
 )
 SERVERS: Final = {server.marker: server for server in (POSTGRES, MYSQL, MONGODB)}
+_ENGINES: Final = {engine.name: engine for engine in engines.SERVERS}
 
 
 def find_servers(volume: Path) -> dict[str, Server]:
@@ -60,7 +61,8 @@ def find_servers(volume: Path) -> dict[str, Server]:
     for directory, _, names, _ in os.fwalk(volume) if volume.exists() else ():
         for server in (SERVERS[name] for name in SERVERS.keys() & names):
             top = os.path.dirname(directory) if server is POSTGRES else directory  # global/pg_control
-            found[os.path.relpath(top, volume)] = server
+            if not _ENGINES[server.name].is_scratch(top):
+                found[os.path.relpath(top, volume)] = server
     return found
 
 

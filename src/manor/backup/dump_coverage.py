@@ -13,12 +13,11 @@ from manor.backup.databases import MYSQL, POSTGRES, dump_form, find_servers
 from manor.backup.dump_files import read_head
 from manor.backup.model import BackupFailed, Target
 from manor.backup.paused_copy import find_sqlite_files
+from manor.volumes.engines import FIRST_USER_OID, MYSQL_OWN_SCHEMAS
 
 _RESTORE_FILES: Final = "choose a backup of the files with --snapshot"
 _DATABASE_TOOL: Final = re.compile(r"pg_dump|mysqldump|mariadb-dump|mongodump|sqlite")
-_FIRST_USER_OID: Final = 16384
 _MYSQL_TABLE_SUFFIXES: Final = (".ibd", ".MYD", ".MAD")
-_MYSQL_OWN_SCHEMAS: Final = ("mysql", "performance_schema", "sys")
 _SQLITE_PAGE_BYTES: Final = 4096
 
 
@@ -75,10 +74,10 @@ def _table_sizes(volume: Path, *, with_sqlite: bool) -> Iterator[int]:
     for directory, server in find_servers(volume).items():
         if server is POSTGRES:
             files = (volume / directory).glob("base/*/*")
-            yield from _sizes(file for file in files if file.name.isdecimal() and int(file.name) >= _FIRST_USER_OID)
+            yield from _sizes(file for file in files if file.name.isdecimal() and int(file.name) >= FIRST_USER_OID)
         elif server is MYSQL:
             files = (file for file in (volume / directory).glob("*/*") if file.suffix in _MYSQL_TABLE_SUFFIXES)
-            yield from _sizes(file for file in files if file.parent.name not in _MYSQL_OWN_SCHEMAS)
+            yield from _sizes(file for file in files if file.parent.name not in MYSQL_OWN_SCHEMAS)
     for path in find_sqlite_files(volume) if with_sqlite else ():
         size = sum(_sizes([volume / path, volume / f"{path}-wal"]))
         if size > _SQLITE_PAGE_BYTES:  # the first page has only the schema

@@ -16,6 +16,7 @@ class Engine(DataStruct, frozen=True, kw_only=True):
         markers: regular expressions for a name at the top of its data directory.
         beside: names that must be there too, if the markers are not distinctive.
         control_file: a file that only a complete data directory has.
+        scratch: a directory inside that one which looks like a data directory, but is rebuilt at each start.
         owns_directory: all in that directory belongs to the database.
         open_file: a regular expression for a path in that directory which a server keeps locked or open for update.
         threads: names that a server gives to its threads.
@@ -30,6 +31,7 @@ class Engine(DataStruct, frozen=True, kw_only=True):
     markers: tuple[str, ...] = ()
     beside: tuple[str, ...] = ()
     control_file: str = ""
+    scratch: str = ""
     owns_directory: bool = True
     open_file: str = ""
     threads: tuple[str, ...] = ()
@@ -45,6 +47,10 @@ class Engine(DataStruct, frozen=True, kw_only=True):
         """Return whether a directory with these entries holds its data."""
         has_marker = any(re.fullmatch(marker, name) for marker in self.markers for name in names)
         return has_marker and all(name in names for name in self.beside)
+
+    def is_scratch(self, directory: str) -> bool:
+        """Return whether a directory with this engine's files is only a server's scratch space, and so no database."""
+        return bool(self.scratch) and f"/{directory}".endswith(f"/{self.scratch}")
 
 
 POSTGRES: Final = Engine(
@@ -73,11 +79,14 @@ MONGODB: Final = Engine(
     name="MongoDB",
     markers=("WiredTiger",),
     control_file="WiredTiger",
+    scratch="_tmp/spilldb",
     open_file=r"WiredTiger\.lock",
     programs=("mongod",),
     options=("--dbpath",),
     default="/data/db",
 )
+FIRST_USER_OID: Final = 16384  # of PostgreSQL, whose files are named after such numbers
+MYSQL_OWN_SCHEMAS: Final = ("mysql", "performance_schema", "sys")
 _REDIS_PROGRAMS: Final = ("redis-server", "valkey-server", "keydb-server")
 REDIS: Final = Engine(
     name="Redis or Valkey",

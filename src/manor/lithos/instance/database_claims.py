@@ -179,7 +179,7 @@ def _stored_databases(planned: PlannedVolume, servers: Collection[Engine]) -> It
     waiting = [PurePosixPath()]
     for below in itertools.islice(waiting, _DIRECTORIES_MAX):
         entries = _list_directory(base, str(mounted / below))
-        found = servers_in(entries)
+        found = [server for server in servers_in(entries) if not server.is_scratch(str(below))]
         yield from (Database(server, planned.mount_point, str(below)) for server in found if server in servers)
         is_database = any(server.owns_directory for server in found)
         if not is_database and len(below.parts) < _DEPTH_MAX and len(waiting) < _DIRECTORIES_MAX:
