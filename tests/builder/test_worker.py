@@ -127,6 +127,10 @@ def test_new_checkout_sends_nothing_and_gets_the_same_image(tmp_path):
         sent, built, output = build(ask, first)
         assert built.images and "base/index.json" in sent, (built, output)
         assert b"random" in {entry.path for entry in parse(ask(protocol.Export(built.images[0])).content).entries}
+        files = ask(
+            protocol.Describe(built.images[0], ["/random", "/missing", "/../../../../project/Dockerfile"])
+        ).files
+        assert {path: len(content) for path, content in files.items()} == {"/random": 37}
     shutil.copytree(first, second)
     (second / "Dockerfile").chmod(0o600)
     os.utime(second / "Dockerfile", (1, 1))

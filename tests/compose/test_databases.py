@@ -98,3 +98,20 @@ def test_nothing_is_refused_for_what_a_script_might_start(tmp_path):
 def test_one_database_on_a_node_is_left_alone(tmp_path, instances):
     declared = {"db": {"instances": instances}}
     assert review(tmp_path, declared) == (declared, [])
+
+
+def test_an_image_on_a_node_is_read_there_in_a_few_requests(tmp_path):
+    project, release = build(tmp_path, {"db": {}}, volume_mounts={"/data": {"volume": "a"}})
+    (tmp_path / "image/config/db.yaml").write_text(
+        "executable: /docker-entrypoint.sh\narguments: [/etc/redis.conf]\nworkdir: /data\n"
+        "volumes: {/data: !Volume {name: a}, /etc/redis.conf: !ImagePath /mounted}"
+    )
+    on_node = {"/usr/bin/redis-server": b"\x7fELF", "/mounted": b"appendonly yes"}
+    requests = []
+
+    def read_files(_root, paths):
+        requests.append(set(paths))
+        return {path: on_node[path] for path in paths if path in on_node}
+
+    mount = record_databases(project, release, read_files).metadata["daemons"]["db"]["volume_mounts"]["/data"]
+    assert (mount["databases"], len(requests)) == (["/data/appendonlydir"], 2)

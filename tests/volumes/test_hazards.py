@@ -6,7 +6,7 @@ from msgspec import to_builtins
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release, without_mounts
 from manor.deployment.assemble.from_images import find_volume_mounts
-from manor.lithos.formats.container import DataVolume, ImagePath, Tmpfs
+from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Tmpfs
 from manor.volumes.hazards import find_hazards
 
 
@@ -131,3 +131,47 @@ def test_recording_mount_points_does_not_change_a_stored_release(tmp_path):
 def test_the_remedy_for_an_unmounted_volume_works_for_an_anonymous_one_too():
     (hazard,) = find_hazards("shop", release(job="a:/d"), release(job=""), {"a"})
     assert "mount `a:/d`" in hazard.remedy
+
+
+def mounting(volumes, service="db", databases=()):
+    mounts = to_builtins(find_volume_mounts(volumes))
+    named = [volume.name for volume in volumes.values() if isinstance(volume, DataVolume) and volume.name]
+    mounts = {path: {**mount, "databases": databases} for path, mount in mounts.items()}
+    return {"daemons": {service: {"named_volumes": named, "volume_mounts": mounts}}}
+
+
+OLD_DIRECTORY = {"/d": Persistent(path="/srv/old")}
+
+
+@pytest.mark.parametrize(
+    ("volumes", "expected"),
+    [
+        (OLD_DIRECTORY, []),
+        ({"/d": Persistent(path="/srv/new")}, ["db / different"]),
+        ({"/d": DataVolume(name="new")}, ["db / empty"]),
+        ({"/d": DataVolume(name="a", subpath="x")}, ["db / different"]),
+        ({"/d": DataVolume()}, ["db / unmounted"]),
+        ({"/d": Tmpfs()}, ["db / unmounted"]),
+        ({"/e": Persistent(path="/srv/old")}, ["db / unmounted"]),
+        ({}, ["db / unmounted"]),
+        (OLD_DIRECTORY | {"/d/base": Tmpfs()}, ["db / unmounted"]),
+        (OLD_DIRECTORY | {"/logs": Persistent(path="/srv/logs")}, []),
+    ],
+)
+def test_a_host_directory_is_data_like_a_volume(volumes, expected):
+    assert found(mounting(OLD_DIRECTORY), mounting(volumes)) == expected
+
+
+def test_a_database_must_stay_in_its_part_of_a_host_directory():
+    before = mounting(OLD_DIRECTORY, databases=["/d/15"])
+    [hazard] = find_hazards("shop", before, mounting(OLD_DIRECTORY, databases=["/d/16"]), ())
+    assert "from /d/16 instead of the node's directory /srv/old/15" in hazard.consequence
+    assert found(before, mounting(OLD_DIRECTORY, "pg", ["/d/15"])) == []
+    assert found(before, mounting({}, "web")) == ["db / unmounted"]
+
+
+def test_a_host_directory_that_an_older_release_does_not_list_is_no_change():
+    listed = mounting({"/v": DataVolume(name="a"), "/v/in": Persistent(path="/srv/in"), **OLD_DIRECTORY})
+    older = release(db="a:/v")
+    older["daemons"]["db"]["volume_mounts"]["/v"]["covered"] = ["/v/in"]
+    assert found(older, listed) == found(listed, older, is_rollback=True) == []

@@ -28,6 +28,7 @@ from manor.delivery.manifest import Manifest, build, hash_file
 from manor.delivery.names import check_id, check_image_name, is_relative_path
 from manor.delivery.upload import object_opener
 from manor.deployment.assemble.build_context import IMAGE_FILES, describe_file
+from manor.deployment.assemble.image_files import read_image_files
 from manor.kernel.files import remove_tree
 from manor.kernel.holes import copy_content, write_range
 from manor.vagga.inputs.build_credentials import VARIABLE
@@ -115,6 +116,8 @@ class Worker:
                 self._start(message)
             case protocol.Poll():
                 return self._progress()
+            case protocol.Describe(image, wanted) if wanted:
+                return Reply(files=read_image_files(self._image(image) / "root", wanted))
             case protocol.Describe(image):
                 paths = {name: self._image(image) / name for name in IMAGE_FILES}
                 return Reply(files={name: path.read_bytes() for name, path in paths.items() if path.is_file()})

@@ -67,7 +67,10 @@ class Credentials(msgspec.Struct):
 
 
 class Describe(msgspec.Struct, tag=True):
+    """Ask for an image's configs and file list or, with `paths`, for the start of those files in it."""
+
     image: str
+    paths: list[str] = []
 
 
 class Export(msgspec.Struct, tag=True):

@@ -2,7 +2,7 @@
 
 The rule: a service keeps finding the data that it has, at the same path. A change that breaks it is a hazard, whether
 it is a deployment or a rollback, and whether a command, the web UI or the scheduler starts it. A volume that does not
-exist has no data; a shipped directory exists only after its first write.
+exist has no data; a shipped directory exists only after its first write. A node's directory counts as existing.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from manor.volumes.mounts import NETWORK_ANCHOR_SUFFIX, ServiceMounts, name_volumes, per_node_volumes, read_mounts
+from manor.volumes.mounts import HOST, NETWORK_ANCHOR_SUFFIX, ServiceMounts, name_volumes, per_node_volumes, read_mounts
 
 
 class HazardKind(StrEnum):
@@ -56,7 +56,8 @@ def find_hazards(
         is_rollback: `wanted` has run before, so it cannot be edited, and its volumes should exist.
         orphans: services that `wanted` keeps although the Compose file no longer has them.
     """
-    change = _Change(project, read_mounts(current), read_mounts(wanted), frozenset(existing), is_rollback, orphans)
+    with_host = frozenset({*existing, HOST})
+    change = _Change(project, read_mounts(current), read_mounts(wanted), with_host, is_rollback, orphans)
     hazards: dict[tuple[str, str], VolumeHazard] = {}
     spread = change.compare_spread(per_node_volumes(current), per_node_volumes(wanted))
     for hazard in (*change.hazards(), *spread):
@@ -104,6 +105,8 @@ class _Change(msgspec.Struct, frozen=True):
                 yield from self._compare_names(service, successor)
                 yield from self._compare_databases(service, successor)
                 yield from self._compare_covers(service, successor)
+            elif not self.is_rollback:
+                yield from self._left_directories(service)
             yield from self._unmounted(service, successor)
         if self.is_rollback:
             yield from self._deleted()
@@ -113,7 +116,7 @@ class _Change(msgspec.Struct, frozen=True):
         if service in self.after and service not in self.orphans:
             return service
         old = self.before[service]
-        added = {name: new for name, new in sorted(self.after.items()) if name not in self.before and new.volumes}
+        added = {name: new for name, new in sorted(self.after.items()) if name not in self.before and new.has_data}
         same_volume = [name for name, new in added.items() if new.volumes & old.volumes]
         same_path = [name for name, new in added.items() if new.by_path.keys() & old.by_path.keys()]
         same_both = [name for name in same_volume if name in same_path]
@@ -128,10 +131,15 @@ class _Change(msgspec.Struct, frozen=True):
             new_source = new.source_at(path)
             if old_source is None or old_source == new_source or old_source.parts[0] not in self.existing:
                 continue
+            if self._may_be_unrecorded(old, new, path):
+                continue
             volume = old_source.parts[0]
             other_paths = [other for other in new.paths_of(volume) if other not in old.paths_of(volume)]
             if new_source is not None:
                 yield self._replaced(service, successor, old_source, new_source, path)
+            elif volume == HOST:
+                consequence = f"`{successor}` would no longer have {_describe(old_source)} at {path}"
+                yield self._hazard(HazardKind.UNMOUNTED, service, volume, consequence, "keep that mount if it has data")
             elif other_paths:
                 consequence = f"`{successor}` would find the volume `{volume}` at {other_paths[0]} instead of {path}"
                 remedy = f"keep it at {path}, unless the service looks for its data at the new path"
@@ -139,6 +147,12 @@ class _Change(msgspec.Struct, frozen=True):
             elif self._drops_part(old_source, new) and old.may_write(volume):
                 consequence = f"`{successor}` would no longer have {_describe(old_source)} at {path}"
                 yield self._hazard(HazardKind.UNMOUNTED, service, volume, consequence, "keep that mount")
+
+    def _may_be_unrecorded(self, old: ServiceMounts, new: ServiceMounts, path: str) -> bool:
+        """Return whether both may mount one host directory here. A release of an older manor does not list those."""
+        if path in new.paths_of(HOST) and path not in old.by_path:
+            return any(path in mount.covered for mount in old.by_path.values())
+        return self.is_rollback and path in old.paths_of(HOST) and path not in new.by_path
 
     @staticmethod
     def _drops_part(source: PurePosixPath, new: ServiceMounts) -> bool:
@@ -220,6 +234,15 @@ class _Change(msgspec.Struct, frozen=True):
                 remedy = f"the volume is not deleted; {_mount_by_name(volume, *old.paths_of(volume)[:1])}"
             yield self._hazard(HazardKind.UNMOUNTED, service, volume, consequence, remedy)
 
+    def _left_directories(self, service: str) -> Iterator[VolumeHazard]:
+        """Yield the host directories of a removed service that no other mounts."""
+        old = self.before[service]
+        kept = [new.by_path[path].source for new in self.after.values() for path in new.paths_of(HOST)]
+        for source in (old.by_path[path].source for path in old.paths_of(HOST)):
+            if not any(map(source.is_relative_to, kept)):
+                consequence = f"no service would mount {_describe(source)}, which has the data of `{service}`"
+                yield self._hazard(HazardKind.UNMOUNTED, service, HOST, consequence, "the directory is not deleted")
+
     def _deleted(self) -> Iterator[VolumeHazard]:
         in_use = {volume for old in self.before.values() for volume in old.volumes}
         for service, new in sorted(self.after.items()):
@@ -261,6 +284,8 @@ def _mount_by_name(volume: str, path: str | None = None) -> str:
 
 def _describe(source: PurePosixPath) -> str:
     volume, *directories = source.parts
+    if volume == HOST:
+        return f"the node's directory {source}"
     if directories:
         return f"`{'/'.join(directories)}` in the volume `{volume}`"
     return f"the volume `{volume}`"

@@ -12,6 +12,7 @@ from manor.config.structs import DataStruct
 from manor.delivery.releases import MOUNTS_KEY
 
 NETWORK_ANCHOR_SUFFIX: Final = ".network"  # of the empty volume that keeps a sidecar on its service's node
+HOST: Final = "/"  # stands for a volume in the mount of a node's directory, whose path is the `subpath`
 
 
 class VolumeMount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -29,11 +30,15 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class ServiceMounts(DataStruct, frozen=True):
-    """The named volumes of one daemon or command."""
+    """The named volumes of one daemon or command. Only `by_path` also has the node's directories that it writes to."""
 
     volumes: frozenset[str]
     shipped: frozenset[str]  # those that start with the release's files
     by_path: Mapping[str, VolumeMount]  # empty in a release that an older manor made
+
+    @property
+    def has_data(self) -> bool:
+        return bool(self.volumes or self.by_path)
 
     @property
     def databases(self) -> list[str]:
@@ -112,4 +117,5 @@ def _service_mounts(process: Mapping[str, Any]) -> ServiceMounts:
     names = shipped.union(process.get("named_volumes") or ())
     written = {mount.volume for mount in by_path.values() if not mount.read_only}
     volumes = frozenset(name for name in names if name in written or not name.endswith(NETWORK_ANCHOR_SUFFIX))
-    return ServiceMounts(volumes, shipped, {path: mount for path, mount in by_path.items() if mount.volume in volumes})
+    known = {path: mount for path, mount in by_path.items() if mount.volume in volumes or mount.volume == HOST}
+    return ServiceMounts(volumes, shipped, known)

@@ -247,7 +247,7 @@ def _build_project(
         from manor.deployment.assemble.node_build import open_node_build
 
         on_node = node_build.enter_context(open_node_build(session.agent, compose, display))
-        release = compose.build_release(lambda: on_node.build(role, refresh=options.pull), display)
+        release = compose.build_release(lambda: on_node.build(role, refresh=options.pull), display, on_node.read_files)
         return replace(release, deliver_images=on_node.deliver)
 
     def build_here() -> ProjectRole:

@@ -40,6 +40,7 @@ from manor.deployment.assemble.formats import describe_new_behavior, require_cur
 from manor.deployment.assemble.from_images import release_of
 from manor.deployment.assemble.host_access import record_host_access
 from manor.deployment.assemble.hostnames import describe_kept_hostnames, find_kept_hostnames, hostname_record
+from manor.deployment.assemble.image_files import ReadFiles, read_image_files
 from manor.deployment.assemble.image_pins import ImagePins
 from manor.deployment.assemble.image_sources import image_source, known_images
 from manor.deployment.assemble.image_volumes import find_image_volumes
@@ -246,7 +247,9 @@ class ComposeDeployment:
         """Assemble the release from the built images."""
         return self.build_release(lambda: role, display)
 
-    def build_release(self, build: Callable[[], ProjectRole], display: Display) -> BuiltRelease:
+    def build_release(
+        self, build: Callable[[], ProjectRole], display: Display, read_files: ReadFiles = read_image_files
+    ) -> BuiltRelease:
         """Assemble the release from the images of `build`, which runs again if a cached tag turns out to have moved."""
         release = self._build_pinned(build, display)
         self._refuse_shared_volumes(release.spec)
@@ -261,8 +264,8 @@ class ComposeDeployment:
         release = release.with_spec(
             architectures.record_if_rebuilt(release.spec, self._running, self._node_architectures)
         )
-        release = record_databases(self.project, release)
-        release = limit_databases(self.project, release, display.say)
+        release = record_databases(self.project, release, read_files)
+        release = limit_databases(self.project, release, display.say, read_files)
         for warning in (*review_dumps(release), *review_secret_files(self.project, release)):
             display.say(warning)
         release = extend_up_timeout(release)

@@ -2,41 +2,42 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from pathlib import Path, PurePosixPath
-from typing import Any, Final
+from pathlib import PurePosixPath
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from manor.compose.parser.model import Project
-from manor.delivery.source import shared_layers
-from manor.deployment.release import BuiltRelease, DeployFailed
-from manor.lithos.databases.commands import Command
+from manor.deployment.assemble.image_files import ReadFiles, read_image_files
+from manor.deployment.release import BuiltRelease, BuiltService, DeployFailed
+from manor.lithos.databases.commands import Command, ReadScript
 from manor.lithos.databases.servers import data_paths, databases_started_by, path_in_image
 from manor.lithos.databases.start_scripts import commands_in_scripts
 from manor.lithos.formats.container import ContainerConfig, DataVolume
 from manor.volumes.mounts import read_mounts
 
-_FILE_BYTES_MAX: Final = 256 * 1024  # Redis's sample config has over 100 KiB
+T = TypeVar("T")
 
 
-def record_databases(project: Project, release: BuiltRelease) -> BuiltRelease:
+def record_databases(project: Project, release: BuiltRelease, read_files: ReadFiles = read_image_files) -> BuiltRelease:
     """Add each server's data directory to its mounts, so that a change of it is a hazard."""
     changed = {}
-    for name, daemon, root, config in release.built(release.spec.daemons):
+    for service in release.built(release.spec.daemons):
+        name, daemon, _, config = service
         if name not in project.spec.services or not daemon.volume_mounts:
             continue
-        read = partial(_read_file, root, config)
-        commands = commands_in_scripts(_command(project, name, config), read)
-        directories = tuple(sorted({str(path) for command in commands for path in data_paths(command, read)}))
+        search = partial(_data_paths, _command(project, name, config))
+        directories = tuple(sorted(set(_search_image(service, search, read_files))))
         mounts = {path: replace(mount, databases=directories) for path, mount in daemon.volume_mounts.items()}
         changed[name] = replace(daemon, volume_mounts=mounts)
     return release.with_daemons(changed)
 
 
-def limit_databases(project: Project, release: BuiltRelease, warn: Callable[[str], None]) -> BuiltRelease:
+def limit_databases(
+    project: Project, release: BuiltRelease, warn: Callable[[str], None], read_files: ReadFiles = read_image_files
+) -> BuiltRelease:
     """Take `start-first` from databases, which no node would obey. Raises DeployFailed for replicas."""
     for name, declared in release.spec.declared("daemons").items():
         if name not in project.spec.services:
@@ -44,7 +45,7 @@ def limit_databases(project: Project, release: BuiltRelease, warn: Callable[[str
         has_replicas = _most_instances(declared.get("instances")) > 1
         if not has_replicas and declared.get("update-order") != "start-first":
             continue
-        volume = _database_volume(project, release, name)
+        volume = _database_volume(project, release, name, read_files)
         if volume is None:
             continue
         at = project.at("services", name)
@@ -81,12 +82,13 @@ def _most_instances(instances: Any) -> int:
     return int(instances or 1)
 
 
-def _database_volume(project: Project, release: BuiltRelease, name: str) -> str | None:
+def _database_volume(project: Project, release: BuiltRelease, name: str, read_files: ReadFiles) -> str | None:
     """Return the named volume on which a service's command names a database server."""
-    for _, _, root, config in release.built({name: release.spec.daemons[name]}):
-        command = _command(project, name, config)
-        for database in databases_started_by(command, config.volumes, partial(_read_file, root, config)):
-            volume = config.volumes[database.mount_point]
+    for service in release.built({name: release.spec.daemons[name]}):
+        volumes = service.config.volumes
+        search = partial(databases_started_by, _command(project, name, service.config), volumes)
+        for database in _search_image(service, search, read_files):
+            volume = volumes[database.mount_point]
             if isinstance(volume, DataVolume):
                 return volume.name
     return None
@@ -97,13 +99,26 @@ def _command(project: Project, name: str, config: ContainerConfig) -> Command:
     return Command([config.executable, *config.arguments], environ, config.workdir)
 
 
-def _read_file(root: Path, config: ContainerConfig, path: str) -> bytes | None:
-    """Return the start of a file of an image that was built on this computer."""
-    path = path_in_image(config.volumes, PurePosixPath(path))
-    for layer in (root, *reversed(shared_layers(root).values())):
-        with contextlib.suppress(OSError, ValueError, RuntimeError):
-            file = (layer / path.lstrip("/")).resolve()
-            if file.is_relative_to(layer.resolve()) and file.is_file():
-                with file.open("rb") as opened:
-                    return opened.read(_FILE_BYTES_MAX)
-    return None
+def _data_paths(command: Command, read: ReadScript) -> Iterator[str]:
+    for inner in commands_in_scripts(command, read):
+        yield from map(str, data_paths(inner, read))
+
+
+def _search_image(service: BuiltService, search: Callable[[ReadScript], Iterable[T]], read_files: ReadFiles) -> list[T]:
+    """Repeat a search until it has had every file that it asks for. A node then gets a few requests, not one a file."""
+    contents: dict[str, bytes | None] = {}
+    unread: set[str] = set()
+
+    def read(path: str) -> bytes | None:
+        path = path_in_image(service.config.volumes, PurePosixPath(path))
+        if path not in contents and path.isprintable():
+            unread.add(path)
+        return contents.get(path)
+
+    found = list(search(read))
+    while unread:
+        files = read_files(service.root, unread)
+        contents |= {path: files.get(path) for path in unread}
+        unread.clear()
+        found = list(search(read))
+    return found

@@ -20,7 +20,7 @@ from manor.delivery.releases import read_release
 from manor.delivery.source import find_source
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.deployment.release import BuiltRelease, DeployFailed
-from manor.lithos.formats.container import DataVolume, ImagePath, SecretFile, Secrets
+from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, SecretFile, Secrets
 from manor.lithos.formats.container_file import read_container
 from manor.model.declaration import Role
 from manor.model.release import ReleaseSpec, ServiceRecord
@@ -28,7 +28,7 @@ from manor.model.rules.releases import declaration_problems
 from manor.model.versions import Version
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
 from manor.verwalter.query_check import promql_problems
-from manor.volumes.mounts import VolumeMount
+from manor.volumes.mounts import HOST, VolumeMount
 
 
 def release_of(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
@@ -103,9 +103,11 @@ def find_volume_mounts(volumes: Mapping[str, object]) -> dict[str, VolumeMount]:
     covers = sorted(posixpath.normpath(path) for path, volume in volumes.items() if _may_hide_data(path, volume))
     mounts = {}
     for path, volume in volumes.items():
-        if isinstance(volume, DataVolume) and volume.name:
-            mount_point = posixpath.normpath(path)
-            covered = [inner for inner in covers if inner.startswith(f"{mount_point}/")]
+        mount_point = posixpath.normpath(path)
+        covered = [inner for inner in covers if inner.startswith(f"{mount_point}/")]
+        if isinstance(volume, Persistent) and not volume.path.endswith(".sock"):
+            mounts[mount_point] = VolumeMount(volume=HOST, subpath=volume.path.strip("/"), covered=covered)
+        elif isinstance(volume, DataVolume) and volume.name:
             mounts[mount_point] = VolumeMount(
                 volume=volume.name, subpath=volume.subpath or "", read_only=volume.read_only, covered=covered
             )

@@ -10,7 +10,7 @@ import shutil
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import chain
@@ -134,6 +134,11 @@ class NodeBuild:
         show_row(self._display, "build", "ready")
         images = {process: paths[container] for process, container in role.images.items()}
         return msgspec.structs.replace(role, image=paths[role.image], images=images)
+
+    def read_files(self, root: Path, paths: Collection[str]) -> dict[str, bytes]:
+        """Do `read_image_files` on the node, for the image that is described at `root`. An older node finds none."""
+        files = self._ask(protocol.Describe(root.parent.name, sorted(paths))).files
+        return {path: content for path, content in files.items() if path in paths}
 
     def deliver(self, release: BuiltRelease) -> None:
         """Have the node store the images that some node lacks, and the others fetch them. Ends the build."""

@@ -38,7 +38,7 @@ from manor.model.versions import Process, Version, read_versions, version_key
 from manor.model.views.guarantees import find_guarantees
 from manor.vagga.steps.image_config import is_image_volume
 from manor.volumes.hazards import find_hazards, find_idle_volume_hazards
-from manor.volumes.mounts import read_mounts
+from manor.volumes.mounts import HOST, read_mounts
 
 
 class _Contents(msgspec.Struct, frozen=True):
@@ -297,7 +297,7 @@ def _shared_database_hazards(release: ReleaseSpec) -> Iterator[Hazard]:
     for service, mounts in sorted(read_mounts(release.document).items()):
         for source in filter(None, map(mounts.source_at, mounts.databases)):
             volume = source.parts[0]
-            if mounts.may_write(volume) and owners.setdefault(source, service) != service:
+            if volume != HOST and mounts.may_write(volume) and owners.setdefault(source, service) != service:
                 consequence = f"`{owners[source]}` and `{service}` would open one database, so only one could start"
                 yield Hazard(f"{consequence}; give one of them another volume than `{volume}`", service, volume)
 
