@@ -58,7 +58,7 @@ def test_a_node_that_is_cut_off_deletes_no_backup(tmp_path, monkeypatch, lack):
     own, expired = make_node(tmp_path), []
     configure(own, "old")
     schedule_pin(own)
-    own.update_status(KEY, last_attempt=2**62, retention_retry=1)
+    own.update_status(KEY, last_attempt=daemon.now_ms() + 30_000, retention_retry=1)
     monkeypatch.setattr(daemon, "expire_backups", lambda _, keys: expired.extend(keys))
     monkeypatch.setattr(leader_contact, "sign_as_this_machine", lambda: lambda *_: "signature")
     with socket.socket() as closed:

@@ -112,7 +112,7 @@ def test_failures_have_a_cause(node, tmp_path):
     node.update_status(KEY, running_since=1)
     pins = {KEY: {"host": node.name, "ts": 1, "exists": True}}
     node.schedule_file.write_bytes(msgspec.json.encode({"data": {"state": {"_cluster": {"volumes": pins}}}}))
-    node.update_status(KEY, last_attempt=2**62)
+    node.update_status(KEY, last_attempt=daemon.now_ms() + 30_000)
     daemon.take_due_backups(node)
     daemon.publish_due_times(node)
     errors = describe_backup_errors(read_backup_status(node.status_file), 0)
@@ -286,10 +286,11 @@ def test_a_backup_waits_for_a_swap_and_retention_is_repeated_when_locked_or_full
 
     volume.activate("transfer")
     daemon.take_due_backups(node)
-    node.update_status(KEY, last_attempt=2**62)
+    node.update_status(KEY, last_attempt=daemon.now_ms() + 30_000)
     daemon.take_due_backups(node)
     assert (calls, node.status(KEY).retention_failure) == (["full", "locked"], None)
     monkeypatch.setattr(daemon, "now_ms", lambda: node.status(KEY).retention_retry)
+    node.update_status(KEY, last_attempt=daemon.now_ms())
     daemon.take_due_backups(node)
     assert node.status(KEY).retention_failure.cause == "locked"
 

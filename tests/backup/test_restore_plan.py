@@ -266,7 +266,8 @@ def test_neither_a_stale_copy_nor_a_new_volume_nor_a_mistaken_restore_expires_th
     assert kept(snapshots, pin()) == kept(snapshots, live) == ["a2", "b4", "a6"]
     assert kept([taken(2), taken(4, again), taken(9000, again)], again) == ["a2", "a9000"]
     assert kept([taken(2), taken(4, live), taken(5, live)], live) == ["a2", "b5"]
-    assert kept([taken(2), taken(9000, live)], live) == ["b9000"]
+    assert kept([taken(2), taken(9000, live)], live) == ["a2", "b9000"]  # the clock may have jumped
+    assert kept([taken(2), taken(9000, live), taken(9024, live)], live) == ["b9024"]
 
 
 def test_the_backups_of_an_older_release_expire_with_those_of_the_same_volume():

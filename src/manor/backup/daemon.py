@@ -12,7 +12,7 @@ from typing import Any, Final
 from manor.backup import deferred, drill
 from manor.backup.drill_lock import volumes_being_read
 from manor.backup.leader_contact import is_cut_off
-from manor.backup.model import BackupFailed, excluded_volumes, failure_of
+from manor.backup.model import BackupFailed, excluded_volumes, failure_of, has_passed, is_future
 from manor.backup.node import Node, now_ms
 from manor.backup.restore import is_being_replaced
 from manor.backup.restore_points import publish_point
@@ -57,16 +57,21 @@ def publish_restore_points(node: Node) -> None:
         if pin.restore_point is None:
             continue
         status = node.status(key)
-        if pin.restore_point != status.published_point and status.publish_retry <= now_ms():
+        if pin.restore_point != status.published_point and _is_retry_due(status.publish_retry):
             node.update_status(key, publish_retry=now_ms() + RETRY_AFTER_MS)
             with _logging_errors(key):
                 publish_point(node, key, pin.restore_point)
                 node.update_status(key, published_point=pin.restore_point, publish_retry=0)
 
 
+def _is_retry_due(retry_at: int) -> bool:
+    return has_passed(RETRY_AFTER_MS, retry_at - RETRY_AFTER_MS, now_ms())
+
+
 def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
+    """Return whether a backup is due. After the clock was set back, one is, and the schedule goes on from it."""
     previous = status.last_attempt or status.since
-    if status.failure is not None and now - previous >= RETRY_AFTER_MS:
+    if is_future(previous, now) or (status.failure is not None and now - previous >= RETRY_AFTER_MS):
         return True
     return (last_due(schedule, "UTC", now) or 0) > previous
 
@@ -85,7 +90,7 @@ def take_due_backups(node: Node) -> None:
                         expiring.append(key)
                     raise
                 expiring.append(key)
-            elif status.retention_retry is not None and status.retention_retry <= now_ms():
+            elif status.retention_retry is not None and _is_retry_due(status.retention_retry):
                 expiring.append(key)
     if not expiring or is_cut_off():  # its copies may be stale by now
         return
@@ -128,14 +133,17 @@ def publish_due_times(node: Node) -> None:
     for key, pin in _own_pins(node, node.schedule()).items():
         node.follow_pin(key, pin)
     statuses = {key: node.status(key) for key in live_volumes(node)}
-    due = {
-        key: next_due(schedule, "UTC", status.last_good or max(status.since, repository.since))
-        for key, status in statuses.items()
-    }
     now = now_ms()
+    due = {}
+    for key, status in statuses.items():
+        known = [status.last_good] if status.last_good else [status.since, repository.since]
+        previous = max((time for time in known if not is_future(time, now)), default=None)
+        # With only wrong times known, it is due from the start of this hour. A failure is reported in any case.
+        due[key] = now - now % _HOUR_MS if previous is None else next_due(schedule, "UTC", previous)
     expected_since = last_due(schedule, "UTC", now - now % _HOUR_MS - LATE_AFTER_MS) or 0  # each change is reported
-    enabled_at = node.config_file.stat().st_mtime * 1000
-    node.publish_due_times(due, expected_since if expected_since > enabled_at else 0)
+    enabled_at = int(node.config_file.stat().st_mtime * 1000)
+    is_expected = expected_since > enabled_at or is_future(enabled_at, now)
+    node.publish_due_times(due, expected_since if is_expected else 0)
 
 
 def _due_drill(node: Node) -> str | None:

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from manor.backup import dumps, isolated
-from manor.backup.model import Restored, Snapshot, Target
+from manor.backup.model import Restored, Snapshot, Target, has_passed
 from manor.backup.node import Node, now_ms
 from manor.config.errors import ManorError
 from manor.kernel.file_systems import sync_file_system
@@ -66,7 +66,7 @@ def load_if_deployed(node: Node, key: str) -> None:
         if target.path.exists() or not target.daemons():
             return
         setup = hashlib.sha256(msgspec.json.encode([target.daemons(), target.declared("backup_restores")])).hexdigest()
-        if failure is not None and failure.setup == setup and now_ms() - failure.time < RETRY_AFTER_MS:
+        if failure is not None and failure.setup == setup and not has_passed(RETRY_AFTER_MS, failure.time, now_ms()):
             return
         if not isolated.services_writing(target):  # the image is still on its way
             return

@@ -21,7 +21,7 @@ from manor.backup.config import NEVER, TRANSFER_WITHIN_S
 from manor.backup.damage import check_repository, recording
 from manor.backup.data_checks import check_server, check_sqlite_files
 from manor.backup.databases import find_servers
-from manor.backup.model import Snapshot, Target
+from manor.backup.model import Snapshot, Target, has_passed, is_future
 from manor.backup.node import Node, now_ms
 from manor.backup.redis_stores import find_stores, require_read
 from manor.backup.restore import fetch
@@ -45,8 +45,8 @@ def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
     if status.last_good is None or schedule == NEVER:
         return False
     if status.drill is None:
-        return now - status.since >= FIRST_AFTER_MS
-    if status.drill.failed and now - status.drill.time >= RETRY_AFTER_MS:
+        return has_passed(FIRST_AFTER_MS, status.since, now)
+    if is_future(status.drill.time, now) or (status.drill.failed and now - status.drill.time >= RETRY_AFTER_MS):
         return True
     return (last_due(schedule, "UTC", now) or 0) > status.drill.time
 

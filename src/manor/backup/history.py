@@ -1,6 +1,6 @@
 """The backups of one volume name: which are of a stale copy, which one to restore, and which expire. No I/O.
 
-- Within a cluster, a later generation is newer, whatever the nodes' clocks said.
+- Within a cluster, a later generation is newer, and then a higher sequence number, whatever the nodes' clocks said.
 - A node that is cut off goes on backing up. What it takes after its volume went elsewhere is stale: that is restored
   only by its id, and never takes another backup's place in retention.
 - Restoring an earlier backup rejects those between it and the restore. They are restored only by their time or id.
@@ -18,7 +18,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.backup.model import RECOVERY_WITHIN_MS, STORED, Snapshot, choose_snapshot, rival_clusters
+from manor.backup.dating import correct_times
+from manor.backup.model import RECOVERY_WITHIN_MS, STORED, Snapshot, choose_snapshot, is_future, rival_clusters
 from manor.config.errors import ManorError
 from manor.volumes.pin import RestorePoint, VolumePin
 
@@ -44,27 +45,37 @@ def short_id(snapshot: Snapshot) -> str:
     return snapshot.id if snapshot.method == STORED else snapshot.id[:8]
 
 
-def _age_order(snapshot: Snapshot) -> tuple[int, int]:
-    return snapshot.generation, snapshot.time
+def _age_order(snapshot: Snapshot) -> tuple[int, int, int]:
+    return snapshot.generation, snapshot.time, snapshot.sequence
 
 
-def trace(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> list[Snapshot]:
-    """Mark the stale ones, and fill in the generation where it was not recorded. `pin` is that of `cluster`."""
+def trace(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, now: int | None = None) -> list[Snapshot]:
+    """Correct wrong times, mark the stale ones, and fill in the generation where it was not recorded.
+
+    `pin` is that of `cluster`.
+    """
+    snapshots = correct_times(snapshots, now)
     owners: dict[str, dict[int, str]] = {snapshot.cluster: {} for snapshot in snapshots}
+    # A generation is named by the time at which it began, unless a leader's clock was ahead.
+    began: dict[int, int] = {}
     for snapshot in snapshots:
         if snapshot.generation:
             owners[snapshot.cluster][snapshot.generation] = snapshot.node
+            if now is not None and is_future(snapshot.generation, now):
+                began[snapshot.generation] = min(snapshot.time, began.get(snapshot.generation, snapshot.generation))
     if pin is not None:
         owners.setdefault(cluster, {})[pin.generation] = pin.host
         owners[cluster] |= {arrival.generation: arrival.host for arrival in pin.arrivals}
     return [
-        _trace(snapshot, owners[snapshot.cluster], pin if snapshot.cluster == cluster else None)
+        _trace(snapshot, owners[snapshot.cluster], began, pin if snapshot.cluster == cluster else None)
         for snapshot in snapshots
     ]
 
 
-def _trace(snapshot: Snapshot, owners: Mapping[int, str], pin: VolumePin | None) -> Snapshot:
-    in_force = max((generation for generation in owners if generation <= snapshot.time), default=0)
+def _trace(snapshot: Snapshot, owners: Mapping[int, str], began: Mapping[int, int], pin: VolumePin | None) -> Snapshot:
+    in_force = max(
+        (generation for generation in owners if began.get(generation, generation) <= snapshot.time), default=0
+    )
     if snapshot.generation:
         return replace(snapshot, stale=in_force > snapshot.generation and owners[in_force] != snapshot.node)
     if pin is not None and not snapshot.volume_id and snapshot.time >= pin.created_ts:
@@ -78,7 +89,7 @@ def _trace(snapshot: Snapshot, owners: Mapping[int, str], pin: VolumePin | None)
 
 def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, at: int | None, now: int) -> Choice:
     """Return the backup to restore: the newest, or the newest up to `at`. Raises UnclearChoice."""
-    traced = [snapshot for snapshot in trace(snapshots, cluster, pin) if not snapshot.spare]
+    traced = [snapshot for snapshot in trace(snapshots, cluster, pin, now) if not snapshot.spare]
     valid = [snapshot for snapshot in traced if not snapshot.stale]
     until = max((snapshot.time for snapshot in traced), default=0) if at is None else at
     source = _choose_cluster(valid, cluster, until, now)
@@ -86,6 +97,7 @@ def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, a
     chosen = max(candidates, key=_age_order, default=None)
     if chosen is not None and at is None:
         _refuse_recreated(candidates, chosen, now)
+        _refuse_unordered(candidates, chosen, now)
     after = 0 if chosen is None else chosen.time
     passed_over = [snapshot for snapshot in traced if after < snapshot.time <= until]
     newest = {(snapshot.cluster, snapshot.stale): snapshot for snapshot in sorted(passed_over, key=_age_order)}
@@ -98,7 +110,38 @@ def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, a
         warnings.append(f"{short_id(chosen)} is from before {chosen.volume} was deleted and created again")
     if chosen is not None and at is None and source == cluster:
         warnings += _describe_previous_cluster(valid, chosen, now)
+    if chosen is not None and chosen.is_misdated(now):
+        warnings.append(f"{_describe_date(chosen)}; it is chosen by the order in which the backups were taken")
+    elif chosen is not None and at is not None:
+        warnings += _describe_undated(valid, chosen, now)
     return Choice(chosen, warnings)
+
+
+def _describe_date(snapshot: Snapshot) -> str:
+    date = f"{short_id(snapshot)} of {snapshot.volume} is dated {format_time(snapshot.recorded_time)}"
+    return f"{date}, so the clock of {snapshot.node} was wrong, or that of this computer is"
+
+
+def _describe_undated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> list[str]:
+    """Return a warning if the backup after the chosen one may be from before the requested time too."""
+    later = (other for other in snapshots if other.cluster == chosen.cluster and _age_order(other) > _age_order(chosen))
+    following = min(later, key=_age_order, default=None)
+    if following is None or not following.is_misdated(now):
+        return []
+    return [f"{_describe_date(following)}; it is the next backup, and `--snapshot {short_id(following)}` uses it"]
+
+
+def _refuse_unordered(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> None:
+    """Raise UnclearChoice if only a date in the future makes the chosen backup the newest."""
+    if not is_future(chosen.time, now):
+        return
+    dated = [other for other in snapshots if other.generation == chosen.generation and not is_future(other.time, now)]
+    rival = max(dated, key=_age_order, default=None)
+    if rival is not None and (not chosen.sequence or rival.method == STORED):
+        raise UnclearChoice(
+            f"{_describe_date(chosen)}, and {short_id(rival)} of {format_time(rival.time)} may be newer;"
+            " choose one with --snapshot"
+        )
 
 
 def _describe_previous_cluster(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> list[str]:
@@ -116,16 +159,28 @@ def _describe_previous_cluster(snapshots: Sequence[Snapshot], chosen: Snapshot, 
     ]
 
 
-def avoid_rejected(newest: Snapshot, snapshots: Sequence[Snapshot], point: RestorePoint) -> Choice:
-    """Return `newest`, or the backup that the operator has preferred to it. Raises UnclearChoice."""
-    if not point.backup_ts < newest.time < point.generation or newest.generation >= point.generation:
+def avoid_rejected(
+    newest: Snapshot, snapshots: Sequence[Snapshot], point: RestorePoint, cluster: str | None = None
+) -> Choice:
+    """Return `newest`, or the backup that the operator has preferred to it in `cluster`. Raises UnclearChoice."""
+    preferred = next((snapshot for snapshot in snapshots if snapshot.recorded_time == point.backup_ts), None)
+    if newest.generation >= point.generation or not _is_rejected(newest, preferred, point, cluster):
         return Choice(newest)
     rejection = f"{newest.volume} was set back to before {short_id(newest)} on {format_time(point.generation)}"
-    preferred = next((snapshot for snapshot in snapshots if snapshot.time == point.backup_ts), None)
     if preferred is None or point.is_replaced:
         cause = "got other data since" if point.is_replaced else "the backup that it got is not available"
         raise UnclearChoice(f"{rejection}, and {cause}; see `manor backup list`, and choose with --snapshot")
     return Choice(preferred, [f"{rejection}, so that backup is passed over; `--snapshot {short_id(newest)}` uses it"])
+
+
+def _is_rejected(newest: Snapshot, preferred: Snapshot | None, point: RestorePoint, cluster: str | None) -> bool:
+    """Return whether a backup of an earlier generation was taken between the preferred one and its restore.
+
+    Only between clusters does that depend on clocks.
+    """
+    if preferred is not None and newest.sequence and preferred.cluster == newest.cluster == cluster:
+        return _age_order(newest) > _age_order(preferred)
+    return point.backup_ts < newest.time < point.generation
 
 
 def _describe_passed_over(snapshot: Snapshot, cluster: str) -> str:
@@ -170,7 +225,7 @@ def _refuse_recreated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int)
     earlier = [snapshot for snapshot in snapshots if snapshot.volume_id != chosen.volume_id]
     if not chosen.volume_id or not earlier or any(snapshot.restored for snapshot in present):
         return
-    created_at = min(snapshot.generation or snapshot.time for snapshot in present)
+    created_at = min(min(snapshot.generation or snapshot.time, snapshot.time) for snapshot in present)
     if now - created_at < RECOVERY_WITHIN_MS:
         before = format_time(max(created_at - 1000, *(snapshot.time for snapshot in earlier)))
         raise UnclearChoice(
@@ -183,7 +238,7 @@ def _own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> 
     """Return the backups of the volume as a node knows it, newest first."""
     own = [snapshot for snapshot in trace(snapshots, cluster, pin) if snapshot.cluster == cluster]
     if pin is None or not pin.id:  # if an older leader has dropped an id, what came before that id is another volume
-        latest = max((_age_order(snapshot) for snapshot in own if snapshot.volume_id), default=(0, 0))
+        latest = max((_age_order(snapshot) for snapshot in own if snapshot.volume_id), default=(0, 0, 0))
         own = [snapshot for snapshot in own if _age_order(snapshot) > latest]
     own = [snapshot for snapshot in own if snapshot.volume_id == ("" if pin is None else pin.id)]
     own = [snapshot for snapshot in own if pin is None or snapshot.generation <= pin.generation]
@@ -211,20 +266,30 @@ def _kept_by_policy(newest_first: Sequence[Snapshot], keep: Mapping[str, int]) -
     """Return the ids that the policy keeps.
 
     As in restic, `daily=7` is the last backup of each of the last seven days that have one.
+    Nothing expires by its age, so a wrong date only takes the place of one day, week or month.
     """
     kept = {snapshot.id for snapshot in newest_first[: max(1, keep.get("last", 1))]}
     for unit, pattern in _PERIODS.items():
         periods: dict[str, str] = {}
         for snapshot in newest_first:
-            periods.setdefault(datetime.fromtimestamp(snapshot.time // 1000, UTC).strftime(pattern), snapshot.id)
+            periods.setdefault(_period(snapshot, pattern), snapshot.id)
         kept.update(list(periods.values())[: keep.get(unit, 0)])
     return kept
 
 
+def _period(snapshot: Snapshot, pattern: str) -> str:
+    return datetime.fromtimestamp(snapshot.recorded_time // 1000, UTC).strftime(pattern)
+
+
 def _ends_of_generations(newest_first: Sequence[Snapshot]) -> set[str]:
-    """Return the last backup before each recent restore or promotion, which may turn out to be a mistake."""
+    """Return the last backup before each recent restore or promotion, which may turn out to be a mistake.
+
+    The backups of two days must agree that it is no longer recent, because a clock may have jumped.
+    """
+    days = {_period(snapshot, _PERIODS["daily"]): snapshot.recorded_time for snapshot in reversed(newest_first)}
+    now = max(sorted(days.values())[:-1], default=0)
     return {
         earlier.id
         for later, earlier in pairwise(newest_first)
-        if later.generation != earlier.generation and newest_first[0].time - later.generation < RECOVERY_WITHIN_MS
+        if later.generation != earlier.generation and now - max(later.generation, earlier.time) < RECOVERY_WITHIN_MS
     }

@@ -20,6 +20,17 @@ from manor.volumes.pin import excluded_volumes as excluded_volumes
 
 STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
 RECOVERY_WITHIN_MS: Final = 30 * 86_400_000  # a volume that was never restored for longer has a history of its own
+CLOCK_TOLERANCE_MS: Final = 60_000  # by which clocks may differ without being wrong
+
+
+def is_future(time: int, now: int) -> bool:
+    """Return whether something that has happened is dated after `now`. Then a clock was wrong, or is."""
+    return time > now + CLOCK_TOLERANCE_MS
+
+
+def has_passed(span_ms: int, since: int, now: int) -> bool:
+    """Return whether a span of time is over. One that began in the future counts as over."""
+    return now - since >= span_ms or is_future(since, now)
 
 
 class BackupFailed(ManorError):
@@ -61,6 +72,17 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     has_tables: bool | None = None  # of a dump: whether the volume's database had any; None if unknown
     stale: bool = False  # set by `history.trace`
     spare: bool = False  # taken along with the next backup, by another method; restored only by its id
+    sequence: int = (
+        0  # rises with each off-site backup of the volume, whatever the clock says; older releases have none
+    )
+    dated: int = 0  # what its node's clock said, if `history.trace` has corrected `time`
+
+    @property
+    def recorded_time(self) -> int:
+        return self.dated or self.time
+
+    def is_misdated(self, now: int) -> bool:
+        return abs(self.recorded_time - self.time) > CLOCK_TOLERANCE_MS or is_future(self.recorded_time, now)
 
     @property
     def is_dump(self) -> bool:

@@ -34,6 +34,7 @@ PASSES: Final = 4
 FREE_BYTES_MIN: Final = 256 << 20
 MAPPED_FILES: Final = frozenset({"ib_logfile0"})  # a write through mmap need not change a file's time
 SQLITE_HEADER: Final = b"SQLite format 3\0"
+_COARSE_NS: Final = 2_000_000_000
 _RSYNC: Final = ("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--numeric-ids", "--inplace")
 _RSYNC_FILES_CHANGED: Final = (23, 24)
 
@@ -107,13 +108,14 @@ def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -
         raise CannotCopy("full", f"a copy of the database needs {(size + FREE_BYTES_MIN) >> 20} MiB free in {work}")
     bytes_max, errors = None, b""
     for _ in range(PASSES):
-        started_at, recent_ns = time.monotonic(), time.time_ns() - 2_000_000_000  # file times are coarse
+        settled = _settled_files(_list_files(target.path, paths))
+        started_at = time.monotonic()
         if (done := rsync(None)).returncode not in (0, *_RSYNC_FILES_CHANGED):
             errors = done.stderr
             break
         if bytes_max is None:
             bytes_max = max(size * EXPECTED_PAUSE_MAX_S / (time.monotonic() - started_at), SHORT_COPY_BYTES)
-        copied, size = size, _mark_changed(copy, _list_files(target.path, paths), recent_ns)
+        copied, size = size, _mark_changed(copy, _list_files(target.path, paths), settled)
         if size > bytes_max:
             if size > copied / 2:  # more passes would not catch up
                 break
@@ -121,7 +123,7 @@ def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -
         try:
             with _paused(cgroups_using(target)):
                 before = _list_files(target.path, paths)
-                if (size := _mark_changed(copy, before, recent_ns)) <= bytes_max:
+                if (size := _mark_changed(copy, before, settled)) <= bytes_max:
                     done = rsync(PAUSE_MAX_S)
                     if done.returncode == 0 and _list_files(target.path, paths) == before:
                         return
@@ -133,11 +135,17 @@ def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -
     raise CannotCopy("method", f"cannot make a consistent copy of the database: {cause}")
 
 
-def _mark_changed(copy: Path, files: Listing, recent_ns: int) -> int:
+def _settled_files(files: Listing) -> Listing:
+    """Return the files whose next change would alter their entry. File times are coarse, so a recent one may stay."""
+    now_ns = time.time_ns()
+    return {path: entry for path, entry in files.items() if abs(now_ns - entry[1]) > _COARSE_NS}
+
+
+def _mark_changed(copy: Path, files: Listing, settled: Listing) -> int:
     """Have the next pass copy the files that may have changed, and return their size."""
     total = 0
     for path, (size, changed_ns) in files.items():
-        if changed_ns >= recent_ns or os.path.basename(path) in MAPPED_FILES:
+        if settled.get(path) != (size, changed_ns) or os.path.basename(path) in MAPPED_FILES:
             _mark_outdated(copy, path)
             total += size
     return total

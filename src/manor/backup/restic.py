@@ -164,6 +164,7 @@ def tags_of(snapshot: Snapshot) -> list[str]:
     tags = [*_volume_tags(snapshot.volume), f"cluster={snapshot.cluster}", f"method={snapshot.method}"]
     tags += [f"service={snapshot.service}", f"owner={uid}:{gid}:{mode:o}", f"since={snapshot.since}"]
     tags += [f"volume-id={snapshot.volume_id}", f"generation={snapshot.generation}"]
+    tags.append(f"sequence={snapshot.sequence}")
     if snapshot.size is not None:
         tags.append(f"size={snapshot.size}")
     if snapshot.mount is not None:
@@ -200,6 +201,7 @@ def _snapshot_of(listed: _Listed) -> Snapshot:
         spare="spare" in tags,
         volume_id=tags.get("volume-id", ""),
         generation=int(tags.get("generation", 0)),
+        sequence=int(tags.get("sequence", 0)),
         size=int(tags["size"]) if "size" in tags else None,
         mount=_mount_of(tags.get("mount", "")),
         release=unquote(tags.get("release", "")),

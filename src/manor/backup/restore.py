@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
 from pathlib import Path
 from typing import Final
 
 from manor.backup import damage, deferred, dumps, isolated, stored
 from manor.backup.content_check import check_staged
 from manor.backup.drill_lock import end_drills, without_drill
-from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot, Target
-from manor.backup.node import Node
+from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot, Target, has_passed
+from manor.backup.node import Node, now_ms
 from manor.backup.sparse_files import download, plan_download
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
@@ -88,7 +87,8 @@ def is_being_replaced(node: Node, key: str) -> bool:
     try:
         with node.locked(key, wait=False), Volume(node.target(key).path).locked(wait=False):
             staging = Volume(node.target(key).path).hidden(".incoming")
-            return (staging / "data").exists() and time.time() - (staging / "complete").stat().st_mtime < SWAP_WITHIN_S
+            staged_at = int((staging / "complete").stat().st_mtime * 1000)
+            return (staging / "data").exists() and not has_passed(int(SWAP_WITHIN_S * 1000), staged_at, now_ms())
     except BlockingIOError:
         return True
     except (ManorError, OSError):  # nothing is staged, or the backup will report the error

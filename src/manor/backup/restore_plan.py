@@ -60,15 +60,22 @@ class ClusterFacts:
 
     def restore_point(self, key: str, snapshot: Snapshot) -> RestorePoint | None:
         """Return the latest restore point of a volume, in this cluster or the one that took `snapshot`."""
+        published = self.published_point(key, snapshot)
+        return None if published is None else published.point
+
+    def published_point(self, key: str, snapshot: Snapshot) -> PublishedPoint | None:
+        """Return that restore point with its cluster."""
         points = [
-            published.point
+            published
             for published in self.restore_points
             if published.volume in (key, snapshot.volume) and published.cluster in (self.id, snapshot.cluster)
         ]
         pin = self.pins.get(key)
         if pin is not None and pin.restore_point is not None:
-            points.append(pin.restore_point)
-        return max(points, key=lambda point: (point.generation, point.is_replaced), default=None)
+            points.append(PublishedPoint(volume=key, cluster=self.id, point=pin.restore_point))
+        return max(
+            points, key=lambda published: (published.point.generation, published.point.is_replaced), default=None
+        )
 
     def hosts_of(self, project: str) -> list[str]:
         """Return the node of each local volume of a project that is not lost."""
@@ -120,7 +127,9 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
         own = [snapshot for snapshot in snapshots if snapshot.volume == source]
         snapshot = _choose(source, own, request, facts, plan)
         if snapshot is not None and request.snapshot is None:
-            plan.warnings += _compare_with_files(snapshot, history.trace(own, facts.id, facts.pins.get(source)))
+            plan.warnings += _compare_with_files(
+                snapshot, history.trace(own, facts.id, facts.pins.get(source), facts.now)
+            )
         if snapshot is not None or _starts_empty(source, bool(own), request, facts, plan):
             chosen[request.target_of(source)] = snapshot
     if not chosen:
@@ -169,8 +178,8 @@ def chosen_backups(plan: RestorePlan, request: RestoreRequest, facts: ClusterFac
     for step in plan.steps:
         if step.snapshot is not None:
             point = facts.restore_point(step.volume, step.snapshot)
-            if is_picked or (point is not None and point.backup_ts == step.snapshot.time):
-                chosen[step.volume] = step.snapshot.time
+            if is_picked or (point is not None and point.backup_ts == step.snapshot.recorded_time):
+                chosen[step.volume] = step.snapshot.recorded_time
     return chosen
 
 
@@ -274,10 +283,11 @@ def _choose(
     plan.warnings += choice.warnings
     if choice.snapshot is None:
         return None
-    point = facts.restore_point(source, choice.snapshot)
-    if point is None or (request.at is not None and request.at < point.generation):
+    published = facts.published_point(source, choice.snapshot)
+    if published is None or (request.at is not None and request.at < published.point.generation):
         return choice.snapshot
-    choice = history.avoid_rejected(choice.snapshot, snapshots, point)
+    traced = history.trace(snapshots, facts.id, facts.pins.get(source), facts.now)
+    choice = history.avoid_rejected(choice.snapshot, traced, published.point, published.cluster)
     plan.warnings += choice.warnings
     return choice.snapshot
 
@@ -287,9 +297,13 @@ def _compare_with_files(chosen: Snapshot, snapshots: Sequence[Snapshot]) -> list
 
     Raises UnclearChoice if it certainly does: the last off-site backup has found more than a database.
     """
-    earlier = [other for other in snapshots if other.cluster == chosen.cluster and other.time <= chosen.time]
+
+    def order(snapshot: Snapshot) -> tuple[int, int]:
+        return snapshot.time, snapshot.sequence
+
+    earlier = [other for other in snapshots if other.cluster == chosen.cluster and order(other) <= order(chosen)]
     off_site = [other for other in earlier if other.method != STORED and not other.stale]
-    last_two = sorted(off_site, key=lambda other: other.time)[-2:]
+    last_two = sorted(off_site, key=order)[-2:]
     if not chosen.is_dump or [other.spare for other in last_two] != [True, False]:
         return []
     spare, backup = last_two
@@ -376,9 +390,9 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     place = f"stored on {snapshot.node}" if snapshot.method == STORED else "off-site"
     if snapshot.cluster != facts.id:
         place += f", cluster {snapshot.cluster[:8]}"
-    age = span_ms(max(0, facts.now - snapshot.time))
+    age = "" if snapshot.is_misdated(facts.now) else f", over {span_ms(max(0, facts.now - snapshot.time))} ago,"
     is_own = snapshot.volume == step.volume and snapshot.cluster == facts.id
-    loss = f"all writes since the backup, over {age} ago, are given up" if is_own else "all of its content is given up"
+    loss = f"all writes since the backup{age} are given up" if is_own else "all of its content is given up"
     if step.replaces == "new":
         replaces = "nothing that a service has written"
     else:

@@ -81,6 +81,7 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
         restored=status.restored or (pin is not None and pin.restored),
         volume_id="" if pin is None else pin.id,
         generation=0 if pin is None else pin.generation,
+        sequence=max((earlier.sequence for earlier in restic.snapshots(key)), default=0),
         mount=None if pin is None else pin.mount,
         size=Volume(target.path).size(),
         release=release_of_data(target.schedule, key),
@@ -92,6 +93,7 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
             snapshot = replace(
                 snapshot,
                 time=now_ms(),
+                sequence=snapshot.sequence + 1,
                 method=capture.method,
                 service=capture.service,
                 spare=capture.spare,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import groupby
 
@@ -61,7 +62,8 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
         raise ManorError(NOT_ENABLED)
     statuses = _fetch_statuses(context, nodes, name)
     documents, rows = [], []
-    for copies in _traced(listing.snapshots, listing.id, pins):
+    now = int(time.time() * 1000)
+    for copies in _traced(listing.snapshots, listing.id, pins, now):
         snapshot = copies[0]
         is_own = snapshot.cluster == listing.id
         is_stored = snapshot.method == STORED
@@ -73,7 +75,7 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
         rows.append([
             snapshot.volume, format_time(snapshot.time), snapshot.method, short_id(snapshot),
             THIS_CLUSTER if is_own else snapshot.cluster[:8], format_size(snapshot.size), place, drill or "-",
-            _note(snapshot, pins.get(snapshot.volume), is_own=is_own),
+            _note(snapshot, pins.get(snapshot.volume), now, is_own=is_own),
         ])  # fmt: skip
     for key, file in saved.items():
         rows.append(
@@ -87,23 +89,28 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
             context.warn(text)
 
 
-def _traced(snapshots: Sequence[Snapshot], cluster: str, pins: Mapping[str, VolumePin]) -> list[list[Snapshot]]:
+def _traced(
+    snapshots: Sequence[Snapshot], cluster: str, pins: Mapping[str, VolumePin], now: int
+) -> list[list[Snapshot]]:
     """Return each backup with its copies on other nodes, oldest first."""
-    copies: dict[tuple[int, str, str], list[Snapshot]] = {}
+    copies: dict[tuple[int, str, int, str], list[Snapshot]] = {}
     by_volume = sorted(snapshots, key=lambda snapshot: snapshot.volume)
     for key, group in groupby(by_volume, lambda snapshot: snapshot.volume):
-        for snapshot in history.trace(list(group), cluster, pins.get(key)):
-            copies.setdefault((snapshot.time, key, snapshot.id), []).append(snapshot)
+        for snapshot in history.trace(list(group), cluster, pins.get(key), now):
+            copies.setdefault((snapshot.time, key, snapshot.sequence, snapshot.id), []).append(snapshot)
     return [copies[identity] for identity in sorted(copies)]
 
 
-def _note(snapshot: Snapshot, pin: VolumePin | None, *, is_own: bool) -> str:
+def _note(snapshot: Snapshot, pin: VolumePin | None, now: int, *, is_own: bool) -> str:
     if snapshot.stale:
         return f"stale copy on {snapshot.node}"
     is_deleted = is_own and (pin is None or pin.id not in ("", snapshot.volume_id))
     if is_deleted:
         return "deleted volume"
-    return "spare" if snapshot.spare else ""
+    notes = ["spare"] if snapshot.spare else []
+    if snapshot.is_misdated(now):
+        notes.append(f"wrong clock: dated {format_time(snapshot.recorded_time)}")
+    return ", ".join(notes)
 
 
 def _drill_result(snapshot: Snapshot, status: VolumeBackupStatus | None) -> str | None:
