@@ -90,3 +90,16 @@ def test_nothing_is_remembered_for_longer_than_needed_nor_for_strangers() -> Non
 def test_nonsense_is_refused_without_trying(header: str) -> None:
     with pytest.raises(BadSignature, match="not a signed request"):
         RequestVerifier(KEYS).verify(header, **REPORT, now=NOW)
+
+
+@pytest.mark.parametrize("wrong_s", [30 * 86_400, -30 * 86_400, 200])
+def test_after_a_clock_is_corrected_new_requests_are_accepted_and_no_old_one(wrong_s: int) -> None:
+    verifier = RequestVerifier(KEYS)
+    times = [NOW, *(NOW + wrong_s + second for second in range(0, 300, 10))]
+    requests = {now: signed(now) for now in times}
+    for now, request in requests.items():
+        verifier.verify(request, **REPORT, now=now)
+    assert verifier.verify(signed(NOW + 300), **REPORT, now=NOW + 300) == "77985419"
+    for now, request in requests.items():
+        with pytest.raises(BadSignature, match="replayed"):
+            verifier.verify(request, **REPORT, now=now)

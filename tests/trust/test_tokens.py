@@ -40,6 +40,7 @@ def test_a_token_ends_when_its_time_is_over_even_if_remembered(tmp_path: Path) -
     assert known.authenticate(secret, now=NOW + 59) is not None
     assert known.remembered(secret, now=NOW + 61) is None
     assert known.authenticate(secret, now=NOW + 61) is None
+    assert known.authenticate(secret, now=NOW) is not None  # that clock was ahead, and has been corrected
 
 
 def test_a_day_is_a_good_end_too(tmp_path: Path) -> None:

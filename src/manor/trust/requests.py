@@ -4,6 +4,9 @@ TIME is milliseconds since 1970 in decimal, NONCE 16 random bytes in hex, FROM a
 MAC in hex. The MAC is over these lines, joined by newlines: `manor-request.2`, method, path with query as sent, TIME,
 NONCE, FROM, TO, the BLAKE2b (32 bytes, hex) of the body. A request is valid for a minute around its TIME, only once,
 and only for its recipient.
+
+A clock that is set back makes old requests valid again. They are recognised by their nonces, of which the verifier
+keeps the last `_EXPIRED_MAX`. Refusing all of that period instead would cut off a node whose clock was ahead.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ SCHEME: Final = "Manor"
 WINDOW_S: Final = 60.0  # the tolerated clock skew, in either direction
 NONCE_BYTES: Final = 16
 NONCES_MAX: Final = 200_000  # 1,000 nodes sending one request a second, for two windows, and as much again
+_EXPIRED_MAX: Final = 32_768
+_EXPIRED_BYTES: Final = 8  # of each such nonce
 
 assert NONCES_MAX >= 1_000 * 2 * WINDOW_S
 
@@ -91,7 +96,8 @@ class RequestVerifier:
         self._own_id = own_id
         self._seen: set[str] = set()
         self._by_age: list[tuple[int, str]] = []  # heap of (TIME, NONCE) of what is in _seen
-        self._forgotten_until_ms = 0  # older requests are refused even if the clock is set back
+        self._expired = bytearray()  # the nonces that have left `_seen`, oldest first
+        self._expired_until_ms = 0  # the latest TIME among them
 
     def take_keys(self, keys: PurposeKeys) -> None:
         """Switch to reloaded keys, keeping the nonces already seen."""
@@ -117,7 +123,7 @@ class RequestVerifier:
                 f"signed {abs(sent_at_ms - now_ms) / 1000:.0f} s from now by our clock; the clock skew limit is 60 s"
             )
         self._forget(before_ms=now_ms - int(WINDOW_S * 1000))
-        if sent_at_ms < self._forgotten_until_ms or nonce in self._seen:
+        if nonce in self._seen or (sent_at_ms <= self._expired_until_ms and _shortened(nonce) in self._expired):
             raise BadSignature("replayed request; a signature is valid once")
         if len(self._seen) >= NONCES_MAX:
             raise BadSignature(f"more than {NONCES_MAX} signed requests in two minutes; try again later")
@@ -126,9 +132,16 @@ class RequestVerifier:
         return node_id
 
     def _forget(self, *, before_ms: int) -> None:
-        self._forgotten_until_ms = max(self._forgotten_until_ms, before_ms)
         while self._by_age and self._by_age[0][0] < before_ms:
-            self._seen.discard(heapq.heappop(self._by_age)[1])
+            sent_at_ms, nonce = heapq.heappop(self._by_age)
+            self._seen.discard(nonce)
+            self._expired += _shortened(nonce)
+            self._expired_until_ms = max(self._expired_until_ms, sent_at_ms)
+        del self._expired[: -_EXPIRED_MAX * _EXPIRED_BYTES]
+
+
+def _shortened(nonce: str) -> bytes:
+    return bytes.fromhex(nonce)[-_EXPIRED_BYTES:]
 
 
 def _signed(method: str, path: str, sent_at: str, nonce: str, node_id: str, to: str, body: bytes) -> bytes:
