@@ -733,3 +733,12 @@ def test_a_crash_loop_is_paced_by_the_time_that_a_start_takes(launch_s, period_s
         world.end("shop/web.0", KILLED)
     assert starts[5] - starts[4] == pytest.approx(max(1, launch_s), abs=0.1)
     assert starts[7] - starts[6] == pytest.approx(period_s, abs=0.1)
+
+
+def test_the_published_times_follow_a_corrected_clock() -> None:
+    world = World(wanted(instance("site/web.0")), to_epoch_s=7200.0)
+    world.tick()
+    world.launch()
+    (before,) = world.core.statuses()
+    world.core.clock_stepped(-7_200_000)
+    assert world.core.statuses() == (replace(before, since=before.since - 7_200_000),)

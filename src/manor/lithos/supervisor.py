@@ -18,6 +18,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from manor.lithos import events as e
 from manor.lithos import hooks
 from manor.lithos.agenda import Agenda
@@ -482,6 +484,16 @@ class Supervisor:
         )
         slot.ever_ready |= ending.code == 0
         return [e.WriteFinalExits(dict(self.final_exits))]
+
+    def clock_stepped(self, step_ms: int) -> None:
+        """Publish all times by the wall clock as it is now. The caller stores `final_exits` again."""
+        self._to_epoch_s += step_ms / 1000
+        self._statuses.clear()
+        for name, final_exit in self.final_exits.items():
+            self.final_exits[name] = msgspec.structs.replace(final_exit, at=final_exit.at + step_ms)
+        for slot in self._slots.values():
+            if slot.final_exit is not None:
+                slot.final_exit = msgspec.structs.replace(slot.final_exit, at=slot.final_exit.at + step_ms)
 
     def _removal(self, record: Record) -> e.Remove:
         self._removal_counts[record.name] += record.id not in self._removals

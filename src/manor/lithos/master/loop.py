@@ -21,6 +21,7 @@ import msgspec
 from manor.container.launch import LaunchFailed, send_signal
 from manor.container.pid_one import discards_signal
 from manor.kernel import cgroups, pidfds, process
+from manor.kernel.clock import ClockSteps, wall_offset_s
 from manor.kernel.cpu_meter import CpuMeter, has_advanced
 from manor.kernel.files import remove_tree
 from manor.kernel.sd_notify import notify, watchdog_interval_s
@@ -78,6 +79,7 @@ REMOVE_AGAIN_S: Final = 10.0
 UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progress
 LAST_SIGNALS_TURNS: Final = 0  # deprecated: signals that the loop does not read stay pending
 EXTEND_EVERY_S: Final = 10.0  # how often the service manager is asked for more time to stop
+_CLOCK_EVERY_S: Final = 1.0
 
 _ENDINGS: Final = (e.Ended, e.NotLaunched, e.LaunchDeferred, e.LaunchInterrupted, e.ProcessChanged)
 
@@ -131,6 +133,7 @@ class Master:
         self._preparer = ImagePreparer(host, self._services, sandboxes)
         final_exits = _stored_final_exits(host.places.final_exits)
         self._boot_hold = BootHold(host.config, host.places, boot_id, process.boottime(), earlier.values())
+        self._clock_steps = ClockSteps()
         self._supervisor = Supervisor(
             wanted,
             now=process.boottime(),
@@ -141,7 +144,7 @@ class Master:
             earlier=earlier,
             drain_delay=self._network.drain_delay,
             plan_drain=self._network.plan_drain,
-            to_epoch_s=time.time() - process.boottime(),
+            to_epoch_s=wall_offset_s(),
             final_exits=final_exits,
             unready_dependency=self._unready_dependency,
             is_held=lambda instance, now: self._boot_hold.holds(instance, self._wanted.instances.values(), now),
@@ -198,6 +201,7 @@ class Master:
         self._spawn("", self._preparer.run(self._with_child, self._status.touch))
         self._spawn("", watch_shipped_volumes(self._host.places.shipped))
         self._spawn("", watch_stale_copies(self._host.config, self._host.places))
+        self._spawn("", self._follow_clock())
         if self._bridged:
             self._spawn("", keep_rules(self._host.config, self._with_child))
         if (interval_s := watchdog_interval_s()) is not None:
@@ -293,6 +297,16 @@ class Master:
         """Return the paths of the images that instances may be started with."""
         configured = (instance.image for instance in self._wanted.instances.values())
         return list(map(str, {*configured, *(image for _, image in self._preparer.announced())}))
+
+    async def _follow_clock(self) -> None:
+        """Publish the status again after each step of the wall clock: the leader takes ages from its times."""
+        while True:
+            await asyncio.sleep(_CLOCK_EVERY_S)
+            if step_ms := self._clock_steps.take():
+                self._supervisor.clock_stepped(step_ms)
+                if self._supervisor.final_exits:
+                    self._write_final_exits(self._supervisor.final_exits)
+                self._status.hurry()
 
     async def _repeat(self, every_s: float, assignment: str) -> None:
         while True:

@@ -31,7 +31,7 @@ def read_temporary(path: Path, *, max_age_s: float = LIFETIME_S) -> TemporarySer
     The file expires, in case the test was killed together with its watchdog.
     """
     try:
-        if time.time() - path.stat().st_mtime > max_age_s:
+        if abs(time.time() - path.stat().st_mtime) > max_age_s:
             return None
         return msgspec.json.decode(path.read_bytes(), type=TemporaryServices)
     except (OSError, msgspec.MsgspecError):

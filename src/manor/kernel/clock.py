@@ -1,0 +1,71 @@
+"""Steps of the wall clock, which show as a change of its offset from the boot clock.
+
+Durations use a monotonic clock. Whatever has to keep wall-clock times moves them along with each step; see
+`docs/internals/clocks.md`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+STEP_MIN_MS: Final = 5_000  # smaller ones add up, and are waited out
+_SETTLES_WITHIN_S: Final = 86_400.0
+
+
+def _boot_s() -> float:
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def wall_offset_s() -> float:
+    """Return what to add to the boot clock to get Unix time."""
+    return time.time() - _boot_s()
+
+
+class ClockSteps:
+    """Detects the steps of the wall clock since it was created."""
+
+    def __init__(self) -> None:
+        self._offset_s = wall_offset_s()
+
+    def take(self) -> int:
+        """Return by how many ms the clock has stepped since the last step, usually 0.
+
+        It counts whole seconds, so that a step and its correction cancel out exactly.
+        """
+        step_ms = 1000 * round(wall_offset_s() - self._offset_s)
+        if abs(step_ms) < STEP_MIN_MS:
+            return 0
+        self._offset_s += step_ms / 1000
+        return step_ms
+
+
+class _SettledClock:
+    def __init__(self) -> None:
+        self._offset_s = wall_offset_s()
+        self._ahead_since: float | None = None
+
+    def time(self) -> float:
+        boot_s, offset_s = _boot_s(), wall_offset_s()
+        if offset_s - self._offset_s >= STEP_MIN_MS / 1000:
+            self._ahead_since = self._ahead_since or boot_s
+            if boot_s - self._ahead_since < _SETTLES_WITHIN_S:
+                return boot_s + self._offset_s
+        self._offset_s, self._ahead_since = offset_s, None
+        return boot_s + offset_s
+
+
+_settled = _SettledClock()
+
+
+def settled_time() -> float:
+    """Return Unix time for deleting by age. A step forward counts only once it has lasted for a day."""
+    return _settled.time()
+
+
+def newest_first(paths: Iterable[Path]) -> list[Path]:
+    """Sort files whose names begin with `MS-`. Those from the future were written before a correction, and go last."""
+    limit = f"{int(time.time() * 1000) + STEP_MIN_MS:013d}"
+    return sorted(paths, key=lambda path: (path.name < limit, path.name), reverse=True)
