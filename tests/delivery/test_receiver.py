@@ -225,7 +225,7 @@ def test_what_nobody_needs_goes_after_a_day(node: Node, tmp_path: Path, monkeypa
     node.receiver.sweep("site")
     assert any((node.images / ".objects").iterdir())
     later = __import__("time").time() + 25 * 3600
-    monkeypatch.setattr("manor.delivery.receiver.time.time", lambda: later)
+    monkeypatch.setattr("manor.delivery.receiver.settled_time", lambda: later)
     node.receiver.sweep("site")
     kept = {path.stat().st_ino for path in (node.images / "app.3").rglob("*") if path.is_file()}
     assert {path.stat().st_ino for path in (node.images / ".objects").iterdir()} == kept

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import sys
-import time
 from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 
 from manor.config.errors import visible
+from manor.http.agent_clock import cluster_time
 
 
 def print_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
@@ -52,8 +52,8 @@ def _print_drawn(head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def ago(moment_ms: float | None) -> str:
-    """Return how long ago, by this machine's clock; `-` if never."""
-    return "-" if not moment_ms else span_ms(max(0.0, time.time() * 1000 - moment_ms))
+    """Return how long ago, by the cluster's clock; `-` if never."""
+    return "-" if not moment_ms else span_ms(max(0.0, cluster_time() * 1000 - moment_ms))
 
 
 def span_ms(milliseconds: float) -> str:

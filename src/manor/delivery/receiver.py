@@ -32,6 +32,7 @@ from manor.delivery.manifest import HASHERS, Manifest, build, hash_file, parse
 from manor.delivery.names import check_id, check_image_name, check_sandbox_name
 from manor.delivery.objects import ImageTree, hash_pieces, remove_unused_objects
 from manor.delivery.times import parse_times
+from manor.kernel.clock import settled_time
 from manor.kernel.files import remove_tree, sync_directory, write_whole
 
 STAGING: Final = ".staging"
@@ -211,7 +212,7 @@ class Receiver:
 
     def recent(self, sandbox: str, within_s: float) -> list[str]:
         """Names of recently delivered images."""
-        root, since = self._state / sandbox, time.time() - within_s
+        root, since = self._state / sandbox, settled_time() - within_s
         return [
             str(path.relative_to(root)).removesuffix(".manifest")
             for path in root.glob("**/*.manifest")
@@ -228,7 +229,7 @@ class Receiver:
 
     def expire(self, sandbox: str) -> None:
         """Discard the deliveries that nobody has resumed in time. Cheap enough to call often."""
-        before = time.time() - RESUMABLE_S
+        before = settled_time() - RESUMABLE_S
         if (place := self._places(sandbox)) is not None:
             self._discard_idle(place.image_dir, before)
         active = {id for _sandbox, _name, id in self._coming.copy()}
@@ -238,7 +239,7 @@ class Receiver:
 
     def sweep(self, sandbox: str, kept_s: float = KEPT_S) -> None:
         """Garbage-collect failed deliveries, old manifests, and objects that have been unreferenced for `kept_s`."""
-        place, now = self._places(sandbox), time.time()
+        place, now = self._places(sandbox), settled_time()
         if place is None:
             return
         self.expire(sandbox)

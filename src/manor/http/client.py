@@ -22,6 +22,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.http import agent_clock
 from manor.http.ssh import session_command
 from manor.http.tunnels import SSH_ENDS_WITHIN_S as SSH_ENDS_WITHIN_S
 from manor.http.tunnels import tunnel
@@ -212,6 +213,7 @@ class Client:
                     connection.sock.settimeout(self.answer_within_s)
                 connection.request(method, path, content, sent | dict(headers or {}))
                 response = connection.getresponse()
+                agent_clock.note_date(response.getheader("Date", ""))
                 received = response.read(ANSWER_BYTES_MAX + 1)
             except TimeoutError as error:
                 raise NoAnswer(f"{self._describe(path)}: no answer within {self.answer_within_s:g} s") from error

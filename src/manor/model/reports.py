@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -184,6 +185,12 @@ class Reports:
         for listener in self.listeners:
             listener()
         return True
+
+    def move_times(self, by_ms: int) -> None:
+        """Follow a step of our clock. The reports are replaced, because a round may be reading them."""
+        self.by_id = copy.deepcopy(self.by_id)
+        for report in self.by_id.values():
+            _move_times(report, by_ms)
 
     def doubt_readiness(self, id: str) -> None:
         """Stop counting a dead node's instances as ready. They may still run, but it may also return from a boot."""

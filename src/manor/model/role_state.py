@@ -268,6 +268,7 @@ class RoleState(_State, kw_only=True):
     watch: Watch | None = None  # of the latest update
     previous_watch: Watch | None = None  # it resumes if that update is undone
     receipts: list[Receipt] = []  # oldest first
+    clock_shift_ms: int = 0  # a copy of the cluster's
 
     def will_start(self, daemon: str) -> bool:
         """Return whether an update will start the daemon. Between its stop and its start, it has no instance."""
@@ -329,6 +330,7 @@ class ClusterState(_State, kw_only=True):
     volume_operations: dict[str, Operation] = {}  # by id
     rebalancing: Rebalancing | None = None
     allowed_domains: dict[str, DomainAllowance] = {}
+    clock_shift_ms: int = 0  # by how much steps of the clock have moved all times; see the scheduler's `clock_steps.py`
 
     def volumes_on(self, host: str) -> list[str]:
         return sorted(key for key, pin in self.volumes.items() if pin.host == host)
@@ -543,5 +545,6 @@ def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
         volumes=pins,
         volume_operations=merge_operations(state.volume_operations for state in states),
         rebalancing=next((state.rebalancing for state in states if state.rebalancing), None),
+        clock_shift_ms=max((state.clock_shift_ms for state in states), key=abs, default=0),
         returning=sorted({host for state in states for host in state.returning}),
     )

@@ -8,6 +8,7 @@ a schedule is identified by hash *and* timestamp.
 from __future__ import annotations
 
 import hashlib
+import itertools
 import json
 import re
 from collections import OrderedDict
@@ -219,9 +220,17 @@ def is_same_json(one: object, other: object) -> bool:
 
 
 def ancestors_of(parents: Iterable[Envelope]) -> tuple[tuple[str, int], ...]:
-    """Return the ancestors of a child: its parents, then theirs, newest first, each once."""
-    known = {key for parent in parents for key in (parent.key, *parent.ancestors)}
-    return tuple(sorted(known, key=lambda key: (-key[1], key[0]))[:ANCESTORS_MAX])
+    """Return the ancestors of a child: its parents, then theirs, newest first, each once.
+
+    Each parent's list keeps its order, so those that a wrong clock has dated ahead leave it in their turn.
+    """
+    parents = in_order(None, parents)
+    earlier: list[tuple[int, tuple[str, int]]] = []
+    for parent in parents:
+        never_rising = itertools.accumulate((timestamp for _, timestamp in parent.ancestors), min)
+        earlier += zip(never_rising, parent.ancestors, strict=True)
+    earlier.sort(key=lambda entry: -entry[0])
+    return tuple(dict.fromkeys([*(parent.key for parent in parents), *(key for _, key in earlier)]))[:ANCESTORS_MAX]
 
 
 def in_order(own: Envelope | None, others: Iterable[Envelope]) -> tuple[Envelope, ...]:
@@ -240,7 +249,12 @@ def true_parents(own: Envelope | None, fetched: Iterable[Envelope]) -> tuple[tup
     ancestors = {key for envelope in candidates for key in envelope.ancestors}
     youngest = [envelope for envelope in candidates if envelope.key not in ancestors]  # by descent: clocks may be wrong
     newest = max(youngest, key=lambda envelope: (envelope.timestamp, envelope.hash), default=None)
-    kept = tuple(envelope for envelope in youngest if envelope is newest or not is_leftover(envelope.timestamp, newest))
+    last_epoch = 0 if newest is None else newest.epoch  # a later leader's schedule is no leftover, whatever its time
+    kept = tuple(
+        envelope
+        for envelope in youngest
+        if envelope is newest or envelope.epoch > last_epoch or not is_leftover(envelope.timestamp, newest)
+    )
     return kept, [envelope for envelope in candidates if envelope not in kept]
 
 

@@ -12,6 +12,7 @@ import msgspec
 
 from manor.kernel.files import write_whole
 from manor.model.backup_status import NodeBackups
+from manor.model.stored_backups import order_of
 
 STATUS_FILE: Final = Path("/var/lib/manor/backup-status.json")
 
@@ -35,7 +36,7 @@ def read_volume_id(backup: Path) -> str:
 
 def expire_files(newest: Path, keep: int) -> None:
     """Delete old backups, keeping `keep` of them and the last one of each earlier volume of this name."""
-    older = sorted(set(newest.parent.glob("[0-9]*")) - {newest}, reverse=True)
+    older = sorted(set(newest.parent.glob("[0-9]*")) - {newest}, key=lambda path: order_of(path.name), reverse=True)
     covered = {read_volume_id(newest)}
     for count, backup in enumerate(older, start=2):
         volume_id = read_volume_id(backup)

@@ -11,7 +11,6 @@ import contextlib
 import hashlib
 import logging
 import random
-import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -19,6 +18,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from manor.kernel.clock import settled_time
 from manor.kernel.files import write_whole
 from manor.model.role_state import RoleState
 from manor.model.views.events import ReleaseEvent, events_in
@@ -105,7 +105,7 @@ class ReleaseLog:
             known = {event.key: event for event in self.events(role)}
             merged = {event.key: event for event in events} | known
             kept = [merged[key] for key in sorted(merged)[-EVENTS_MAX:]]
-            if kept[-1].kind == "removed" and kept[-1].at < time.time() * 1000 - REMOVED_KEPT_MS:
+            if kept[-1].kind == "removed" and kept[-1].at < settled_time() * 1000 - REMOVED_KEPT_MS:
                 kept = kept[-1:]
             self._events[role] = kept
             new += [(role, event) for event in kept if event.key not in known]

@@ -163,6 +163,7 @@ class Daemon:
             self.service_map.want(applied)
             self.ingress.want(applied)
             self.certificates.domains = served_domains(applied.data)
+        self.rounds.adopted(envelope)
         self.syncer.want(envelope)
         self.deployer.want(applied)
         self.delivered.want(envelope)
@@ -226,6 +227,7 @@ class Daemon:
         self.rounds = Rounds(
             self.node, Metrics(Client(options.cantal_url, timeout=METRICS_WITHIN_S)), history, options.config_dir
         )
+        self.network.on_clock_step += [self.rounds.clock_stepped, self.deployer.clock_stepped]
         self.delivered = ImageService(self.node, self.rounds.reports, peers, self.deployer, options)
         self.reporter = Reporter(
             self.node,

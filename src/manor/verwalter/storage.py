@@ -17,6 +17,7 @@ import msgspec
 import zstandard
 
 from manor.config.errors import ManorError
+from manor.kernel.clock import newest_first
 from manor.kernel.files import UNFINISHED, write_whole
 from manor.model.schedule import BadSchedule, Envelope, decode, encode
 
@@ -147,7 +148,7 @@ class Storage:
         self._write("schedule.json", text)
         name = f"schedules/{_kept_name(envelope)}"
         self._write(name, zstandard.compress(text, 1))
-        for path in _superfluous(sorted(self._kept.glob("*.zst"), reverse=True)):
+        for path in _superfluous(newest_first(self._kept.glob("*.zst"))):
             path.unlink(missing_ok=True)
 
     def sync_schedule(self, envelope: Envelope) -> None:
@@ -164,12 +165,12 @@ class Storage:
 
     def kept(self) -> list[tuple[str, int]]:
         """Return the hash and timestamp of each stored schedule, newest first."""
-        names = sorted((path.name.removesuffix(".zst") for path in self._kept.glob("*.zst")), reverse=True)
+        names = [path.name.removesuffix(".zst") for path in newest_first(self._kept.glob("*.zst"))]
         return [(hash, int(timestamp)) for timestamp, _, hash in (name.partition("-") for name in names)]
 
     def kept_schedule(self, prefix: str) -> Envelope | None:
         """Return the newest stored schedule with this hash prefix."""
-        for path in sorted(self._kept.glob("*.zst"), reverse=True):
+        for path in newest_first(self._kept.glob("*.zst")):
             if path.name.partition("-")[2].startswith(prefix):
                 with contextlib.suppress(OSError, BadSchedule, zstandard.ZstdError):
                     return self._unpacked(path)

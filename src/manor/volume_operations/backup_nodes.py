@@ -18,7 +18,11 @@ from manor.backup.restore_plan import is_selected as is_selected
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature
+from manor.http.agent_clock import cluster_time
+from manor.kernel.clock import STEP_MIN_MS
 from manor.model.responses import NodeInfo
+from manor.model.role_state import cluster_state
+from manor.model.stored_backups import corrected_times
 from manor.model.views.volumes import Inventory, take_inventory
 from manor.provision.calls import Call
 from manor.provision.remote import Remote, RemoteFailed
@@ -88,7 +92,17 @@ class BackupNodes:
         for node in sorted(holders - inventory.live_nodes):
             self.transfer.say(f"warning: the backups on {node} are left out: it is dead")
         found = (snapshot for node in sorted(inventory.live_nodes) for snapshot in list_on(node))
-        return [snapshot for snapshot in found if is_selected(snapshot.volume, name)]
+        return self._in_order_of_making([snapshot for snapshot in found if is_selected(snapshot.volume, name)])
+
+    def _in_order_of_making(self, files: list[Snapshot]) -> list[Snapshot]:
+        """Correct the times of stored backups where a wrong clock has named one."""
+        shift_ms = cluster_state(self.transfer.schedule()).clock_shift_ms if files else 0
+        now = int(1000 * cluster_time()) + STEP_MIN_MS
+        times = {
+            volume: corrected_times({file.id for file in files if file.volume == volume}, shift_ms, now)
+            for volume in {file.volume for file in files}
+        }
+        return [replace(file, time=times[file.volume].get(file.id, file.time)) for file in files]
 
     def list_all(self, name: str | None, *, stored_only: bool = False, on_all_nodes: bool = False) -> Response:
         """Off-site and stored backups. Of a file's two copies, that on the volume's own node comes first."""

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
 from manor.volumes.operation import Operation, Phase
 from manor.volumes.pin import State, VolumePin
+
+_AHEAD_MAX_MS: Final = 5_000
 
 
 def merge_pins(tables: Iterable[Mapping[str, VolumePin]], deleted: Mapping[str, int]) -> dict[str, VolumePin]:
@@ -54,6 +57,13 @@ def merge_operations(tables: Iterable[Mapping[str, Operation]]) -> dict[str, Ope
         for id, operation in table.items():
             merged[id] = max(merged.get(id, operation), operation, key=rank)
     return dict(sorted(merged.items()))
+
+
+def record_start(pins: dict[str, VolumePin], now: int) -> None:
+    """Store when a generation began if it is ahead of the clock, as it is after a leader's clock was."""
+    for key, pin in pins.items():
+        if pin.began_at > now + _AHEAD_MAX_MS:
+            pins[key] = replace(pin, began_ts=now)
 
 
 def record_epoch(pins: dict[str, VolumePin], before: Mapping[str, VolumePin], epoch: int) -> None:

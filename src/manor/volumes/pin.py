@@ -100,6 +100,7 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     created_ts: int = 0  # its first generation
     arrivals: list[Arrival] = []  # the latest ones
     epoch: int = 0  # of the leader that began this generation
+    began_ts: int = 0  # see `began_at`
     swap: str = ""  # while it is SWAPPING: the id of that operation
     move_source: str = ""  # meanwhile: the node whose copy still has every write
     oldest_copy: int = 0  # a copy whose label has a lower generation is outdated, even on the right node
@@ -120,6 +121,11 @@ class VolumePin(_Record, frozen=True, kw_only=True):
         counter, it survives an older leader and the loss of the newest schedules.
         """
         return self.ts
+
+    @property
+    def began_at(self) -> int:
+        """Return when the generation began. That is the generation itself, unless a clock has been wrong."""
+        return self.began_ts or self.ts
 
     @property
     def state(self) -> State:

@@ -89,7 +89,8 @@ def begin_generation(pin: VolumePin, event: Event, host: str, now: int) -> Volum
         # A conversion ends with its node's copy.
         kept = replace(pin.replication, failing_ts=None, error="") if pin.replication and pin.is_movable else None
         pin = replace(pin, replication=kept)
-    return replace(advance(pin, event), host=host, ts=generation, arrivals=arrivals, empty_on=[], oldest_copy=0)
+    pin = replace(advance(pin, event), host=host, ts=generation, began_ts=0)
+    return replace(pin, arrivals=arrivals, empty_on=[], oldest_copy=0)
 
 
 def hand_over(pin: VolumePin, host: str, now: int) -> VolumePin:

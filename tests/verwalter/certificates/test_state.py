@@ -1,17 +1,21 @@
 """Merging, retry pauses, and the validation of users' certificates."""
 
+import asyncio
 import random
 from functools import reduce
 from itertools import permutations
+from types import SimpleNamespace
 
 import pytest
 
 from manor.verwalter.certificates import policy
 from manor.verwalter.certificates.pem import InvalidCertificate, generate_key, parse_certificate
 from manor.verwalter.certificates.replica import Replica
+from manor.verwalter.certificates.service import CertificateService, now_ms
 from manor.verwalter.certificates.state import Account, Certificate, Order, Outcome, State, encode, merge, revise
 from manor.verwalter.settings import Acme
 from tests.verwalter.certificates.pebble import self_signed
+from tests.wrong_clock import step_clock as step_clock
 
 
 def test_copies_converge_in_any_order():
@@ -76,3 +80,14 @@ def test_a_node_that_cannot_reach_itself_delays_a_renewal_by_half_an_hour():
     present = Certificate(not_before=0, not_after=90 * 24 * policy.HOUR)
     order = Order(due_since=policy.HOUR, obstacle="its address does not respond on port 80")
     assert [policy.should_open(order, present, minutes * policy.MINUTE) for minutes in (89, 90)] == [False, True]
+
+
+@pytest.mark.parametrize("seconds_ahead", [3 * 86_400, -3 * 86_400])
+def test_a_step_of_the_clock_neither_ends_nor_prolongs_a_pause(tmp_path, step_clock, seconds_ahead):
+    replica = Replica(tmp_path / "certificates.json", SimpleNamespace(term=lambda: 1))
+    order = Order(directory=str(Acme().directory), retry_at=now_ms() + policy.HOUR)
+    replica.update(State(orders={"shop.test": order}))
+    service = CertificateService(replica, Acme())
+    step_clock(seconds_ahead)
+    assert not asyncio.run(service.advance("shop.test"))
+    assert replica.state.orders["shop.test"].retry_at == order.retry_at + 1000 * seconds_ahead

@@ -158,7 +158,7 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("cpu_high warning - n2", "99% used", lambda w: w.measure("cpu", 0.99)),
     ("clock_skew warning - n2", "n2 is 12 s off", lambda w: w.offsets.update(n2=-12_000)),
     ("clock_skew warning - n1", "n1 is 12 s off", lambda w: w.offsets.update(n2=12_000, n3=12_000)),
-    ("clock_skew critical - n2", "3600 s off", lambda w: w.measure("clock", NOW / 1000 + 3600)),
+    ("clock_skew critical - n2", "60 minutes off", lambda w: w.measure("clock", NOW / 1000 + 3600)),
     ("node_drained warning - n2", "over a day",
      lambda w: w.state.update(_cluster={"modes": {"n2": {"mode": "drain", "ts": OLD}}})),
     ("network_broken critical - n2", "fails on n2: lost", lambda w: w.lose_packets()),

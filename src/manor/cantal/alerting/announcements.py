@@ -14,6 +14,7 @@ from manor.cantal.alerting.alerts import Alert
 
 ANNOUNCEMENT: Final = "ManorRelease"  # the `alertname`
 _REMEMBERED_MS: Final = 2 * 86_400_000  # longer than verwalter lists them
+_REMEMBERED_MIN: Final = 50
 _MESSAGE_CHARACTERS_MAX: Final = 600
 
 
@@ -52,7 +53,8 @@ class AnnouncementLog(msgspec.Struct, frozen=True):
         return [entry for entry in announcements if entry.at >= self.since and entry.id not in self.sent]
 
     def with_sent(self, announcement: Announcement) -> AnnouncementLog:
-        recent = {id: at for id, at in self.sent.items() if at > announcement.at - _REMEMBERED_MS}
+        last_ids = list(self.sent)[-_REMEMBERED_MIN:]  # this one may be dated ahead
+        recent = {id: at for id, at in self.sent.items() if at > announcement.at - _REMEMBERED_MS or id in last_ids}
         return AnnouncementLog(self.since, recent | {announcement.id: announcement.at})
 
     def merged(self, other: AnnouncementLog | None) -> AnnouncementLog:

@@ -206,7 +206,8 @@ class Alerting:
         outbox = self.replica.outboxes[receiver.key]
         empty = AnnouncementLog(since=int(time.time() * 1000))
         while self._problems is not None:
-            outbox.log.releases = outbox.log.releases or empty
+            started = AnnouncementLog(since=int(time.time() * 1000))  # earlier than `empty` if the clock was ahead
+            outbox.log.releases = started.merged(outbox.log.releases or empty)
             await asyncio.sleep(_ANNOUNCE_EVERY_S)
             if receiver.key not in self.replica.sends_to:
                 continue

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -15,6 +14,7 @@ from manor.config.errors import ManorError
 from manor.deployment.execute.ingress_changes import wait_for_certificates
 from manor.deployment.node_features import require_feature
 from manor.features import Feature
+from manor.http.agent_clock import cluster_time
 from manor.http.client import Refused
 from manor.model.responses import CertificateInfo
 
@@ -81,7 +81,7 @@ def _read(path: Path) -> str:
 
 
 def _row(certificate: CertificateInfo) -> tuple[str, ...]:
-    now = time.time() * 1000
+    now = cluster_time() * 1000
     if certificate.error is not None:
         state = certificate.error
         if certificate.retry_at and certificate.retry_at > now:

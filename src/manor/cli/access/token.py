@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import re
 from typing import get_args
 
 from manor.cli.runner import Command, Context, Parser
 from manor.client.options import duration
 from manor.client.tables import print_json
+from manor.http.agent_clock import cluster_time
+from manor.http.client import ClientError
 from manor.provision import administration
 from manor.trust.tokens import DELETE_VOLUMES, Role, make_token
 
@@ -47,8 +50,11 @@ def _create(context: Context) -> None:
     if options.delete_volumes and not (projects and options.role in ("deployer", "admin")):
         context.usage_error("--delete-volumes needs --role deployer, and --project to say whose volumes")
     allowed = (*projects, DELETE_VOLUMES) if options.delete_volumes else projects
+    if options.ttl is not None:
+        with contextlib.suppress(ClientError):  # it expires by the cluster's clock, which any response shows
+            context.agent.ask("GET", "/v1/health")
     token, entry = make_token(
-        options.name, options.role, options.ttl, roles_allowed=allowed, limit_reads=bool(projects)
+        options.name, options.role, options.ttl, roles_allowed=allowed, now=cluster_time(), limit_reads=bool(projects)
     )
     administration.add_token(context.cluster, entry, context.warn)
     if options.json:

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -28,6 +28,7 @@ from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.deployment.execute.last_lines import NODES_AT_ONCE, read_output
 from manor.deployment.services import schedule_of
+from manor.http.agent_clock import cluster_time
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.output_page import CONTEXT_MAX, LINES_MAX, LineFilter, OutputLine, OutputPage, OutputQuery, printable
@@ -51,6 +52,8 @@ def _run(context: Context) -> None:
         preload_msgspec_types()
         with contextlib.closing(_Printer(options)) as printer:
             known = sorted(agent.get("/v1/nodes"))
+            if options.since or options.until:
+                sources = _sources(context)  # the response has shown the cluster's time
             chosen = [name for name in known if options.node in (None, name)]
             nodes = [_NodeLog(name, role, query, access=options.access) for role, query in sources for name in chosen]
             if not nodes:
@@ -133,12 +136,12 @@ def _query(context: Context) -> OutputQuery:
         context.usage_error(f"{'--lines' if options.tail is None else '--tail'} cannot be negative")
     if options.until and options.follow:
         context.usage_error("--until cannot be combined with --follow")
-    if options.until and options.since and options.until < options.since:
+    if options.until and options.since and _to_ms(options.until) < _to_ms(options.since):
         context.usage_error("--until is earlier than --since")
     last = None if options.since or count == "all" else DEFAULT_LINES
     return OutputQuery(
-        since=options.since or 0,
-        until=options.until or 0,
+        since=_to_ms(options.since),
+        until=_to_ms(options.until),
         grep=options.grep,
         ignore_case=options.ignore_case,
         context=options.context,
@@ -154,12 +157,25 @@ def _parse_count(text: str) -> int | str:
         raise argparse.ArgumentTypeError(f"`{text}` is not a number, nor `all`") from None
 
 
-def _parse_time(text: str) -> int:
-    """Convert an age or an ISO 8601 time (local unless it names a zone) to ms since 1970."""
+class _Time(NamedTuple):
+    seconds: float
+    is_age: bool
+
+
+def _to_ms(given: _Time | None) -> int:
+    """Return ms since 1970, or 0 for None. An age counts back from the cluster's time."""
+    if given is None:
+        return 0
+    return max(1, int(1000 * (cluster_time() - given.seconds if given.is_age else given.seconds)))
+
+
+def _parse_time(text: str) -> _Time:
+    """Parse an age or an ISO 8601 time, which is local unless it names a zone."""
     try:
         is_date = re.match(r"\d{4}-\d", text)
-        seconds = datetime.fromisoformat(text).timestamp() if is_date else time.time() - parse_duration(text)
-        return max(1, int(seconds * 1000))
+        if is_date:
+            return _Time(datetime.fromisoformat(text).timestamp(), is_age=False)
+        return _Time(parse_duration(text), is_age=True)
     except (ValueError, OverflowError):
         raise argparse.ArgumentTypeError(f"`{text}` is not an age (10m) or a time (2027-01-31T14:00)") from None
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Final, get_args
 
 from manor.cli.develop.local import add_local_option, local_run, local_services, print_services
@@ -11,6 +10,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.client.conditions.reports import dead_nodes_with, silent_nodes
 from manor.client.tables import ago, span_ms
 from manor.deployment.services import ClusterView, ServiceStatus, pick_services
+from manor.http.agent_clock import cluster_time
 from manor.http.client import ClientError
 from manor.model.cron import next_due
 from manor.model.names import name_nodes
@@ -173,8 +173,8 @@ def _describe_job(service: ServiceStatus) -> str:
     elif isinstance(job.unplaced_reason, str):
         notes.append(f"cannot run: {job.unplaced_reason}")
     elif job.next_at is not None:
-        notes.append(f"next run in {span_ms(max(0.0, job.next_at - time.time() * 1000))}")
-    elif job.schedule is not None and next_due(job.schedule, "UTC", int(time.time() * 1000)) is None:
+        notes.append(f"next run in {span_ms(max(0.0, job.next_at - cluster_time() * 1000))}")
+    elif job.schedule is not None and next_due(job.schedule, "UTC", int(cluster_time() * 1000)) is None:
         notes.append(f"never runs: no date matches `{job.schedule}`")
     return "; ".join(notes)
 

@@ -10,11 +10,11 @@ import pwd
 import re
 import socket
 import subprocess
-import time
 from pathlib import Path
 from typing import Final
 
 from manor.delivery.origin import Origin
+from manor.http.agent_clock import cluster_time
 
 GIT_WITHIN_S: Final = 30.0
 TEXT_CHARACTERS_MAX: Final = 200
@@ -26,7 +26,7 @@ _SCP_STYLE: Final = re.compile(r"(?:[^/]*@)?([^/:]+:.*)", re.DOTALL)
 
 def read_origin(directory: Path) -> Origin:
     """Describe a deployment of the project in `directory`, by this user, now."""
-    now = time.time_ns() // 1_000_000
+    now = int(1000 * cluster_time())
     deployer = _git(directory, "config", "user.email") or _login()
     head = _git(directory, "log", "-1", "--no-show-signature", "--format=%H %ct %s")
     if not head:

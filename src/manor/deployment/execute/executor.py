@@ -23,6 +23,7 @@ from manor.deployment.queries import fetch_roles
 from manor.deployment.question import choose_reaction, confirm_hazards
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import Session
+from manor.http.agent_clock import cluster_time
 
 
 def deliver_releases(session: Session, plans: Sequence[Plan], version: str | None) -> list[Plan]:
@@ -37,7 +38,7 @@ def deliver_releases(session: Session, plans: Sequence[Plan], version: str | Non
     numbered = {release.name: roles[release.name] for release in releases if release.name in roles}
     if any(role.declared_by != "release" for role in numbered.values()):
         numbered = roles  # roles.yaml may link roles, and versions of one name then roll back together
-    name = version or next_version(numbered, datetime.now(UTC))
+    name = version or next_version(numbered, datetime.fromtimestamp(cluster_time(), UTC))
     releases = [release.with_version(name) for release in releases]
     for release in releases:
         show_step(session.display, release.name, "uploading")

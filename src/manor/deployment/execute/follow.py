@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Mapping
 from typing import Final
 
@@ -19,6 +18,7 @@ from manor.delivery.progress import JsonDisplay, end_rows, show_results, show_ro
 from manor.deployment.execute.last_lines import process_log_lines
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
+from manor.http.agent_clock import cluster_time
 from manor.http.client import Refused
 from manor.model.responses import InstanceInfo, Kind, RoleInfo
 
@@ -50,7 +50,7 @@ class _Follower:
         self._rollout = Rollout(targets, now())
         self._is_json = isinstance(session.display, JsonDisplay)  # its rows are projects
         self._listed = Observation(-math.inf, {})  # the last one with instances
-        self._since_ms = int(1000 * (time.time() - STARTED_WITHIN_S))
+        self._since_ms = int(1000 * (cluster_time() - STARTED_WITHIN_S))
 
     def __call__(self, snapshot: Snapshot) -> Outcome[dict[str, str]]:
         seen = self._observe(snapshot)

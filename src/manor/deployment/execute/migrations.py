@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import Final
 
@@ -17,6 +16,7 @@ from manor.deployment.execute.last_lines import process_log_lines
 from manor.deployment.execute.updates import restart_service, send_action
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
+from manor.http.agent_clock import cluster_time
 from manor.model.responses import RoleInfo
 
 _CLOCK_SKEW_MS: Final = 5_000
@@ -45,7 +45,7 @@ def start_migrations(session: Session, project: str, version: str) -> None:
 
 def finish_migrations(session: Session, project: str, jobs: Sequence[str]) -> None:
     """Wait for the migrations, then restart the services that have failed without them. Raises DeployFailed."""
-    since_ms = int(time.time() * 1000) - _CLOCK_SKEW_MS
+    since_ms = int(cluster_time() * 1000) - _CLOCK_SKEW_MS
     ended = session.connection.wait(MigrationsOver(project, jobs), within_s=UPDATE_WITHIN_S, error=DeployFailed)
     if ended is None:
         return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import graphlib
+import re
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -40,11 +41,15 @@ def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -
 
 
 def next_version(present: Mapping[str, RoleInfo], now: datetime) -> str:
-    """Return the next `vDATE.N` that none of these roles has used."""
-    prefix = f"v{now:%Y%m%d}."
+    """Return the next `vDATE.N` that none of these roles has used.
+
+    The date never goes back, since the scheduler orders versions by name and a clock may have been ahead.
+    """
     known: list[str] = []
     for role in present.values():
         known += [role.version or "", *role.versions, *role.failed_versions, *role.bad_versions]
+    dates = (found[1] for version in known if (found := re.fullmatch(r"v([0-9]{8})\.[0-9]+", version)))
+    prefix = f"v{max([f'{now:%Y%m%d}', *dates])}."
     suffixes = [version.removeprefix(prefix) for version in known if version.startswith(prefix)]
     numbers = [int(suffix) for suffix in suffixes if suffix.isdecimal()]
     return f"{prefix}{max(numbers, default=0) + 1}"

@@ -20,6 +20,7 @@ from manor.model.views.listings import with_report
 LOOP_RESTARTS: Final = 3
 LOOP_WINDOW_MS: Final = 600_000
 STABLE_AFTER_MS: Final = 20_000
+_AHEAD_MAX_MS: Final = 60_000
 
 
 class Track(DataStruct, frozen=True):
@@ -28,6 +29,10 @@ class Track(DataStruct, frozen=True):
     restarted_at: tuple[int, ...]  # the last LOOP_RESTARTS
     unready_since: int | None
     is_starting: bool = False
+
+    @property
+    def latest_at(self) -> int:
+        return max((self.unready_since or 0, *self.restarted_at))
 
     @property
     def has_looped(self) -> bool:
@@ -57,7 +62,7 @@ def observe(history: History, instances: Iterable[InstanceInfo], now: int, sched
         if instance.state == "unknown":
             continue
         since, before = instance.since or scheduled_at, history.get((instance.node, instance.name))
-        if before is None:
+        if before is None or before.latest_at > now + _AHEAD_MAX_MS:  # the clock has been set back
             # When it restarted is unknown. That counts as just now, unless it has been running since.
             is_settled = instance.state != "failing" and now - since >= STABLE_AFTER_MS
             before = Track(instance.version, instance.restarts if is_settled else 0, (), None)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from manor.model.health.backup_checks import check_backups
 from manor.model.health.certificate_checks import check_certificates
+from manor.model.health.clock_checks import check_clocks
 from manor.model.health.network_checks import check_networks
 from manor.model.health.node_checks import check_cluster, check_nodes
 from manor.model.health.role_checks import check_roles
@@ -24,10 +25,10 @@ _ORDER: Final = {kind.value: place for place, kind in enumerate(Kind)}
 
 def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[Problem]:
     """Return all problems, critical ones first. One that is also in `previous` keeps its start time."""
-    found = list(check_cluster(snapshot))
+    found = [*check_clocks(snapshot), *check_cluster(snapshot)]
     if snapshot.from_leader:
         found += [
-            *check_nodes(snapshot),
+            *(problem for problem in check_nodes(snapshot) if problem.kind != Kind.CLOCK_SKEW),
             *check_networks(snapshot),
             *check_storage(snapshot),
             *check_volumes(snapshot),
@@ -36,7 +37,11 @@ def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[
             *check_backups(snapshot),
             *check_certificates(snapshot),
         ]
-    started = {(problem.kind, problem.role, problem.subject): problem.since for problem in previous}
+    started = {
+        (problem.kind, problem.role, problem.subject): problem.since
+        for problem in previous
+        if problem.since <= snapshot.now
+    }
     found = [
         replace(problem, since=started.get((problem.kind, problem.role, problem.subject), problem.since))
         for problem in found
@@ -48,6 +53,7 @@ def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[
         found,
         key=lambda problem: (
             problem.severity != "critical",
+            (problem.kind, problem.severity) != (Kind.CLOCK_SKEW, "critical"),  # the others may be its symptoms
             _ORDER[problem.kind],
             problem.role or "",
             problem.subject or "",

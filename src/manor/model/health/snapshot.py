@@ -28,6 +28,8 @@ class Snapshot(DataStruct, frozen=True, kw_only=True):
     usage: Usage = msgspec.field(default_factory=Usage)
     clock_offsets_ms: Mapping[str, int] = {}  # node id -> how far ahead of the leader
     written_copies: Mapping[str, set[str]] = {}  # volume -> the nodes of such stale copies
+    heard_clocks: frozenset[str] = frozenset()  # the ids whose offsets are from election packets, and so are current
+    leader_skew_ms: int = 0  # for a follower: how far the leader's clock is ahead of the median
 
     def state_time(self, *path: str) -> int | None:
         """Return a timestamp from the built-in scheduler's state."""

@@ -64,7 +64,7 @@ def _deployments(events: Sequence[ReleaseEvent], state: RoleState | None) -> Ite
     undone: dict[str, list[int]] = {}
     for event in events:
         if event.kind in ("failed", "rolled back"):
-            undone.setdefault(event.version, []).append(event.at)
+            undone.setdefault(event.version, []).append(event.steady_at)
     before: ReleaseEvent | None = None
     earlier: set[str] = set()
     for event in events:
@@ -73,7 +73,7 @@ def _deployments(events: Sequence[ReleaseEvent], state: RoleState | None) -> Ite
         if event.kind != "current" or (before is not None and before.version == event.version):
             continue
         follows_rollback = before is not None and any(
-            before.at < at <= event.at for at in undone.get(before.version, ())
+            before.steady_at < at <= event.steady_at for at in undone.get(before.version, ())
         )
         if event.version in proven and not (follows_rollback and event.version in earlier):
             yield event

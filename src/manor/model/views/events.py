@@ -25,11 +25,17 @@ class ReleaseEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     version: str
     reason: str | None = None
     verdict: Verdict | None = None
+    clock_shift_ms: int = 0  # of the state that first showed it
+
+    @property
+    def steady_at(self) -> int:
+        """Its time on a clock that never steps."""
+        return self.at - self.clock_shift_ms
 
     @property
     def key(self) -> tuple[int, bool, str, str]:
         """The tuple that identifies and orders events."""
-        return self.at, self.kind != "started", self.kind, self.version
+        return self.steady_at, self.kind != "started", self.kind, self.version
 
 
 class Period(msgspec.Struct, kw_only=True):
@@ -40,6 +46,12 @@ class Period(msgspec.Struct, kw_only=True):
 
 
 def events_in(state: RoleState) -> Iterator[ReleaseEvent]:
+    """Yield the events that a state shows. A step of the clock changes their times, but not their keys."""
+    for event in _events_in(state):
+        yield msgspec.structs.replace(event, clock_shift_ms=state.clock_shift_ms)
+
+
+def _events_in(state: RoleState) -> Iterator[ReleaseEvent]:
     yield ReleaseEvent(
         at=state.version_ts, kind="current" if state.removed is None else "removed", version=state.version
     )

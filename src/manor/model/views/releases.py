@@ -41,7 +41,8 @@ def list_releases(
 
     Releases of older clients have no time, and come last. `metadata` is by version.
     """
-    events = sorted([*logged, *(events_in(state) if state else ())], key=lambda event: event.key)
+    by_key = {event.key: event for event in (*logged, *(events_in(state) if state else ()))}
+    events = [by_key[key] for key in sorted(by_key)]
     endings = {event.version: event for event in events if event.kind in ("current", "failed", "rolled back")}
     verdicts = {event.version: event.verdict for event in events if event.verdict is not None}
     verdicts |= {verdict.version: verdict for verdict in (state.verdicts if state else ())}

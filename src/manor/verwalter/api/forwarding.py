@@ -20,8 +20,10 @@ from manor.http.formats import Format
 from manor.http.message import Request, Response
 from manor.http.read_limits import with_read_limits
 from manor.http.routes import Handler
+from manor.model.clock_skew import describe_span
 from manor.model.responses import NodeInfo
 from manor.model.rules.majority import describe_lost_majority
+from manor.trust.requests import WINDOW_S
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 
@@ -127,6 +129,8 @@ class Forwarding:
                 request.method, address, path, to=to, body=request.body, headers=headers,
                 on_behalf_of=on_behalf_of(request.identity),
             ) as answer:  # fmt: skip
+                if answer.status == 401:
+                    self._require_close_clocks(to)
                 return await _relay(answer)
 
         try:
@@ -134,6 +138,14 @@ class Forwarding:
                 return await self._unless_lost(asyncio.ensure_future(ask()), to, is_query=request.method == "GET")
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise HttpProblem(503, f"{address} does not respond: {str(error) or type(error).__name__}") from error
+
+    def _require_close_clocks(self, peer: str) -> None:
+        """Raise 503 if the clocks explain a refused signature. The client's own credentials are fine."""
+        node = self._node
+        offset_ms = node.clocks.offsets_ms({peer}, node.outside.now(), node.outside.wall_ms()).get(peer, 0)
+        if abs(offset_ms) > WINDOW_S * 1000 and (member := node.membership.members.get(peer)) is not None:
+            cause = f"the clocks of {node.identity.hostname} and {member.hostname} differ by {describe_span(offset_ms)}"
+            raise HttpProblem(503, f"{cause}; run `timedatectl set-ntp true` on the one that is wrong")
 
     async def _unless_lost(self, answer: asyncio.Future[Response], to: str, *, is_query: bool) -> Response:
         """Wait for a response, but give up when the peer is presumed dead: a machine without power closes no socket.

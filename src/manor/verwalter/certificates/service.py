@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from manor.kernel.clock import ClockSteps
 from manor.model.ingress.status import chain_checksum
 from manor.model.responses import CertificateInfo
 from manor.verwalter.certificates import policy
@@ -38,6 +39,7 @@ class CertificateService:
         self._settings, self._http_port = settings, http_port
         self._error: str | None = None  # of all domains
         self._slots = asyncio.Semaphore(DOMAINS_AT_ONCE)
+        self._clock_steps = ClockSteps()
 
     @property
     def thumbprint(self) -> str | None:
@@ -92,6 +94,7 @@ class CertificateService:
         async with asyncio.TaskGroup() as group:
             while True:
                 leads = self.replica.transport.term() is not None
+                self._follow_clock()
                 if leads and (self.domains or self.replica.state.own):
                     await self._prepare()
                 wanted = set(filter(self.is_automatic, self.domains)) if leads and self.thumbprint else set()
@@ -100,6 +103,20 @@ class CertificateService:
                 for domain in wanted - tasks.keys():
                     tasks[domain] = group.create_task(self._maintain(domain))
                 await asyncio.sleep(TICK_S)
+
+    def _follow_clock(self) -> None:
+        """Move the leader's pauses along with a step of its clock, which then neither ends nor prolongs them."""
+        step_ms = self._clock_steps.take()
+        if not step_ms or self.replica.transport.term() is None:
+            return
+        try:
+            for domain, order in self.replica.state.orders.items():
+                due_since = order.due_since and order.due_since + step_ms
+                self._save(
+                    domain, replace(order, due_since=due_since, retry_at=order.retry_at and order.retry_at + step_ms)
+                )
+        except ReplicationFailed as error:
+            self._error = str(error)
 
     async def _prepare(self) -> None:
         try:
@@ -126,6 +143,7 @@ class CertificateService:
 
     async def advance(self, domain: str) -> bool:
         """Take the domain's next step if one is due, and return whether one was. Raises ReplicationFailed."""
+        self._follow_clock()
         if (order := self._order(domain)).due_since is None and policy.is_waiting(order, now_ms()):
             return False
         await self.replica.synchronise()  # learns what a previous leader did, and secures our last step
@@ -143,6 +161,7 @@ class CertificateService:
         elif policy.is_waiting(order, now_ms()):
             return False
         outcome = await run_in_worker(step)
+        self._follow_clock()
         log.info("certificate.step domain=%s action=%s error=%s", domain, step.action, outcome.error)
         self._save(domain, policy.after_step(self._order(domain), outcome, now_ms()), outcome.certificate)
         return True

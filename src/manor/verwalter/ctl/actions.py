@@ -6,7 +6,6 @@ import argparse
 import contextlib
 import json
 import sys
-import time
 from pathlib import Path
 from typing import Any, Final
 
@@ -116,7 +115,7 @@ def node(session: Session, options: Options) -> None:
     document: dict[str, Any] = {"role": "_cluster", "action": f"{options.what}_node", "node": options.name}
     for name in ("deadline", "until"):
         if getattr(options, name) is not None:
-            document[name] = int(1000 * (time.time() + getattr(options, name)))
+            document[name] = f"{getattr(options, name):.0f}s"  # the leader counts from its own time
     act(session, document)
 
 

@@ -6,6 +6,7 @@
     2       n      a CBOR map; if sealed, its key number, nonce and ciphertext as `manor.trust` makes them
 
 Keys of the map: `type`, `id`, `epoch`, `cluster`, `boot`, `seq`, `schedule`; in a Vote `target`, in a Pong `errors`.
+`clock` and, in a Ping, `skew` are optional.
 `ReplayWindow` drops replayed packets.
 """
 
@@ -110,6 +111,8 @@ class Packet(msgspec.Struct, frozen=True):
     schedule: Stamp | None = None
     errors: int = 0
     sealed: bool = False
+    clock_ms: int = 0  # the sender's wall clock; 0 if it is too old to say
+    skew_ms: int = 0  # how far a leader's clock is ahead of the cluster's median
 
 
 def encode(packet: Packet, keys: PurposeKeys | None) -> bytes:
@@ -133,6 +136,7 @@ def encode(packet: Packet, keys: PurposeKeys | None) -> bytes:
         body["target"] = bytes.fromhex(packet.message.target)
     elif isinstance(packet.message, Pong):
         body["errors"] = packet.errors
+    body |= {name: value for name, value in (("clock", packet.clock_ms), ("skew", packet.skew_ms)) if value}
     plain = cbor2.dumps(body)
     if len(plain) > BODY_BYTES_MAX:
         raise BadPacket("too long", f"{len(plain)} bytes; {BODY_BYTES_MAX} are the most")
@@ -177,6 +181,8 @@ def decode(data: bytes, keys: PurposeKeys | None) -> Packet:
         schedule=None if stamp is None else Stamp(stamp.timestamp, stamp.hash.hex(), stamp.origin.hex()),
         errors=body.errors,
         sealed=sealed,
+        clock_ms=body.clock,
+        skew_ms=body.skew,
     )
 
 
@@ -203,6 +209,8 @@ class _Body(msgspec.Struct):
     schedule: _Stamp | None = None
     target: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     errors: _Number = 0
+    clock: _Number = 0
+    skew: Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)] = 0
 
 
 class ReplayWindow:

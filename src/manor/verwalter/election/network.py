@@ -17,6 +17,7 @@ from yarl import URL
 
 from manor.cantal.query_client import CantalError, Client
 from manor.config.errors import ManorError
+from manor.kernel.clock import ClockSteps
 from manor.model.limits import NODES_MAX, scaled_timeout
 from manor.model.schedule import BadSchedule, Envelope, decode
 from manor.trust.keys import ClusterKeys
@@ -114,7 +115,9 @@ class Network(asyncio.DatagramProtocol):
         self._pending: asyncio.Handle | None = None
         self._sent = 0
         self._tasks: set[asyncio.Task[None]] = set()
+        self._clock_steps = ClockSteps()
         self.on_change: list[Callable[[], None]] = []
+        self.on_clock_step: list[Callable[[int], None]] = []  # called with the step in ms
 
     # asyncio.DatagramProtocol
 
@@ -165,6 +168,11 @@ class Network(asyncio.DatagramProtocol):
         return time.monotonic()
 
     def wall_ms(self) -> int:
+        """Return Unix time. After a step of the clock, first let those who keep such times move them along."""
+        if step_ms := self._clock_steps.take():
+            log.warning("clock.stepped ms=%d", step_ms)
+            for notify in self.on_clock_step:
+                notify(step_ms)
         return int(time.time() * 1000)
 
     def send(self, address: str, packet: bytes) -> None:

@@ -37,6 +37,7 @@ from manor.verwalter.election.messages import (
     decode,
     encode,
 )
+from manor.verwalter.election.peer_clocks import PeerClocks
 from manor.verwalter.election.replication import Action as TransportAction
 from manor.verwalter.election.replication import Adopt, Fetch, ParentsReady, Replicator
 from manor.verwalter.errors import Errors
@@ -114,6 +115,7 @@ class Node:
         self.has_removal_notice = False  # it is forgotten, but lacks the key to hear that from the leader
         self.errors_counted: Callable[[], int] = lambda: len(errors)  # of this node, for its leader
         self.heard: dict[NodeId, Packet] = {}  # the last one of each peer
+        self.clocks = PeerClocks()
         self.bad_packets: Counter[str] = Counter()
         self._given_up: dict[str, object] = {}  # host name or id -> its last admission before that
         self._given_up_until = self._outbid_at = float("-inf")
@@ -125,6 +127,7 @@ class Node:
         self._resign = False
         self._boot = rng.randbytes(8)
         self._seq = 0
+        self._skew_ms = 0  # see `Packet`
         self._window = ReplayWindow()
         self._logged_at: dict[str, float] = {}
         self._unwritten = False  # epoch or vote are not on the disk: no vote leaves
@@ -165,6 +168,7 @@ class Node:
             return
         self.membership.hear(packet.sender, now)
         self.heard[packet.sender] = packet
+        self.clocks.hear(packet, now)
         reply_to = address if packet.sealed else None  # for those that cantal does not know yet
         self._after(self.election.receive(packet.message, packet.sender, now, self.view()), reply_to)
         if isinstance(packet.message, Ping):
@@ -204,6 +208,7 @@ class Node:
         self._given_up = {name: self._given_up[name] for name in self.given_up if now < self._given_up_until}
         self.membership.learn(answer, now, self.outside.wall_ms(), self.forgotten | self.given_up)
         self.transport.nodes = 1 + len(self.membership.known)
+        self._skew_ms = self.clocks.skew_ms(self.membership.responsive, now, self.outside.wall_ms())
         self.errors.set("cantal", None)
         if self.membership.members_changed:
             self._look_at_names()
@@ -297,6 +302,13 @@ class Node:
         rights = Eligibility(settings.allow_minority_cluster, candidate, self._resign or is_forgotten)
         return self.membership.view(self.outside.now(), rights)
 
+    def clock_offsets_ms(self) -> dict[NodeId, int]:
+        """Return how far the clocks of this node and of those that it hears are ahead of the leader's."""
+        leader = self.election.leader
+        peers = self.membership.responsive if self.is_leader else {leader or ""}
+        offsets = self.clocks.offsets_ms(peers, self.outside.now(), self.outside.wall_ms()) | {self.identity.id: 0}
+        return {id: offset - offsets[leader] for id, offset in offsets.items()} if leader in offsets else {}
+
     def wake_at(self) -> float:
         return min(self.election.wake_at, self.transport.wake_at)
 
@@ -385,6 +397,8 @@ class Node:
             seq=self._seq,
             schedule=self.transport.next_pong_stamp() if pong else self.transport.stamp,
             errors=self.errors_counted() if pong else 0,
+            clock_ms=max(0, self.outside.wall_ms()),
+            skew_ms=self._skew_ms if isinstance(message, Ping) else 0,
         )
         return encode(packet, self.packet_keys)
 

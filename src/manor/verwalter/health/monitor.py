@@ -91,6 +91,8 @@ class HealthMonitor:
         nodes = leader_nodes or describe_nodes(documents, schedule or {}, ["sandboxes"])
         instances = list_instances(schedule or {}, nodes)
         self._history = observe(self._history, instances, now, now if envelope is None else envelope.timestamp)
+        heard_offsets = node.clock_offsets_ms()
+        reported_offsets = {id: self._reports.clock_offsets_ms.get(id, 0) for id in self._reports.by_id}
         snapshot = Snapshot(
             now=now,
             status=self._status(),
@@ -102,7 +104,9 @@ class HealthMonitor:
             certificates=self._certificates(),
             history=self._history,
             usage=self._usage,
-            clock_offsets_ms={id: self._reports.clock_offsets_ms.get(id, 0) for id in self._reports.by_id},
+            clock_offsets_ms=(reported_offsets if node.is_leader else {}) | heard_offsets,
+            heard_clocks=frozenset(heard_offsets),
+            leader_skew_ms=node.clocks.announced_skew_ms(node.election.leader or ""),
             written_copies=find_written_copies(documents),
         )
         self._problems = find_problems(snapshot, self._problems)

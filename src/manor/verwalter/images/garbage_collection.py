@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from manor.delivery.layers import lower_layers
 from manor.delivery.receiver import KEPT_S, Place
+from manor.kernel.clock import settled_time
 from manor.kernel.files import write_whole
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.store import ImageStore
@@ -116,7 +117,7 @@ class GarbageCollector:
         if sandbox not in self._under_pressure:
             return recent
         by_hand = (name for name in image_directories(root, place.levels) if receiver.image_id(sandbox, name) is None)
-        recent |= {name for name in by_hand if (root / name).stat().st_ctime > time.time() - within_s}
+        recent |= {name for name in by_hand if (root / name).stat().st_ctime > settled_time() - within_s}
         return {name for name in recent if not receiver.was_scheduled(sandbox, name)}
 
     def expire_deliveries(self) -> None:
@@ -130,7 +131,7 @@ class GarbageCollector:
             return
         if not stamp.exists():  # a new node waits a day: its first images may not be scheduled yet
             stamp.touch()
-        is_due = time.time() - stamp.stat().st_mtime >= (
+        is_due = abs(time.time() - stamp.stat().st_mtime) >= (
             UNDER_PRESSURE_EVERY_S if self._under_pressure else CLEAN_EVERY_S
         )
         if not (is_due or (self._under_pressure and self._has_new_garbage)) or self._node.transport.stable is None:

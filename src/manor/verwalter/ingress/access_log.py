@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from manor.kernel.clock import settled_time
 from manor.model.network.service_map import HOST_NAME
 
 PART_BYTES: Final = 10 * 2**20
@@ -44,7 +45,7 @@ class AccessLog:
             try:
                 if time.monotonic() >= expire_at:
                     expire_at, reported = time.monotonic() + EXPIRE_EVERY_S, None
-                    self.expire(time.time())
+                    self.expire(settled_time())
                 with contextlib.suppress(queue.Empty):
                     self.write(self._batches.get(timeout=EXPIRE_EVERY_S))
             except OSError as error:
@@ -79,7 +80,7 @@ class AccessLog:
 def _keep_errors(times: Path, log: Path, bytes_max: int) -> None:
     """Collect the server errors of the part that is about to be dropped in one further part."""
     number = ROTATIONS_KEPT + 1
-    oldest_ms = (time.time() - KEEP_S) * 1000
+    oldest_ms = (settled_time() - KEEP_S) * 1000
     errors = [error for part in (number, ROTATIONS_KEPT) for error in _errors(times, log, part) if error[0] > oldest_ms]
     excess = sum(len(line) for _, line in errors) - bytes_max
     content = bytearray()

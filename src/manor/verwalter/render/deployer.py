@@ -534,6 +534,17 @@ class Deployer:
             order = self._job_request(id, job.get("deadline", 0), sandbox=sandbox, command=command, args=args)
             self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, sandbox, order, job.get("backup")))
 
+    def clock_stepped(self, step_ms: int) -> None:
+        """Move the times of jobs and renders along, so that the last run is still the latest."""
+        for id, job in self.jobs.items():
+            times = {name: at + step_ms for name in ("started", "ended", "deadline") if (at := getattr(job, name))}
+            self.jobs[id] = msgspec.structs.replace(job, **times)
+        for name, role in self.deployed.items():
+            self.deployed[name] = msgspec.structs.replace(role, at=role.at and role.at + step_ms)
+        if self.jobs:
+            with contextlib.suppress(StorageError):  # the next job writes them too
+                self._storage.write_jobs(self.jobs)
+
     def _resume_jobs(self) -> None:
         """Follow the containers that a killed daemon left running, so that their next run waits for them."""
         for id, job in self.jobs.items():

@@ -20,6 +20,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
+from manor.kernel.clock import settled_time
 from manor.kernel.files import DISK_FAILURES
 
 DOCUMENT_READ_MAX: Final = 65_536
@@ -115,7 +116,7 @@ class DeploymentLogs:
     def prune(self, keep_s: float, keep_audit_s: float) -> None:
         """Delete logs past their retention time."""
         for folder in ("deployments", "roles", "changes", "audit"):
-            before = time.time() - (keep_audit_s if folder == "audit" else keep_s)
+            before = settled_time() - (keep_audit_s if folder == "audit" else keep_s)
             for path in (self.directory / folder).rglob("*"):
                 if path.is_file() and path.stat().st_mtime < before:
                     path.unlink(missing_ok=True)

@@ -51,7 +51,8 @@ class OwnVolumesWriter(FileWriter):
             labels={key: Label(id=pin.id, generation=pin.generation) for key, pin in pins.items()},
             oldest_copies={key: pin.oldest_copy for key, pin in pins.items()},
             replicated=replicated,
-            left_at={key: generation for key, generation in departures.items() if generation is not None},
+            # lithos compares these with file times, and a generation may be ahead of the clock.
+            left_at={key: min(left, pins[key].began_at) for key, left in departures.items() if left is not None},
             agent=self._agent,
             assignments=[
                 Assignment(

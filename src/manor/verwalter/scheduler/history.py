@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 import zstandard
 
+from manor.kernel.clock import newest_first
 from manor.kernel.files import write_whole
 from manor.verwalter.scheduler.engines import Sources
 from manor.verwalter.settings import History as HistorySettings
@@ -112,7 +113,7 @@ class History:
         return found
 
     def _rounds(self) -> list[Path]:
-        return sorted((path for path in self.directory.glob("[0-9]*.zst")), reverse=True)
+        return newest_first(self.directory.glob("[0-9]*.zst"))
 
     def _write(self, path: Path, document: msgspec.Struct) -> None:
         write_whole(path, zstandard.compress(msgspec.json.encode(document), 3), mode=0o600)

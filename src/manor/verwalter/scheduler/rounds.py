@@ -37,8 +37,15 @@ from manor.verwalter.election.node import Node
 from manor.verwalter.event_loop import run_due_timers
 from manor.verwalter.metadata import Tree
 from manor.verwalter.scheduler.actions import PendingActions
+from manor.verwalter.scheduler.clock_steps import on_present_clock
 from manor.verwalter.scheduler.endpoints import add_instances
-from manor.verwalter.scheduler.engines import BUILT_IN, Result, SchedulerFailed, SchedulerLoadFailed, read_sources
+from manor.verwalter.scheduler.engines import (
+    BUILT_IN,
+    Result,
+    SchedulerFailed,
+    SchedulerLoadFailed,
+    read_sources,
+)
 from manor.verwalter.scheduler.history import History, Round
 from manor.verwalter.scheduler.input import moment, scheduler_input
 from manor.verwalter.scheduler.metrics import Metrics
@@ -145,6 +152,9 @@ class Rounds:
         self._purity_checked: Runner | None = None
         self._reports_revision = 0
         self._states: dict[str, str] = {}  # of the nodes, as the last round may have seen them
+        self._stepped_ms = 0  # the sum of the clock's steps
+        self._stepped_at_schedule_ms: int | None = None  # when the last schedule was made; None if before this process
+        self._last_schedule = node.transport.last_known
 
     # Schedulers.
 
@@ -227,7 +237,17 @@ class Rounds:
         self.actions.lose_all()
         for domain in ("scheduler", "schedule_shape", "scheduler_impure", "metrics"):
             self.node.errors.set(domain, None)
-        self.node.errors.set("config", None, "clock")
+
+    def adopted(self, envelope: Envelope) -> None:
+        """Note that a new schedule agrees with the clock: otherwise this node could not have downloaded it."""
+        if self._last_schedule is None or self._last_schedule.key != envelope.key:
+            self.node.outside.wall_ms()  # counts a step that came before
+            self._last_schedule, self._stepped_at_schedule_ms = envelope, self._stepped_ms
+
+    def clock_stepped(self, step_ms: int) -> None:
+        self._stepped_ms += step_ms
+        self.reports.move_times(step_ms)
+        self.wake("clock")
 
     def wake(self, reason: str, *, after_s: float = 0.0) -> None:
         """Request a round soon, if this node leads."""
@@ -335,8 +355,9 @@ class Rounds:
         for shadow in self.shadows.values():
             shadow.runner.stop()
         parents, given = self._parents(leadership), self.actions.documents()
-        now_ms, behind = moment(node.outside.wall_ms(), parents)
-        node.errors.set("config", behind, "clock")
+        wall_ms, stepped_ms = node.outside.wall_ms(), self._stepped_ms
+        moved_parents = self._on_present_clock(parents, wall_ms, runner)
+        now_ms, _ = moment(wall_ms, moved_parents)
         round = Round(id=f"{now_ms:013d}-{leadership.number}", reason=reason, input=msgspec.Raw(b"null"))
         try:
             document = scheduler_input(
@@ -344,7 +365,7 @@ class Rounds:
                 self.reports,
                 self.runtime,
                 now_ms=now_ms,
-                parents=parents,
+                parents=moved_parents,
                 restored=leadership.restored,
                 actions=given,
                 round_number=leadership.number,
@@ -374,6 +395,7 @@ class Rounds:
         if next_run is not None:
             leadership.times.wake("next_run", time.monotonic() + max(0.0, (next_run - now_ms) / 1000 - took_s))
         node.published(envelope)
+        self._stepped_at_schedule_ms = stepped_ms  # the clock may have stepped during the round
         if node.unstored_s() > UNSTORED_S_MAX:
             self._resign("the disk fails")
         for id in self.actions.succeeded(given, result.answers):
@@ -395,6 +417,11 @@ class Rounds:
         if transport.owned is not None:
             return in_order(transport.owned, leadership.late)
         return in_order(next(iter(leadership.parents), None), (*leadership.parents, *leadership.late))
+
+    def _on_present_clock(self, parents: tuple[Envelope, ...], wall_ms: int, runner: Runner) -> tuple[Envelope, ...]:
+        step_ms = 0 if self._stepped_at_schedule_ms is None else self._stepped_ms - self._stepped_at_schedule_ms
+        is_built_in = runner.loaded is not None and runner.loaded.engine == "roles"
+        return on_present_clock(parents, self._last_schedule, step_ms, wall_ms, has_role_state=is_built_in)
 
     async def _complete(self, result: Result, document: dict[str, Any]) -> tuple[Outcome, str]:
         """Validate a result, add endpoints and the service map, and hash it. The leadership may end meanwhile."""

@@ -75,7 +75,7 @@ class FailoverPolicy(ReplicationFacts):
     def _give_up_at(self, pin: VolumePin) -> int | None:
         if pin.replication is None or (since := pin.replication.failing_ts) is None:
             return None
-        is_lost = self.now >= pin.ts + _TAKEOVER_MS and self._is_unmapped(pin)
+        is_lost = self.now >= pin.began_at + _TAKEOVER_MS and self._is_unmapped(pin)
         return since + (_LOST_MAX_MS if is_lost else FAILING_MAX_MS)
 
     def _is_unmapped(self, pin: VolumePin) -> bool:

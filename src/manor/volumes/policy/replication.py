@@ -182,7 +182,7 @@ class ReplicationPolicy(ReplicationFacts):
 
         A first start writes thousands of files, and would miss its deadlines if each write were flushed.
         """
-        ends_at = pin.created_ts + INITIALIZING_MAX_MS
+        ends_at = min(pin.created_ts, pin.began_at) + INITIALIZING_MAX_MS
         self.wake(ends_at)
         return self.now < ends_at and any(key in role.starting for role in self.roles)
 
@@ -204,8 +204,8 @@ class ReplicationPolicy(ReplicationFacts):
 
     def _stop_waits_for(self, key: str, pin: VolumePin, held: HeldVolume) -> str:
         """Return what to wait for before the volume's services stop; empty if they may stop now."""
-        if pin.replication is not None and pin.replication.error and self.now < pin.ts + RETRY_AFTER_MS:
-            self.wake(pin.ts + RETRY_AFTER_MS)
+        if pin.replication is not None and pin.replication.error and self.now < pin.began_at + RETRY_AFTER_MS:
+            self.wake(pin.began_at + RETRY_AFTER_MS)
             return "the next attempt"
         if held.is_busy:
             return "the end of a backup or a load"

@@ -232,7 +232,7 @@ def start_due(this: RoleRound) -> None:
             this.wake(next_at)
             if not is_paused:
                 this.next_runs[name] = next_at
-        if known is not None and due <= known.last_ts:
+        if known is not None and (due <= known.last_ts or _has_run(this, name, known, due)):
             continue
         run = None
         unplaced_ts = None
@@ -259,6 +259,11 @@ def start_due(this: RoleRound) -> None:
                     if known.last_ts != due:
                         this.say(f"{name} cannot run: {why_not_startable(this, name, this.state.slot)}")
         this.state.cron = {**this.state.cron, name: Cron(last_ts=due, run=run, unplaced_ts=unplaced_ts)}
+
+
+def _has_run(role: RoleRound, command: str, known: Cron, due: int) -> bool:
+    """Return whether the last run was for this time, which comes again after the clock was set back."""
+    return f"{known.run}.".startswith(f"{role.name}.{command}.{due // 1000}.")
 
 
 def blocking_run(role: RoleRound, name: str) -> str | None:

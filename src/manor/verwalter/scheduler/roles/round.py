@@ -63,7 +63,7 @@ from manor.verwalter.scheduler.roles.replication_round import (
 from manor.verwalter.scheduler.roles.watch import follow_updates
 from manor.verwalter.scheduler.roles.watch_judge import judge_release
 from manor.volumes.coordinator import Coordinator
-from manor.volumes.merge import record_epoch
+from manor.volumes.merge import record_epoch, record_start
 from manor.volumes.policy.copies import follow_copies, lift_fences
 from manor.volumes.policy.placement import confirm_pins
 
@@ -253,6 +253,7 @@ class _Round:
             awaits_majority=not self.document["partition"].get("minority_allowed", True),
             deleted_volumes=self.cluster.deleted_volumes, previous_schedule=self.newest,
         )  # fmt: skip
+        role.state.clock_shift_ms = self.cluster.clock_shift_ms
         if role.state.removed is not None:
             self._list_as_removed(role)
             return
@@ -337,6 +338,7 @@ class _Round:
         text = operator_actions.apply(role, action)
         receipts.record_response(role.state, action, text)
         if role.state.removed is not None:
+            role.state.clock_shift_ms = self.cluster.clock_shift_ms
             self._list_as_removed(self.rounds.pop(name))
             auto_update.link_partners(self.rounds)
         return text
@@ -530,6 +532,7 @@ class _Round:
             self.cluster.moved_ts = self.now
             self.wake(self.now + MASS_DEATH_EVERY_MS)
         state = {name: part.state for name, part in sorted(self.parts.items()) if part.state}
+        record_start(self.cluster.volumes, self.now)
         record_epoch(self.cluster.volumes, self._merged_pins, self.document.get("epoch", 0))
         if cluster := plain(self.cluster):
             state[CLUSTER] = cluster

@@ -1,0 +1,20 @@
+"""Which of several clocks are wrong, and how to say so. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from statistics import median_high, median_low
+
+
+def usual_offset_ms(offsets_ms: Collection[int]) -> int:
+    """Return the median of the clocks' offsets from the leader's. Of two, the one closer to it counts."""
+    return min(median_low(offsets_ms), median_high(offsets_ms), key=abs)
+
+
+def describe_span(span_ms: float) -> str:
+    """Format the size of a clock's error: `75 s`, `2 hours`, `30 days`."""
+    seconds = abs(span_ms) / 1000
+    for unit, length in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
+        if round(seconds / length, 1) >= 2:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{seconds:.0f} s"
