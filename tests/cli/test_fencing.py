@@ -3,7 +3,9 @@
 import json
 from argparse import Namespace
 from types import SimpleNamespace
+from typing import Any
 
+import msgspec
 import pytest
 
 from manor.cli.data import backup_restore, volumes
@@ -18,7 +20,8 @@ from manor.provision.forgetting import view_of
 from manor.provision.remote import Remote
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.load import LoadPlan
-from manor.volumes.fence import read_fences
+from manor.volumes.fence import read_fences, write_fence
+from manor.volumes.presence import OwnVolumes
 from manor.volumes.replication import Stage
 from tests.cli.test_node import view
 from tests.provision.installed_node import installed_node
@@ -40,6 +43,7 @@ class Nodes(VolumeAccess):
         self.directory, self.ssh, self.said = directory, ssh, []
         self.pin = {"host": "old", "ts": 5, "confirmed": True, "exists": True}
         self.states = {"old": "dead", "new": "alive"}
+        self.leader, self.operations_by_id = {"hostname": "new"}, {}
         self.login = installed_node(directory, ["transfer/launcher.py"] if ssh == "older release" else None)
         master = {"runtime-dir": str(directory / "run"), "services-file": str(directory / "services.json")}
         (directory / "master.yaml").write_text(json.dumps(master))
@@ -48,9 +52,20 @@ class Nodes(VolumeAccess):
         if ssh == "cannot write":
             (directory / "processes").touch()
 
-    def get(self, path):
+    def get(self, path, into=Any):
+        return msgspec.convert(self._response(path), into)
+
+    def _response(self, path):
         if path == "/v1/schedule":
-            return {"data": {"state": {"_cluster": {"volumes": {KEY: self.pin}}}}}
+            return {
+                "data": {
+                    "state": {"_cluster": {"volumes": {KEY: self.pin}, "volume_operations": self.operations_by_id}}
+                }
+            }
+        if path == "/v1/status":
+            return {"leader": self.leader}
+        if path == "/v1/roles":
+            return {}
         report = {"id": "", "hostname": "", "at": 0, "sandboxes": {"shop": {"volumes": ["data"]}}}
         return {name: {"state": state, "report": report} for name, state in self.states.items()}
 
@@ -117,7 +132,50 @@ def test_each_command_fences_the_old_node_first(tmp_path, monkeypatch, command):
     with pytest.raises(InterruptedError) as reached:
         command(nodes, hand_over, monkeypatch.setattr)
     assert reached.value.args == (FENCED,)
-    assert "start again only if it rejoins" in nodes.said[-1]
+    assert any("start again only if it rejoins" in line for line in nodes.said)
+
+
+def fail_after_fence(nodes, command, monkeypatch, meanwhile=lambda: None):
+    def hand_over(*_, **__):
+        assert nodes.fences == FENCED
+        meanwhile()
+        raise ManorError("the download has failed")
+
+    changes.clear()
+    with pytest.raises(ManorError, match="the download has failed"):
+        command(nodes, hand_over, monkeypatch.setattr)
+
+
+@pytest.mark.parametrize("command", [restore])
+def test_a_command_that_fails_for_certain_lifts_its_fence(tmp_path, monkeypatch, command):
+    nodes = Nodes(tmp_path)
+    fail_after_fence(nodes, command, monkeypatch)
+    assert nodes.fences == {}
+    assert changes.describe()[0] == "the containers of shop/data on old are no longer fenced"
+    assert changes.unchanged() == "no volume was replaced"
+
+
+@pytest.mark.parametrize(
+    "doubt",
+    [
+        lambda nodes: changes.made(KEY, "the request may have arrived"),
+        lambda nodes: nodes.pin.update(host="new"),
+        lambda nodes: nodes.pin.update(ts=6),
+        lambda nodes: nodes.pin.update(lock={"id": "other", "reason": "a load", "until_ts": 1}),
+        lambda nodes: nodes.operations_by_id.update(
+            a={"reason": "a load", "steps": [{"volume": KEY, "target": "new"}]}
+        ),
+        lambda nodes: setattr(nodes, "leader", None),
+        lambda nodes: nodes.states.pop("old"),
+        lambda nodes: write_fence(nodes.directory / "processes/.fences", KEY, 5, OwnVolumes(), "another command"),
+        lambda nodes: write_fence(nodes.directory / "processes/.fences", KEY, 5, OwnVolumes()),  # an older client
+    ],
+)
+def test_the_fence_stays_if_another_node_may_get_the_volume(tmp_path, monkeypatch, doubt):
+    nodes = Nodes(tmp_path)
+    fail_after_fence(nodes, restore, monkeypatch, lambda: doubt(nodes))
+    assert nodes.fences == FENCED
+    assert "the containers of shop/data on old are stopped until it rejoins" in changes.describe()
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import os
 import random
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,6 +20,7 @@ from manor.cli.deprecated.volume_transfer import Transfer
 from manor.cli.nodes import removal
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
+from manor.demo.wait import wait_until
 from manor.model.responses import Leader, Status
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Host
@@ -26,6 +28,7 @@ from manor.volume_operations import legacy, move
 from manor.volume_operations.load import LoadPlan, LoadRequest, prepare_load, run_load
 from manor.volume_operations.save import _new_file
 from manor.volume_operations.sources import stage
+from manor.volumes.abandoned_locks import read_abandoned_locks
 from manor.volumes.disk.volume import Volume
 from tests.provision.installed_node import installed_node
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
@@ -118,6 +121,54 @@ def test_the_service_runs_on_while_a_job_uses_its_volume(tmp_path, monkeypatch):
     with pytest.raises(ManorError, match=r"the job web-run-\w+ uses the data"), nodes.stopped([KEY], "a backup"):
         pass
     assert running(nodes.play)
+
+
+HOLDER = """
+import pathlib, sys
+from types import SimpleNamespace
+from manor.provision.remote import THIS_MACHINE, Remote
+from manor.volume_operations import access
+access.ABANDONED_LOCKS, access.LEASE_MS = pathlib.Path(sys.argv[1]), 30_000
+command = SimpleNamespace(id="holder", remote=lambda _: Remote(THIS_MACHINE))
+with access.VolumeAccess.releasing_locks_if_killed(command, "n1"):
+    print(flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_the_lock_of_a_killed_command_ends_with_its_session(tmp_path, is_killed):
+    nodes, abandoned = Nodes(tmp_path), tmp_path / "abandoned"
+
+    def report(document):
+        nodes.write_and_report(document)
+        document["nodes"]["n1"]["report"]["abandoned_locks"] = read_abandoned_locks(abandoned)
+
+    edit_input(nodes.play, report)
+    answer_to(nodes.play, role="_cluster", action="lock_volume", volume=KEY, id="holder")
+    words = [sys.executable, "-c", HOLDER, abandoned]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        holder.stdout.readline()
+        if is_killed:
+            holder.kill()
+            wait_until("the end of its session", lambda: read_abandoned_locks(abandoned), within_s=60)
+    after(nodes.play, 0.2)
+    assert bool(running(nodes.play)) == is_killed
+
+
+def test_a_lock_is_given_up_for_a_server_that_cannot_save(tmp_path):
+    nodes = Nodes(tmp_path)
+
+    def report(document):
+        nodes.write_and_report(document)
+        if not running(nodes.play):
+            spared = {"state": "stopping", "since": 0, "unsaved": ["data"]}
+            document["nodes"]["n1"]["report"]["instances"]["site/web-a.0"] = spared
+
+    edit_input(nodes.play, report)
+    with pytest.raises(ManorError, match=r"site/web-a\.0 on n1 has not saved"), nodes.stopped([KEY], "a save"):
+        pytest.fail("the volume is archived")
+    nodes.assert_serves_all_rows_on("n1")
 
 
 def add_odd_files(data):

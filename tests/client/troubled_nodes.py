@@ -80,7 +80,7 @@ def add_volume(cluster):
     cluster.monkeypatch.setattr("manor.volume_operations.save.capture", archive)
     cluster.monkeypatch.setattr("manor.volume_operations.load.stage", stage)
     cluster.monkeypatch.setattr("manor.volume_operations.remove.run_on", lambda node, _: cluster.run_script(node, ""))
-    cluster.monkeypatch.setattr("manor.provision.remote.Remote.command", lambda *_: [])
+    cluster.monkeypatch.setattr("manor.provision.remote.Remote.command", lambda *_: ["true"])
     database = {"volumes": ["data"], "placement": {"require": ["work"]}}
     role = {"update": {"up-timeout": 1000}, "daemons": {"db": database}}
     cluster.play.runtime["store"] = {"v1": {"daemons": {"db": {"image": "db.1"}}, "role": role}}

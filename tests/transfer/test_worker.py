@@ -18,16 +18,19 @@ from manor.client.conditions.volumes import awaited_locks
 from manor.config.errors import ManorError
 from manor.http.client import NoConnection
 from manor.http.errors import HttpProblem
+from manor.model.responses import Leader, Status
 from manor.transfer import channel, worker
 from manor.transfer.order import Content, Order
 from manor.transfer.worker import Journal, Worker
 from manor.verwalter.volume_workers import VolumeWorkers
+from manor.volume_operations.submission import Operations
 from manor.volumes.disk import sealed_copy
 from manor.volumes.disk import volume as disk
 from manor.volumes.disk.sealed_copy import SealedCopy
 from manor.volumes.disk.volume import Volume
 from manor.volumes.operation import Milestone, Operation, OperationView, Phase, Step, read_operations
 from manor.volumes.pin import read_pins
+from manor.volumes.policy.unsaved import must_save
 from manor.volumes.presence import Label, read_label
 from tests.backup.places import node_at
 from tests.cli.test_volumes import add_odd_files, assert_odd_files
@@ -35,6 +38,7 @@ from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_i
 
 pytestmark = pytest.mark.system
 ID, KEY = "0123456789abcdef", bytes(32)
+LED = Status(leader=Leader(hostname="n2"))
 BACKUP = """
 import pathlib, sys
 from manor.volumes.disk.volume import Volume
@@ -224,6 +228,54 @@ def test_a_restore_that_fails_for_one_volume_changes_none(make_cluster, monkeypa
     cluster.assert_serves_all_rows_on("n1")
     assert not list(cluster.directory.rglob("saved"))
     assert (waiting / "dump").read_text() == "of an earlier restore"
+
+
+def report_unsaved(cluster):
+    """Have n1 report a server that outlasts its grace period, once the daemon has left the schedule."""
+
+    def report(document):
+        cluster.write_and_report(document)
+        if not running(cluster.play):
+            spared = {"state": "stopping", "since": 0, "unsaved": ["data"]}
+            document["nodes"]["n1"]["report"]["instances"]["site/web-a.0"] = spared
+
+    edit_input(cluster.play, report)
+
+
+def test_a_move_fails_for_a_server_that_cannot_save(make_cluster):
+    cluster = make_cluster("data")
+    report_unsaved(cluster)
+    cluster.submit("n2", source="n1")
+    cluster.run()
+    assert cluster.operation.phase == Phase.FAILED
+    assert "site/web-a.0 on n1 has not saved" in cluster.operation.error
+    cluster.assert_serves_all_rows_on("n1")
+
+
+def test_a_restore_does_not_ask_a_server_to_be_spared(make_cluster):
+    cluster = make_cluster("data")
+    cluster.submit("n1", contents=cluster.archives())
+    cluster.run(until=lambda: cluster.operation.phase == Phase.STOPPING)
+    assert not must_save(read_pins(cluster.play.schedule)["site/data"], "n1")
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_a_move_names_the_copy_that_its_source_has_not_deleted(make_cluster, is_cut_off):
+    cluster = make_cluster("data")
+    cluster.submit("n2", source="n1")
+    cluster.run(until=lambda: cluster.operation.phase == Phase.SWAPPING)
+    if is_cut_off:
+        cluster.power_off("n1")
+        cluster.run(until=lambda: cluster.operation.phase == Phase.CLEANING)
+        after(cluster.play, 2)
+    cluster.run()
+    agent = SimpleNamespace(
+        get=lambda path, *_: {"/v1/schedule": {"data": cluster.play.schedule}, "/v1/status": LED}.get(path, {})
+    )
+    said = []
+    Operations(agent, None, said.append).follow(ID)
+    assert ["manor volumes remove site/data --node n1" in line for line in said] == [True] * is_cut_off
+    assert cluster.path("n1").exists() == is_cut_off
 
 
 def test_a_load_whose_upload_was_overwritten_stops_nothing(make_cluster):

@@ -37,14 +37,18 @@ def _respond(name: CallName, request: bytes) -> msgspec.Struct | str:
             from manor.lithos.commands.fence import fence_volumes
             from manor.volumes.fence import FenceRequest
 
-            fence_volumes(decode(request, type=FenceRequest))
-            return ""
+            return fence_volumes(decode(request, type=FenceRequest))
         case "install-record":
             from manor.provision.node_store import install_on_member
             from manor.provision.record import Record
 
             install_on_member(decode(request, type=Record))
             return ""
+        case "lift-fence":
+            from manor.lithos.commands.fence import lift_fence
+            from manor.volumes.fence import LiftRequest
+
+            return lift_fence(decode(request, type=LiftRequest))
         case "node-key":
             from manor.provision.node_store import NodeStore
             from manor.provision.sealed_record import public_node_key

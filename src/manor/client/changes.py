@@ -57,6 +57,15 @@ def any_made() -> bool:
     return any(record.is_made for record in _records.values())
 
 
+def is_made(subject: str) -> bool:
+    return subject in _records and _records[subject].is_made
+
+
+def unchanged() -> str:
+    """Return what to say after a step that has changed no volume. An earlier step may have changed something else."""
+    return "no volume was replaced" if any_made() else NONE_MADE
+
+
 def describe() -> list[str]:
     """Return the lines, first those of the changes that were made."""
     records = sorted(_records.values(), key=lambda record: not record.is_made)

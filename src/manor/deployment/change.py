@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from importlib import import_module
 
 from msgspec.structs import replace
 
+from manor.client.killed_servers import warning_of_kills
 from manor.deployment.execute.executor import deliver_releases, execute, report_unchanged
 from manor.deployment.execute.silent_nodes import require_managed_nodes, warn_of_silent_nodes
 from manor.deployment.execute.verifier import report_unverified, verify
@@ -57,13 +59,15 @@ def apply_changes(
     on_accepted(plans)
     plans = deliver_releases(session, plans, options.version)
     on_delivered()
-    for plan in plans:
-        execute(session, plan, options)
-    report_unchanged(session, plans)
-    if options.no_follow:
-        report_unverified(session, [plan.goal for plan in plans])
-    else:
-        _verify(session, changes, plans, options)
+    may_stop = not all(plan.is_empty for plan in plans)
+    with warning_of_kills(session.connection, session.note) if may_stop else contextlib.nullcontext():
+        for plan in plans:
+            execute(session, plan, options)
+        report_unchanged(session, plans)
+        if options.no_follow:
+            report_unverified(session, [plan.goal for plan in plans])
+        else:
+            _verify(session, changes, plans, options)
     return {plan.project: plan.release.version for plan in plans if plan.release and plan.release.version}
 
 

@@ -91,6 +91,14 @@ class Ended:
 
     id: str
     life: Life
+    was_stopped: bool = False  # by a fence
+
+
+@dataclass(frozen=True, slots=True)
+class ServersExited:
+    """The result of StopServers."""
+
+    id: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +185,7 @@ Event = (
     | LaunchInterrupted
     | ProcessChanged
     | Ended
+    | ServersExited
     | Removed
     | PortsOpened
     | ProbeDone
@@ -219,6 +228,21 @@ class SendSignal:
     id: str
     number: int
     or_kill: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class StopServers:
+    """Signal the servers in a container that keep their data in memory, and send ServersExited after their exit."""
+
+    record: Record
+
+
+@dataclass(frozen=True, slots=True)
+class NoteKill:
+    """Record that a container is killed before its server has saved to this volume."""
+
+    record: Record
+    volume: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,5 +295,18 @@ class Count:
     by: int = 1
 
 
-Action = Launch | WriteRecord | WriteFinalExits | SendSignal | Remove | RunProbe | RunHook | Log | WriteOutput | Count
+Action = (
+    Launch
+    | WriteRecord
+    | WriteFinalExits
+    | SendSignal
+    | StopServers
+    | NoteKill
+    | Remove
+    | RunProbe
+    | RunHook
+    | Log
+    | WriteOutput
+    | Count
+)
 Actions = list[Action]

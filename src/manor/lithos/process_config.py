@@ -32,6 +32,7 @@ from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.formats.field_types import InstanceName, is_process_name
 from manor.lithos.formats.ingress_ports import INGRESS_PORTS_FILE, IngressPort
 from manor.lithos.formats.job_results import read_job_result
+from manor.lithos.formats.killed_servers import read_killed_servers
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
 from manor.lithos.formats.output import PARTS_MAX, Line, OutputReader, Written, first_time, output_files
 from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, name_problems
@@ -122,6 +123,7 @@ __all__ = [
     "read_container",
     "read_default_sandbox",
     "read_job_result",
+    "read_killed_servers",
     "read_master",
     "read_processes",
     "read_sandbox",

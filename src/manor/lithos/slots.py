@@ -41,6 +41,7 @@ class Step(Enum):
     DRAIN = "drain"
     TERM = "term"
     KILL = "kill"
+    RESUME = "resume"  # its server has refused to stop, and it is wanted again
     ENDED = "ended"
 
 
@@ -55,7 +56,12 @@ TRANSITIONS: Final[Mapping[Phase, Mapping[Step, Phase]]] = {
     },
     Phase.READY: {Step.PROCESS_CHANGED: Phase.STARTING, Step.DRAIN: Phase.DRAINING, Step.ENDED: Phase.WAITING},
     Phase.DRAINING: {Step.PROCESS_CHANGED: Phase.DRAINING, Step.TERM: Phase.STOPPING, Step.ENDED: Phase.WAITING},
-    Phase.STOPPING: {Step.PROCESS_CHANGED: Phase.STOPPING, Step.KILL: Phase.KILLED, Step.ENDED: Phase.WAITING},
+    Phase.STOPPING: {
+        Step.PROCESS_CHANGED: Phase.STOPPING,
+        Step.KILL: Phase.KILLED,
+        Step.RESUME: Phase.STARTING,
+        Step.ENDED: Phase.WAITING,
+    },
     Phase.KILLED: {Step.PROCESS_CHANGED: Phase.KILLED, Step.ENDED: Phase.WAITING},
 }
 # Tuples, not sets: these are tested very often, and hashing an enum is slow.
@@ -103,6 +109,8 @@ class Slot:
     has_opened_ports: bool = False  # those of its predecessor, while it is starting
     failed_starts: int = 0  # in a row, before its program ran
     awaits_schedule: bool = False  # see `boot_hold.py`
+    unsaved: tuple[str, ...] = ()  # the volumes for which it is spared; see `transitions/saving.py`
+    check_at: float = 0.0  # when that is decided again
 
     @property
     def alive(self) -> bool:
@@ -146,6 +154,12 @@ class Slot:
         self.probe = None
         self.hook_run = None
         self.has_opened_ports = False
+        self.unsaved = ()
+
+    @property
+    def grace_ends_at(self) -> float:
+        assert self.record is not None
+        return self.check_at if self.unsaved else self.record.kill_at or 0.0
 
     def addresses(self, now: float, *, stopping: bool) -> Iterator[Address]:
         """Yield the shared sockets of its container, and of an upgrade or a start that is under way."""
@@ -196,6 +210,7 @@ class Slot:
             crashed_after_ms=self.crashed_after_ms or UNSET,
             failed_starts=self.failed_starts or UNSET,
             drained=self.phase in (Phase.STOPPING, Phase.KILLED) or UNSET,
+            unsaved=self.unsaved or UNSET,
         )
 
     @property

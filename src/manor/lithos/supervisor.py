@@ -30,7 +30,7 @@ from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Reco
 from manor.lithos.policies import FIRST_PROBES_S as FIRST_PROBES_S
 from manor.lithos.policies import is_restarted, longest_stop_s
 from manor.lithos.slots import STOPPING_PHASES, Phase, Slot, Step, changed
-from manor.lithos.transitions import exits, readiness, starting, stopping
+from manor.lithos.transitions import exits, readiness, saving, starting, stopping
 from manor.lithos.transitions.starting import REFUSED_AGAIN_S as REFUSED_AGAIN_S
 from manor.lithos.validation.results import Address, DesiredState, Instance
 
@@ -62,6 +62,7 @@ class Supervisor:
         plan_drain: Callable[[Record, float], Drain | None] = lambda _record, _now: None,
         is_held: Callable[[Instance, float], bool] = lambda _instance, _now: False,
         is_successor: Callable[[InstanceName], bool] = lambda _name: False,
+        servers: stopping.Servers | None = None,
     ) -> None:
         """Create a slot for each desired instance.
 
@@ -74,10 +75,11 @@ class Supervisor:
             plan_drain: describes the drain of a service's instance, which `Drained` can end early.
             is_held: whether an instance has to wait for the first schedule after a boot.
             is_successor: whether an instance replaces a server in an update that can still be rolled back.
+            servers: observes those that have to save their data before their container stops.
         """
         self._wanted = wanted
         self._boot_id = boot_id
-        self._drains = stopping.Drains(drain_delay, plan_drain)
+        self._drains = stopping.Drains(drain_delay, plan_drain, servers)
         self._unready_dependency = unready_dependency
         self._is_held = is_held
         self._is_successor = is_successor
@@ -211,7 +213,9 @@ class Supervisor:
             case e.ProcessChanged():
                 return exits.process_changed(slot, event, now)
             case e.Ended():
-                return self._ended(slot, event.life, now)
+                return self._ended(slot, event, now)
+            case e.ServersExited():
+                return saving.servers_exited(slot, self._drains, now)
             case e.PortsOpened():
                 readiness.ports_opened(slot, now)
             case e.ProbeDone():
@@ -298,7 +302,7 @@ class Supervisor:
         elif slot.phase is Phase.DRAINING:
             yield record.term_at or 0.0
         elif slot.phase is Phase.STOPPING:
-            yield record.kill_at or 0.0
+            yield slot.grace_ends_at
         elif slot.stop_asked_at is not None:
             yield slot.stop_asked_at
         elif slot.awaits_hooks:
@@ -323,9 +327,9 @@ class Supervisor:
                 return [e.Log("warn", f'{word} "{slot.name}"'), *stopping.begin(slot, self._drains, now)]
             return hooks.run_next(slot, now) or readiness.probe_due(slot, self._drains, now)
         if slot.phase is Phase.DRAINING and now >= (record.term_at or 0.0):
-            return stopping.send_stop_signal(slot, now)
-        if slot.phase is Phase.STOPPING and now >= (record.kill_at or 0.0):
-            return stopping.kill(slot, now)
+            return stopping.send_stop_signal(slot, now, self._drains.servers)
+        if slot.phase is Phase.STOPPING and now >= slot.grace_ends_at:
+            return saving.grace_ended(slot, self._drains.servers, now, is_shutdown=self.stopping)
         return hooks.run_next(slot, now)
 
     def _replaced(self, slot: Slot, record: Record) -> str | None:
@@ -454,11 +458,12 @@ class Supervisor:
 
     # --- exits --------------------------------------------------------------------------------------------------------
 
-    def _ended(self, slot: Slot, life: Life, now: float) -> Actions:
-        actions = exits.count_ends(slot, life, now)
+    def _ended(self, slot: Slot, event: e.Ended, now: float) -> Actions:
+        actions = exits.count_ends(slot, event.life, now)
         record = slot.record
         assert record is not None
-        actions += self._apply_restart_policy(slot, life, now)
+        if not (event.was_stopped or record.saving):
+            actions += self._apply_restart_policy(slot, event.life, now)
         if slot.phase is Phase.STARTING and not slot.restarts and self._is_successor(slot.name):
             # A program may ignore its stop signal while it starts, so a second start would hold up the old release.
             slot.not_before = max(slot.not_before, now + VERDICT_WITHIN_S)

@@ -15,6 +15,7 @@ from manor.model.network.expected_ports import ListeningPorts
 from manor.model.network.status import NetworkStatus
 from manor.volumes.operation import Progress
 from manor.volumes.replication import StorageReport
+from manor.volumes.unsaved import KilledServer
 
 REPORT_BYTES_MAX: Final = 256 * 1024
 CONTAINER_FORMAT: Final = 4  # docs/internals/formats.md says what each has added
@@ -67,6 +68,7 @@ class Instance(msgspec.Struct, frozen=True, kw_only=True):
     crash_loop: bool | msgspec.UnsetType = msgspec.UNSET  # whatever `state` is at this moment
     failed_starts: int | msgspec.UnsetType = msgspec.UNSET  # in a row, before its program ran
     awaits_schedule: bool | msgspec.UnsetType = msgspec.UNSET  # the first after its node's boot
+    unsaved: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # it is not killed while these volumes lack its data
 
 
 def cannot_start(state: str, failed_starts: int | msgspec.UnsetType | None) -> bool:
@@ -133,6 +135,8 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str = ""
     reboot_pending: bool = False  # an update, such as of the kernel, is not in effect yet
     storage: StorageReport | None = None  # None: replicated storage is not enabled on it
+    killed_servers: list[KilledServer] = []  # the last one of each volume
+    abandoned_locks: list[str] = []  # see `volumes/abandoned_locks.py`
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:

@@ -23,6 +23,7 @@ CallName = Literal[
     "configure",
     "fence",
     "install-record",
+    "lift-fence",
     "node-key",
     "override-boot-hold",
     "start-transfer",

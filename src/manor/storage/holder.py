@@ -242,11 +242,13 @@ class Holder:
         log.info("%s: released", self._key)
 
     def _when_unused(self, action: Callable[[], None]) -> None:
-        """Repeat an action that fails while containers use the volume."""
+        """Repeat an action that fails while containers use the volume, unless the leader wants something else now."""
         deadline = time.monotonic() + _STOP_WITHIN_S
         while time.monotonic() < deadline:
             try:
                 return action()
             except (ManorError, OSError):
+                if self.assignment is not None and self.assignment.generation != self._progress.generation:
+                    raise
                 time.sleep(_POLL_S)
         return action()

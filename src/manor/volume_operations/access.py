@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 import shlex
+import subprocess
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -17,6 +18,7 @@ from manor.client.conditions.volumes import (
     volume_pinned,
 )
 from manor.client.connection import Connection, act
+from manor.client.killed_servers import warning_of_kills
 from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
@@ -27,9 +29,11 @@ from manor.provision.calls import Call
 from manor.provision.clusters import Cluster
 from manor.provision.new_members import learn_logins
 from manor.provision.remote import Remote
+from manor.shell import shell_script
 from manor.volume_operations.node_streams import Watch, run_on
 from manor.volume_operations.runs import await_runs
 from manor.volume_operations.submission import Operations
+from manor.volumes.abandoned_locks import ABANDONED_LOCKS
 from manor.volumes.coordinator import LEASE_MS
 from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.request import FileOperation, VolumeRequest
@@ -42,7 +46,16 @@ _VOLUME: Final[Call[VolumeRequest, str]] = Call(
     timeout_s=None,
 )
 RENEW_EVERY_S: Final = 20.0
+_SESSION_ENDS_WITHIN_S: Final = 2.0
 _EVERY_S: Final = 0.2  # the services are down meanwhile
+
+
+@dataclass(frozen=True, slots=True)
+class SetFence:
+    """A fence that this command has set on a node, or may have."""
+
+    generations: dict[str, int]
+    stopped: list[str]  # instances
 
 
 @dataclass
@@ -53,6 +66,7 @@ class VolumeAccess:
     agent: Client
     say: Callable[[str], None]
     id: str = field(default_factory=lambda: secrets.token_hex(8))
+    set_fences: dict[str, SetFence] = field(default_factory=dict, init=False)  # by node; see `fencing.py`
     _last_schedule: Any = field(default=None, init=False, repr=False)
 
     @property
@@ -135,8 +149,28 @@ class VolumeAccess:
     # The lease.
 
     @contextlib.contextmanager
+    def releasing_locks_if_killed(self, node: str) -> Iterator[None]:
+        """Keep a session open on the volumes' node, which reports its end to the leader if this process dies."""
+        words = ["sh", "-euc", shell_script("hold_lock"), "sh", str(ABANDONED_LOCKS / self.id), str(LEASE_MS // 1000)]
+        command = self.remote(node).command(shlex.join(words))
+        quiet = subprocess.DEVNULL
+        session = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet)
+        try:
+            yield
+        finally:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                session.communicate(b"\n", timeout=_SESSION_ENDS_WITHIN_S)
+            session.kill()
+            session.wait()
+
+    @contextlib.contextmanager
     def stopped(
-        self, keys: Sequence[str], reason: str, may_unlock: Callable[[], bool] = lambda: True
+        self,
+        keys: Sequence[str],
+        reason: str,
+        may_unlock: Callable[[], bool] = lambda: True,
+        *,
+        replaces_data: bool = False,
     ) -> Iterator[None]:
         """Stop the volumes' services. On success they stay locked, with a fresh lease that was never interrupted."""
         done = threading.Event()
@@ -153,12 +187,13 @@ class VolumeAccess:
         await_runs(self.agent, keys, self.say)
         try:
             self.say(f"stopping the services of {', '.join(keys)}")
-            for key in keys:
-                effect = f"the services of {key} are stopped for up to {LEASE_MS // 1000} s more"
-                with changes.attempt(f"lock of {key}", effect):
-                    self.act("lock_volume", key, reason=reason)
-            threading.Thread(target=keep_renewing, daemon=True).start()
-            self._wait_stopped(keys)
+            with warning_of_kills(self.connection, self.say):
+                for key in keys:
+                    effect = f"the services of {key} are stopped for up to {LEASE_MS // 1000} s more"
+                    with changes.attempt(f"lock of {key}", effect):
+                        self.act("lock_volume", key, reason=reason, replaces_data="yes" if replaces_data else "")
+                threading.Thread(target=keep_renewing, daemon=True).start()
+                self._wait_stopped(keys)
             yield
             renew()
         except (ManorError, OSError, KeyboardInterrupt):

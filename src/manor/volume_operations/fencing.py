@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Final
 
+import msgspec
+
 from manor.client import changes
-from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
+from manor.client.conditions.services import settles_within_s
+from manor.client.killed_servers import warn_of_kill
+from manor.client.snapshot import Snapshot
+from manor.client.timeouts import SETTLES_WITHIN_S, SSH_RESPONDS_WITHIN_S
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature
 from manor.model.views.volumes import Inventory
 from manor.provision.calls import Call
-from manor.provision.remote import RemoteFailed, RootRefused
-from manor.volume_operations.access import VolumeAccess
-from manor.volumes.fence import FenceRequest
+from manor.provision.forgetting import membership_of
+from manor.provision.remote import NodeTooOld, RemoteFailed, RootRefused
+from manor.volume_operations.access import SetFence, VolumeAccess
+from manor.volumes.fence import FenceRequest, FenceResult, LiftRequest, LiftResult
+from manor.volumes.operation import read_operations, running_on
+from manor.volumes.pin import read_pins
 
-_FENCE: Final[Call[FenceRequest, str]] = Call(
-    name="fence", response=str, needs=Feature.FENCES, older=lambda _: [], timeout_s=120.0
+# Its response is a `FenceResult`, or empty from an older node.
+_FENCE: Final[Call[FenceRequest, str]] = Call(name="fence", response=str, needs=Feature.FENCES, older=lambda _: [])
+_LIFT: Final[Call[LiftRequest, LiftResult]] = Call(
+    name="lift-fence", response=LiftResult, needs=Feature.FENCES, older=lambda _: [], timeout_s=120.0
 )
 
 
@@ -61,7 +72,7 @@ def try_fence(
     unfenced = None if has_responded else probe_node(access, node)
     if unfenced is None:
         changes.made(f"fence on {node}", f"the containers of {volumes} on {node} may be stopped")
-        unfenced = fence_node(access, node, FenceRequest(generations=generations))
+        unfenced = fence_node(access, node, FenceRequest(generations=generations, holder=access.id))
     if unfenced is None:
         changes.made(f"fence on {node}", f"the containers of {volumes} on {node} are stopped until it rejoins")
         access.say(f"{node}: they are stopped, and start again only if it rejoins the cluster and still has the volume")
@@ -71,11 +82,70 @@ def try_fence(
 
 
 def fence_node(access: VolumeAccess, node: str, request: FenceRequest) -> Unfenced | None:
+    fence = replace(_FENCE, timeout_s=_stops_within_s(access))
+    access.set_fences[node] = SetFence(request.generations, [])
     try:
-        _FENCE(access.remote(node), request)
-    except RemoteFailed as error:
+        with announce_if_slow(Waiting("the containers to stop", [node]), access.say):
+            result = msgspec.json.decode(fence(access.remote(node), request) or "{}", type=FenceResult)
+    except (RemoteFailed, msgspec.DecodeError) as error:
+        if isinstance(error, NodeTooOld | RootRefused):
+            del access.set_fences[node]
         return Unfenced(node=node, cause=f"{node} is running, and could not be fenced ({error})", is_running=True)
+    access.set_fences[node] = SetFence(request.generations, result.stopped)
+    for server in result.killed:
+        warn_of_kill(node, server, access.say)
     return None
+
+
+def _stops_within_s(access: VolumeAccess) -> float:
+    """Return a time that covers the longest grace period of any project."""
+    with contextlib.suppress(ManorError):  # the node has no schedule
+        return max(map(settles_within_s, Snapshot(access.agent).roles.values()), default=SETTLES_WITHIN_S)
+    return SETTLES_WITHIN_S
+
+
+@contextlib.contextmanager
+def lifting_fences_on_failure(access: VolumeAccess) -> Iterator[None]:
+    """If the block fails, start again what its fences have stopped, where the volumes have certainly stayed."""
+    try:
+        yield
+    except (ManorError, OSError):
+        for node, fence in access.set_fences.items():
+            try:
+                if _has_stayed(access, node, fence.generations):
+                    _lift(access, node, fence)
+            except ManorError as error:
+                access.say(f"warning: the fence on {node} stays: {error}")
+        raise
+
+
+def _has_stayed(access: VolumeAccess, node: str, generations: Mapping[str, int]) -> bool:
+    """Return whether the leader has the volumes on the node as before, and no request could still change that."""
+    if any(map(changes.is_made, (membership_of(node), *generations))):
+        return False
+    snapshot = Snapshot(access.agent)
+    snapshot.require_leader()
+    pins = read_pins(snapshot.schedule)
+    if node not in snapshot.brief_nodes or running_on(generations, read_operations(snapshot.schedule)):
+        return False
+    return all(
+        key in pins and (pins[key].host, pins[key].generation, pins[key].lock) == (node, generation, None)
+        for key, generation in generations.items()
+    )
+
+
+def _lift(access: VolumeAccess, node: str, fence: SetFence) -> None:
+    volumes = ", ".join(fence.generations)
+    access.say(f"{node}: starting the containers of {volumes} again")
+    request = LiftRequest(volumes=list(fence.generations), holder=access.id, stopped=fence.stopped)
+    with announce_if_slow(Waiting("the containers to start", [node]), access.say):
+        result = _LIFT(access.remote(node), request)
+    if result.fenced:
+        raise ManorError(f"another command has fenced {', '.join(result.fenced)} too")
+    outcome = "were stopped, and run again" if fence.stopped else "are no longer fenced"
+    if result.not_ready:
+        outcome = f"are no longer fenced, but {', '.join(result.not_ready)} is not ready; see `lithos_ps` there"
+    changes.made(f"fence on {node}", f"the containers of {volumes} on {node} {outcome}")
 
 
 def probe_node(access: VolumeAccess, node: str) -> Unfenced | None:

@@ -80,7 +80,7 @@ def restore(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> list[
     try:
         deferred = [step.volume for step in plan.steps if _stage(nodes, step).deferred]
     except BackupFailed as error:
-        raise ManorError(f"nothing was changed: {error}") from error
+        raise ManorError(f"{changes.unchanged()}: {error}") from error
     for step in plan.steps:
         if step.volume in deferred:
             access.act("pin_volume_for_dump", step.volume, node=step.node)
@@ -115,7 +115,7 @@ def swap_in(
     hidden = {key for key, host in hosts.items() if access.on_node(host, "state", key) == "moved"}
     waiting = dict(hosts)
     has_begun = False
-    with access.stopped(list(hosts), reason, may_unlock=lambda: is_atomic or not has_begun):
+    with access.stopped(list(hosts), reason, may_unlock=lambda: is_atomic or not has_begun, replaces_data=True):
         if not is_atomic:
             hidden |= _hide_all(access, hosts)
             for key in hosts:

@@ -11,7 +11,8 @@ from manor.deployment.execute.verifier import verify_services
 from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory
-from manor.volume_operations.verify import working_services
+from manor.volume_operations.submission import OperationFailed
+from manor.volume_operations.verify import warn_unless_ready, working_services
 from manor.volumes.operation import Operation, Step
 from manor.volumes.pin import State, VolumePin
 from manor.volumes.space import Space, require_space
@@ -44,7 +45,12 @@ def move_volume(access: VolumeAccess, request: MoveRequest) -> list[str]:
     """
     volumes = fetch_inventory(access).volumes
     working = set(working_services(access, *volumes.values()))
-    moved = move_data(access, request)
+    try:
+        moved = move_data(access, request)
+    except OperationFailed:
+        users = volumes[request.volume].users if request.volume in volumes else ()
+        warn_unless_ready(access, sorted(working.intersection(users)))
+        raise
     services = {service for key in moved if key in volumes for service in volumes[key].users}
     verify_services(access.agent, sorted(services & working), access.say)
     for service in sorted(services - working):

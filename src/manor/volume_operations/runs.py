@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
+from manor.client import changes
 from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
 from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
@@ -34,6 +35,6 @@ def runs_ended(volumes: Collection[str], snapshot: Snapshot) -> Outcome[None]:
     limit_s = REPORT_ARRIVES_WITHIN_S if by_hand else JOB_ENDS_WITHIN_S
     if snapshot.waited_s >= limit_s:
         remedy = f"wait for it, or run `manor stop -p {project} {name}`"
-        return Failed(f"the {kind} {name} uses the data, so nothing was changed; {remedy}")
+        return Failed(f"the {kind} {name} uses the data, so {changes.unchanged()}; {remedy}")
     nodes = [pin.host for key, pin in read_pins(view.schedule).items() if key in volumes]
     return Waiting(f"the {kind} {name}, which uses the data", nodes)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from manor.client import changes
-from manor.client.wait import retry
+from manor.client.wait import WaitFailed, retry
 from manor.config.errors import ManorError
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
@@ -66,6 +66,9 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
                 write_archive(access, volume.name, source.node, output)
     except CaptureFailed as error:
         raise ManorError(f"nothing was saved from {source.node}: {error}") from error
+    except WaitFailed as error:
+        warn_unless_ready(access, stopped)
+        raise ManorError(f"nothing was saved: {error}") from error
     changes.made(str(path), f"{path} is saved")
     if not request.last_backup:
         place = f"{socket.gethostname()}:{path.name}"
@@ -109,7 +112,7 @@ def write_archive(access: VolumeAccess, key: str, node: str, output: IO[bytes]) 
         access.say(f"{node} cannot store the archive, so the services of {key} stay stopped during the download")
     command = access.command(node, "archive-spooled" if is_spooled else "archive", key)
     chunks = capture(command, watch=access.watch(key, node), silence_max_s=math.inf)  # spooling is silent
-    with contextlib.closing(chunks):
+    with contextlib.closing(chunks), access.releasing_locks_if_killed(node):
         with access.stopped([key], "`manor volumes save`"):
             write_locally([next(chunks, b"")] if is_spooled else chunks, output)
         access.unlock(key)

@@ -21,6 +21,7 @@ from manor.client.conditions.volumes import (
     participants_report,
 )
 from manor.client.connection import Connection
+from manor.client.killed_servers import warning_of_kills
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Outcome
 from manor.config.errors import ManorError
@@ -40,10 +41,16 @@ _START: Final[Call[Order, str]] = Call(
 _LEADER_WITHIN_S: Final = 300.0  # an operation outlasts the reboot of a node that the majority needs
 
 
+class OperationFailed(ManorError):
+    """An operation has been given up, and its volumes are as before."""
+
+
 def describe(operation: Operation) -> str:
     subject = f"{', '.join(operation.volumes)}: {operation.reason}"
     if operation.phase == Phase.FAILED:
-        return f"{subject} has failed, and nothing was changed: {operation.error}"
+        may_have_fenced = any(step.lost for step in operation.steps)
+        outcome = "no volume was replaced" if may_have_fenced else changes.unchanged()
+        return f"{subject} has failed, and {outcome}: {operation.error}"
     if operation.phase != Phase.DONE:
         return f"{subject} is under way: {describe_phase(operation)}"
     if waiting := _unswapped(operation):
@@ -53,6 +60,11 @@ def describe(operation: Operation) -> str:
 
 def describe_undo(key: str, node: str, kept: str) -> str:
     return f"the previous content is kept; to go back: manor volumes load {key} {node}:{kept}"
+
+
+def _describe_stale_copy(step: Step) -> str:
+    remedy = f"`manor volumes remove {step.volume} --node {step.source}` deletes it once that node responds"
+    return f"warning: {step.source} may still have a copy of {step.volume}, which is stale now; {remedy}"
 
 
 def has_succeeded(operation: Operation) -> bool:
@@ -150,10 +162,15 @@ class Operations:
         return self._wait(id)
 
     def follow(self, id: str) -> Operation:
-        operation = self._wait(id)
+        with warning_of_kills(self._connection, self.say):
+            operation = self._wait(id)
         for step in operation.steps:
+            if step.volume in operation.left_behind:
+                self.say(_describe_stale_copy(step))
             if step.volume in operation.kept:
                 self.say(describe_undo(step.volume, step.target, operation.kept[step.volume]))
+        if operation.phase == Phase.FAILED:
+            raise OperationFailed(describe(operation))
         if not has_succeeded(operation):
             raise ManorError(describe(operation))
         for key in operation.volumes:

@@ -156,10 +156,15 @@ class Coordinator:
         if any(pin.lock is not None and pin.lock.id != id for pin in pins.values()):
             return operation  # a backup goes first
         lock = VolumeLock(id=id, reason=operation.reason, until_ts=self.now + LEASE_MS)
-        self.pins.update({key: replace(pin, lock=lock) for key, pin in pins.items()})
+        for step in operation.steps:
+            if step.volume in pins:
+                self.pins[step.volume] = replace(pins[step.volume], lock=replace(lock, replaces_data=not step.source))
         return self._enter(operation, Phase.STOPPING)
 
     def _await_stop(self, operation: Operation) -> Operation:
+        for pin in self._pins_of(operation).values():
+            if pin.lock is not None and pin.lock.error:
+                return self._abort(operation, pin.lock.error)
         if all(pin.lock is not None and pin.lock.stopped for pin in self._pins_of(operation).values()):
             return self._enter(operation, Phase.SEALING)
         if self._is_older(operation, STOP_WITHIN_MS):
@@ -242,7 +247,11 @@ class Coordinator:
         operation = self._count_stores(operation)
         sources = [step.source for step in operation.steps if id in self.progress.get(step.source, ())]
         is_clean = self._all_reached(id, sources, Milestone.CLEANED) or self._is_older(operation, STOP_WITHIN_MS)
-        return self._enter(operation, Phase.DONE) if is_clean and self._is_stored(operation) else operation
+        if not (is_clean and self._is_stored(operation)):
+            return operation
+        moves = (step for step in operation.steps if step.source and step.volume in operation.swapped)
+        left_behind = [step.volume for step in moves if not self._all_reached(id, [step.source], Milestone.CLEANED)]
+        return self._enter(replace(operation, left_behind=left_behind), Phase.DONE)
 
     def _unlock(self, id: str, operation: Operation) -> None:
         for key, pin in self._pins_of(operation).items():

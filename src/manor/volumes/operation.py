@@ -82,6 +82,7 @@ class Operation(_Record, frozen=True, kw_only=True):
     error: str = ""
     deferred: list[str] = []
     swapped: list[str] = []  # the volumes that have their new content
+    left_behind: list[str] = []  # those whose source has not reported the deletion of its copy
     kept: dict[str, str] = {}
 
     @property

@@ -33,6 +33,8 @@ class VolumeLock(_Record, frozen=True, kw_only=True):
     reason: str
     until_ts: int
     stopped: bool = False  # the node reports none of them any more
+    replaces_data: bool = False  # so a server that cannot save may be killed
+    error: str = ""  # why one of them will not stop
 
 
 class StoredBackup(_Record, frozen=True, kw_only=True):

@@ -96,6 +96,8 @@ def begin_generation(pin: VolumePin, event: Event, host: str, now: int) -> Volum
 def hand_over(pin: VolumePin, host: str, now: int) -> VolumePin:
     """Give a replicated volume to another node, which also finishes a swap."""
     moved = begin_generation(pin, Event.MOVED, host, now)
+    if pin.replication is not None:  # the new node gets an attempt of its own
+        moved = replace(moved, replication=replace(pin.replication, error=""))
     return advance(moved, Event.COMMITTED, pin.swap) if pin.swap else moved
 
 

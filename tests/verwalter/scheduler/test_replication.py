@@ -6,6 +6,7 @@ import pytest
 from manor.verwalter.scheduler.simulation import NewVersion
 from manor.volumes.damage import Damage
 from manor.volumes.pin import read_pins
+from manor.volumes.policy.unsaved import must_save
 from manor.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, simulate
 from tests.verwalter.scheduler.test_releases import database, deploy, volume_action
@@ -24,6 +25,7 @@ class Agents:
         self.commands = {}
         self.slow_stage = None
         self.swapped = ""
+        self.unsaved_on = None  # the node of a server that cannot save
         self.disks = {host: set() for host in play.machines}
         self.images = {}
         self._releases = 0
@@ -61,17 +63,23 @@ class Agents:
                     names |= {name} if held[pin.replication.image].exists else set()
                 elif pin.host == host and host in self.hosts() and not pin.has_existed:
                     self.disks[host].add(name)
+            if host == self.unsaved_on and host not in self.hosts() and must_save(self.pin, host):
+                node["report"]["instances"]["site/db-a.0"] = {"state": "stopping", "since": 0, "unsaved": ["data"]}
+                held[self.pin.replication.image] = HeldVolume(generation=self.pin.generation, is_mapped=True)
             pool = PoolHealth(error=self.pool_error, is_clean=True, capacity=20 * GIB, images=self.images)
             storage = StorageReport(pool=pool, held=held)
             node["report"]["commands"] = self.commands
             node["report"]["storage"] = msgspec.to_builtins(storage)
             node["report"]["sandboxes"]["site"]["volumes"] = sorted(names | self.disks[host])
 
+    def _is_held_up(self, host, pin):
+        return self.unsaved_on is not None and (host != self.unsaved_on or must_save(pin, host))
+
     def _hold(self, host, name, pin):
         wanted = pin.replication
         if error := self.failing.get(host) or self.failing.get(wanted.stage):
             return HeldVolume(generation=pin.generation, error=error, damage=self.damage)
-        if wanted.stage == self.slow_stage:
+        if wanted.stage == self.slow_stage or self._is_held_up(host, pin):
             return HeldVolume(generation=pin.generation)
         if wanted.stage in (Stage.SWITCHING_IN, Stage.SWITCHING_OUT, Stage.GROWING):
             assert not self.hosts(), "its users still run"
@@ -306,6 +314,33 @@ def test_after_a_failed_stage_its_users_run_until_the_next_try(play, agents, bef
     after(play, 5)
     assert agents.hosts() and agents.pin.is_movable == wanted["replicated"]
     assert list(agents.images.values()) == [8 * GIB if "size" in wanted else 5 * GIB]
+
+
+@pytest.mark.parametrize("wanted", [True, False])
+def test_a_conversion_is_given_up_for_a_server_that_cannot_save(play, agents, wanted):
+    agents.deploy(data={"replicated": not wanted})
+    host = agents.unsaved_on = agents.pin.host
+    agents.deploy(data={"replicated": wanted})
+    assert agents.hosts() == [host] and agents.pin.is_movable != wanted
+    assert f"site/db-a.0 on {host} has not saved" in agents.pin.replication.error
+
+
+@pytest.mark.parametrize("is_drain", [True, False])
+def test_it_returns_to_a_server_that_cannot_save(play, agents, is_drain):
+    agents.deploy(data=REPLICATED)
+    host = agents.unsaved_on = agents.pin.host
+    if is_drain:
+        answer_to(play, role="_cluster", action="drain_node", node=host)
+    else:
+        assert volume_action(play, "move_replicated_volume", node=min(play.machines.keys() - {host}))["ok"]
+    after(play, 1)
+    returned = agents.pin
+    assert agents.hosts() == [returned.host] == [host] and "has not saved" in returned.replication.error
+    agents.unsaved_on = None
+    after(play, 2)
+    assert agents.pin == returned
+    after(play, 4)
+    assert (agents.pin.host != host) == is_drain
 
 
 def test_a_size_beyond_the_pool_stops_nothing(play, agents):

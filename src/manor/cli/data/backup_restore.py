@@ -15,6 +15,7 @@ from manor.cli.data.fencing import confirm_and_fence
 from manor.config.units import parse_duration
 from manor.deployment.plan.requests import describe_restore
 from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.fencing import lifting_fences_on_failure
 from manor.volume_operations.restore import Restore
 
 _END_OF_TIME_MS: Final = 2**62
@@ -60,8 +61,9 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
                 print(line)
             return
         targets = {step.volume: step.node for step in checked.plan.steps}
-        confirm_and_fence(nodes.transfer, targets, is_confirmed=getattr(options, "yes", True))
-        operation = restoration.run(checked)
+        with lifting_fences_on_failure(nodes.transfer):
+            confirm_and_fence(nodes.transfer, targets, is_confirmed=getattr(options, "yes", True))
+            operation = restoration.run(checked)
     for step in operation.steps:
         if step.volume in operation.deferred:
             print(f"{step.volume} is a dump; {step.target} loads it when you deploy, before its service starts")

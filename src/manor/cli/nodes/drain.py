@@ -13,7 +13,7 @@ from manor.client.conditions.services import SETTLED_STATES
 from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
 from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
-from manor.client.wait import Done, Outcome, Say, Waiting, to_stderr
+from manor.client.wait import Done, Failed, Outcome, Say, Waiting, to_stderr
 from manor.deployment.nodes.drain import Resident, residents
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
@@ -74,6 +74,8 @@ class Evacuated:
         snapshot.require_leader()
         require_reports(view, [node], "it may keep its instances")
         staying = list(residents(view, node))
+        if failure := _returned_volume(view, node):
+            return Failed(failure)
         if view.nodes[node].mode.drained:  # global services go last
             leaving = [resident.name for resident in staying]
         else:
@@ -89,6 +91,16 @@ class Evacuated:
         names = [resident.name for resident in staying if resident.obstacle]
         self._blocked_since = {name: self._blocked_since.get(name, now) for name in names}
         return {name for name, since in self._blocked_since.items() if now - since >= _OBSTACLE_LASTS_S}
+
+
+def _returned_volume(view: ClusterView, node: str) -> str | None:
+    """Describe a replicated volume that has come back to the node during its drain, or return None."""
+    drain = cluster_state(view.schedule).modes.get(node)
+    for key, pin in read_pins(view.schedule).items():
+        has_returned = pin.host == node and drain and pin.arrivals and pin.arrivals[-1].generation >= drain.ts
+        if has_returned and pin.replication is not None and pin.replication.error:
+            return f"{key} stays on {node} for now: {pin.replication.error}"
+    return None
 
 
 def _awaited_volume(view: ClusterView, node: str) -> str | None:

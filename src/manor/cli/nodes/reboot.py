@@ -16,6 +16,8 @@ from manor.cli.confirmation import confirm
 from manor.cli.nodes.drain import awaited_mode, rebalancing_notice, wait_for_moves, wait_for_view
 from manor.cli.nodes.removal import node_action
 from manor.client import changes
+from manor.client.connection import Connection
+from manor.client.killed_servers import warning_of_kills
 from manor.client.snapshot import Snapshot
 from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Say, Waiting, poll
@@ -55,7 +57,8 @@ class RollingReboot:
             changes.pending(_reboot_of(host), f"{host.name} was not rebooted")
         for host in hosts:
             try:
-                self._cycle(host)
+                with warning_of_kills(Connection(self.cluster.any_agent()), self.display.say):
+                    self._cycle(host)
             except ClientError as error:
                 raise SetupFailed(f"{host.name}: {error}") from error
         with contextlib.suppress(ManorError):  # all are rebooted in any case

@@ -82,7 +82,9 @@ class VolumesArrived(msgspec.Struct):
             self._failing_s += snapshot.now - self._failed_at
         self._failed_at = None if failing is None else snapshot.now
         if failing is not None and self._failing_s > self._patience_s(failing):
-            cause = failing.error or f"{self.target} could not attach it; {_SEE_STATUS}"
+            replication = read_pins(snapshot.schedule)[failing.name].replication
+            error = failing.error or (replication and replication.error)
+            cause = error or f"{self.target} could not attach it; {_SEE_STATUS}"
             return Failed(f"{failing.name} is still {failing.pending or 'in use'} on {failing.node}: {cause}")
         names = ", ".join(volume.name for volume in waiting)
         nodes = [self.target or volume.node for volume in waiting]

@@ -81,8 +81,11 @@ class OperationEnded:
 def services_stopped(keys: Collection[str], lock_id: str, snapshot: Snapshot) -> Outcome[None]:
     """Wait until each volume has this lock, and the leader has seen its services exit."""
     pins = read_pins(snapshot.schedule)
-    stopped = {key for key, pin in pins.items() if pin.lock and pin.lock.id == lock_id and pin.lock.stopped}
-    in_use = [key for key in keys if key not in stopped]
+    locks = {key: pin.lock for key, pin in pins.items() if pin.lock and pin.lock.id == lock_id}
+    for lock in locks.values():
+        if lock.error:
+            return Failed(lock.error)
+    in_use = [key for key in keys if key not in locks or not locks[key].stopped]
     if not in_use:
         return Done(None)
     nodes = [pins[key].host for key in in_use if key in pins]

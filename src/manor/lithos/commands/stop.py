@@ -1,4 +1,4 @@
-"""Stop the container of a command from outside its lithos_cmd, which may be gone or from an older release."""
+"""Stop a container without its lithos_cmd or its master, which may be gone or from an older release."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import select
 import signal
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
@@ -20,10 +20,13 @@ from manor.lithos.errors import Fatal
 from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.running_commands import command_records
 from manor.lithos.formats.state import Record
+from manor.lithos.instance.database_stop import SCRIPT_ENDS_WITHIN_S, MemoryServers
+from manor.lithos.instance.stop_marker import mark_stopped
+from manor.lithos.instance.stop_marker import was_stopped as was_stopped
+from manor.volumes.unsaved import KilledServer
 
 POLL_S: Final = 0.05
 GONE_WITHIN_S: Final = 60.0  # after SIGKILL
-_MARKER: Final = "stopped"  # in the container's runtime directory
 
 
 def stop_commands(places: Places, names: Collection[str], number: int | None = None) -> list[str]:
@@ -34,10 +37,6 @@ def stop_commands(places: Places, names: Collection[str], number: int | None = N
     return [record.name for record in records]
 
 
-def was_stopped(places: Places, record: Record) -> bool:
-    return (places.files_of(record.id) / _MARKER).exists()
-
-
 def stop_on_hangup(places: Places, record: Record) -> None:
     """Stop the container once nobody reads our output. Without a terminal, sshd sends no signal."""
 
@@ -46,7 +45,7 @@ def stop_on_hangup(places: Places, record: Record) -> None:
         hangup.register(1, 0)  # on a shared connection, sshd closes only this one
         hangup.register(2, 0)
         hangup.poll()
-        _stop(places, record, None)
+        stop_container(places, record)
 
     threading.Thread(target=watch, daemon=True).start()
 
@@ -59,7 +58,11 @@ def _stop_and_wait(places: Places, record: Record, number: int | None) -> None:
     if number is not None and number != signal.SIGKILL:
         _send(current, number)
         return
-    _stop(places, current, number)
+    if number is None:
+        stop_container(places, current)
+    else:
+        mark_stopped(places, current)
+        _send(current, signal.SIGKILL)
     deadline = time.monotonic() + GONE_WITHIN_S
     while _current(places, record) is not None:
         if time.monotonic() > deadline:
@@ -71,26 +74,40 @@ def _current(places: Places, record: Record) -> Record | None:
     return next((other for other in command_records(places.records) if other.id == record.id), None)
 
 
-def _stop(places: Places, record: Record, number: int | None) -> None:
-    is_first = _mark(places, record)  # many programs take a second stop signal as an order to abort
-    if number is None:
-        if is_first:
-            hooks = HookThread("pre-stop", record.hooks.pre_stop, record, places.files_of(record.id))
-            hooks.start()
-            hooks.join(record.hooks.pre_stop_timeout)
+def stop_container(places: Places, record: Record) -> list[KilledServer]:
+    """Stop a container as a master would, and kill it after its grace period. Return the servers that had not saved."""
+    servers = MemoryServers(places)
+    # Many programs take a second stop signal as an order to abort.
+    is_first = mark_stopped(places, record) and record.term_sent_at is None
+    if is_first and not record.hooks.is_stopping:
+        hooks = HookThread("pre-stop", record.hooks.pre_stop, record, places.files_of(record.id))
+        hooks.start()
+        hooks.join(record.hooks.pre_stop_timeout)
+
+    def has_exited() -> bool:
+        return not is_alive(record.init_pid, record.init_start_time)
+
+    grace_s = record.kill_timeout + (0 if is_first else record.hooks.pre_stop_timeout)
+    saving = servers.find(record)
+    for server in saving:
+        server.terminate()
+    killed = []
+    if _wait(lambda: not any(server.is_alive for server in saving), grace_s):
+        _wait(has_exited, SCRIPT_ENDS_WITHIN_S if saving else 0)
+        if is_first or record.saving:
             _send(record, _stop_signal(record))
-        deadline = time.monotonic() + record.kill_timeout + (0 if is_first else record.hooks.pre_stop_timeout)
-        while is_alive(record.init_pid, record.init_start_time) and time.monotonic() < deadline:
-            time.sleep(POLL_S)
+        _wait(has_exited, grace_s)
+    else:
+        killed = [servers.note_kill(record, volume) for volume in servers.unsaved(record)]
     _send(record, signal.SIGKILL)
+    return killed
 
 
-def _mark(places: Places, record: Record) -> bool:
-    try:
-        (places.files_of(record.id) / _MARKER).touch(exist_ok=False)
-    except OSError as error:
-        return not isinstance(error, FileExistsError)
-    return True
+def _wait(condition: Callable[[], bool], within_s: float) -> bool:
+    deadline = time.monotonic() + within_s
+    while not (holds := condition()) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    return holds
 
 
 def _stop_signal(record: Record) -> int:

@@ -14,7 +14,7 @@ from manor.kernel import cgroups
 from manor.kernel.mounts import read_mounts
 from manor.kernel.rooted_paths import open_beneath_no_symlinks, open_inside
 from manor.lithos.formats.state import Record
-from manor.volumes.engines import SERVERS, Engine
+from manor.volumes.engines import REDIS, SERVERS, Engine
 
 _OPEN_FILES: Final = [(engine, re.compile(rf"/({engine.open_file})\Z")) for engine in SERVERS if engine.open_file]
 _READ_WRITE: Final = 0o600  # the mode of such a descriptor's link in /proc
@@ -51,6 +51,14 @@ def servers_among(pids: Iterable[int]) -> Iterator[RunningServer]:
     for pid in pids:
         with contextlib.suppress(OSError):  # it has exited
             yield from _observe(pid)
+
+
+def memory_servers_among(pids: Iterable[int]) -> Iterator[RunningServer]:
+    """Yield the servers that keep their data in memory. Of other processes, it reads only the names of threads."""
+    for pid in pids:
+        with contextlib.suppress(OSError):  # it has exited
+            if not _thread_names(Path(f"/proc/{pid}")).isdisjoint(REDIS.threads):
+                yield from (server for server in _observe(pid) if server.engine is REDIS)
 
 
 def _observe(pid: int) -> Iterator[RunningServer]:

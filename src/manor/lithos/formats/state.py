@@ -62,6 +62,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         starts, ends: of the main process, as counted so far; above 1 only with `restart-process-only`.
         process_started_at: the start of the current main process.
         kill_if_unhandled: as in its container config.
+        saving: the volumes of the servers that have had SIGTERM, and have yet to exit.
+        spared_until: until then it is not killed while they run.
         stop_reason: the failure for which it is being stopped.
         ports: address of a shared socket -> descriptor inside.
         oom_count: the cgroup's OOM kill counter when the main process started.
@@ -100,6 +102,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     closed_at: float | None = None  # since when it gets no new connections, because they wait for its successor
     term_sent_at: float | None = None
     kill_at: float | None = None
+    saving: tuple[str, ...] = ()
+    spared_until: float | None = None
     kill_timeout: float = 5.0
     pre_stop_delay: float = 0.0
     stop_signal: str = "TERM"
@@ -299,6 +303,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         start_ms: how long that container took to become ready.
         crashed_after_ms: present after a crash: the longest run that ended in one.
         failed_starts: present while its starts fail before the program runs: how many did in a row.
+        unsaved: present while it outlasts its grace period, because its server has not saved to these volumes.
     """
 
     name: str
@@ -329,6 +334,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     start_ms: int | msgspec.UnsetType = msgspec.UNSET
     crashed_after_ms: int | msgspec.UnsetType = msgspec.UNSET
     failed_starts: int | msgspec.UnsetType = msgspec.UNSET
+    unsaved: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):

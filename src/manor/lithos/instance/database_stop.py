@@ -1,34 +1,136 @@
-"""Pass a stop signal to a Redis that a script has started without `exec`.
+"""Let a server that keeps its data in memory save it before its container stops. The others recover from their logs.
 
-The shell would not forward it, so Redis would be killed before it saves. The other servers recover from their logs.
+Such a server gets SIGTERM itself, and the main process gets the stop signal only once the server has exited.
+A script may not forward the signal, and its own exit would kill the server.
+Redis exits at once if it has nothing to save, and goes on serving if it cannot save.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
 
-from manor.container.pid_one import lacks_handler
-from manor.kernel import process
-from manor.lithos.databases.running import servers_among
+from manor.kernel import cgroups, process
+from manor.lithos.databases.running import RunningServer, memory_servers_among
+from manor.lithos.formats.killed_servers import write_killed_server
+from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.state import Record
-from manor.volumes.engines import REDIS
+from manor.lithos.instance.volume_sharers import shared_directories
+from manor.volumes.presence import read_own_volumes
+from manor.volumes.unsaved import KilledServer
+
+SCRIPT_ENDS_WITHIN_S: Final = 0.2  # after its server, before it gets the stop signal
+_SNAPSHOT_IN_PROGRESS: Final = re.compile(r"temp-[0-9]+\.rdb")
+_FREE_BYTES_MIN: Final = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryServer:
+    """A process that saves its data to a volume."""
+
+    pid: int
+    start_time: int
+    volume: str
+
+    @property
+    def is_alive(self) -> bool:
+        return process.is_alive(self.pid, self.start_time)
+
+    @property
+    def is_saving(self) -> bool:
+        return any(map(_SNAPSHOT_IN_PROGRESS.fullmatch, self._open_files()))
+
+    @property
+    def logs_every_write(self) -> bool:
+        """Return whether a kill would lose nothing: it has an append-only file, and the space to write it."""
+        try:
+            disk = os.statvfs(f"/proc/{self.pid}/cwd")
+        except OSError:
+            return False
+        has_space = disk.f_bavail * disk.f_frsize >= _FREE_BYTES_MIN and not disk.f_flag & os.ST_RDONLY
+        return has_space and any(name.endswith(".aof") and not name.startswith("temp-") for name in self._open_files())
+
+    def terminate(self) -> None:
+        with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(self.pid), "rb") as pidfd:
+            if self.is_alive:
+                signal.pidfd_send_signal(pidfd.fileno(), signal.SIGTERM)
+
+    def _open_files(self) -> Iterator[str]:
+        with contextlib.suppress(OSError):  # it has exited
+            for link in Path(f"/proc/{self.pid}/fd").iterdir():
+                with contextlib.suppress(OSError):  # closed meanwhile
+                    yield link.readlink().name
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryServers:
+    """Observes those servers in a node's containers."""
+
+    places: Places
+    own_volumes: Path | None = None  # see `volumes/presence.py`
+    layout: cgroups.Layout | None = None
+
+    def find(self, record: Record) -> list[MemoryServer]:
+        """Return a container's servers, unless its config asks for a kill."""
+        servers = []
+        with contextlib.suppress(OSError):  # it has been removed
+            directories = shared_directories(self.places.files_of(record.id))
+            if not directories or record.stop_signal == "KILL":
+                return []
+            for server in _servers_in(record, self.layout):
+                tops = [top for top in directories if server.directory_below(top) is not None]
+                with contextlib.suppress(ProcessLookupError):
+                    if tops:
+                        volume = directories[max(tops, key=len)]
+                        servers.append(MemoryServer(server.pid, process.start_time(server.pid), volume))
+        return servers
+
+    def volumes(self, record: Record) -> tuple[str, ...]:
+        """Return the volumes to which a container's servers save."""
+        return tuple(sorted({server.volume for server in self.find(record)}))
+
+    def unsaved(self, record: Record) -> tuple[str, ...]:
+        """Return the volumes that would lack writes if the container were killed now."""
+        return tuple(sorted({server.volume for server in self.find(record) if not server.logs_every_write}))
+
+    def is_saving(self, record: Record) -> bool:
+        return any(server.is_saving for server in self.find(record))
+
+    def must_save(self, record: Record) -> bool:
+        """Return whether a volume of its stopping servers is about to be copied, as by a move."""
+        try:
+            keys = [] if self.own_volumes is None else read_own_volumes(self.own_volumes).must_save
+        except OSError:
+            return True
+        sandbox = record.name.partition("/")[0]
+        return any(f"{sandbox}/{volume}" in keys for volume in record.saving)
+
+    def note_kill(self, record: Record, volume: str) -> KilledServer:
+        killed = KilledServer(id=record.id, instance=record.name, volume=volume, grace_s=record.kill_timeout)
+        write_killed_server(self.places, killed)
+        return killed
+
+
+def _servers_in(record: Record, layout: cgroups.Layout | None) -> Iterator[RunningServer]:
+    """Yield a container's servers, without the children that they fork to write a snapshot."""
+    pids = cgroups.processes(record.cgroup, recursive=True, at=layout) if record.cgroup else []
+    servers = {server.pid: server for server in memory_servers_among(pids)}
+    for pid, server in servers.items():
+        with contextlib.suppress(ProcessLookupError):
+            if process.parent(pid) not in servers:
+                yield server
 
 
 def stop_wrapped_server(record: Record, number: int) -> bool:
-    """Return whether the server got the signal in place of the main process, whose exit would kill it."""
-    if number != signal.SIGTERM or record.database is None or record.main_pid is None:
-        return False
-    shells = [record.main_pid, *process.children(record.main_pid)]  # the main process may be an init
-    signalled = [_signal_server(child, shell) for shell in shells for child in process.children(shell)]
-    return any(signalled)
-
-
-def _signal_server(pid: int, shell: int) -> bool:
-    with contextlib.suppress(OSError), open(os.pidfd_open(pid), "rb") as pidfd:
-        is_server = any(server.engine is REDIS for server in servers_among([pid])) and process.parent(pid) == shell
-        if is_server and lacks_handler(shell, signal.SIGTERM):
-            signal.pidfd_send_signal(pidfd.fileno(), signal.SIGTERM)
-            return True
-    return False
+    """Deprecated: use `MemoryServers`. Signal the servers beside the main process, and return whether it has any."""
+    servers = [server for server in _servers_in(record, None) if server.pid != record.main_pid]
+    for server in servers:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(server.pid, number)
+    return bool(servers)

@@ -31,10 +31,15 @@ def shares_directories(record: Record, host: Host) -> bool:
     return (host.places.files_of(record.id) / CLAIMS_FILE).exists()
 
 
+def shared_directories(files: Path) -> dict[str, str]:
+    """Return the volume of each shared directory that the container with these runtime files can write to."""
+    return shared_mounts(_read_claims(files))
+
+
 def observe_database(record: Record, host: Host) -> str | None:
     """Return the shared volume on which a container runs a server, or has, and claim that for it. Raises OSError."""
     files = host.places.files_of(record.id)
-    directories = shared_mounts(_read_claims(files))
+    directories = shared_directories(files)
     observed = _observed_claims(running_servers(record, host.layout), directories)
     with claims_mutex(host) if observed else contextlib.nullcontext():
         claims = _add_claims(files, observed)

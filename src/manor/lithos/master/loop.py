@@ -34,7 +34,7 @@ from manor.lithos.formats.final_exits import FinalExit, read_final_exits, write_
 from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, finished, read_life
-from manor.lithos.instance.database_stop import stop_wrapped_server
+from manor.lithos.instance.database_stop import MemoryServers
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.log_rotation import open_log, write_line
@@ -51,6 +51,7 @@ from manor.lithos.instance.start import (
     start,
     with_oom_cause,
 )
+from manor.lithos.instance.stop_marker import was_stopped
 from manor.lithos.instance.volume_sharers import shares_directories
 from manor.lithos.log import LEVELS, log
 from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS
@@ -61,6 +62,7 @@ from manor.lithos.master.notify_reader import NotifyReader
 from manor.lithos.master.preparation import ImagePreparer
 from manor.lithos.master.publish import WRITE_AGAIN_S, Metrics, StatusPublisher
 from manor.lithos.master.reserve import SpaceReserve
+from manor.lithos.master.server_stopper import ServerStopper
 from manor.lithos.master.service_map import CachedServiceMap
 from manor.lithos.master.shipped_watcher import watch_shipped_volumes
 from manor.lithos.master.signals import SignalReader
@@ -70,6 +72,7 @@ from manor.lithos.network.bridge import keep_rules
 from manor.lithos.network.watcher import NetworkWatcher
 from manor.lithos.supervisor import Supervisor
 from manor.lithos.validation.results import DesiredState, Instance
+from manor.volumes.presence import OWN_VOLUMES_FILE
 
 STARTS_AT_ONCE_MAX: Final = 8
 STARTS_PER_CPU: Final = 4  # a start spends much of its time waiting for the kernel
@@ -134,6 +137,9 @@ class Master:
         final_exits = _stored_final_exits(host.places.final_exits)
         self._boot_hold = BootHold(host.config, host.places, boot_id, process.boottime(), earlier.values())
         self._clock_steps = ClockSteps()
+        own_volumes = Path(host.config.services_file).with_name(OWN_VOLUMES_FILE)
+        self._servers = MemoryServers(host.places, own_volumes, host.layout)
+        self._server_stopper = ServerStopper(self._servers, self._feed)
         self._supervisor = Supervisor(
             wanted,
             now=process.boottime(),
@@ -149,6 +155,7 @@ class Master:
             unready_dependency=self._unready_dependency,
             is_held=lambda instance, now: self._boot_hold.holds(instance, self._wanted.instances.values(), now),
             is_successor=self._network.is_successor,
+            servers=self._servers,
         )
         if self._supervisor.final_exits != final_exits:
             self._write_final_exits(self._supervisor.final_exits)
@@ -387,6 +394,11 @@ class Master:
                 self._write_final_exits(exits)
             case e.SendSignal(container_id, number, or_kill):
                 self._send_signal(container_id, number, or_kill=or_kill)
+            case e.StopServers(record):
+                self._spawn(record.id, self._server_stopper.stop(record))
+            case e.NoteKill(record, volume):
+                self._reserve.balance()
+                self._servers.note_kill(record, volume)
             case e.Remove(record, retired):
                 self._spawn(record.id, self._remove(record, retired=retired))  # first, whatever fails below
                 self._reserve.balance()
@@ -430,8 +442,6 @@ class Master:
 
     def _send_signal(self, container_id: str, number: int, *, or_kill: bool) -> None:
         record = self._supervisor.record_of(container_id)
-        if record and record.state == "stopping" and stop_wrapped_server(record, number):
-            return
         if or_kill and record and record.main_pid and discards_signal(record.main_pid, number):
             number = signal.SIGKILL
         with contextlib.suppress(ProcessLookupError):  # it has already exited
@@ -501,6 +511,8 @@ class Master:
                 self._notices.open(record.id)  # the old socket closed with its master
             self._watch(record, pidfd)
             self._life_changed(record.id)
+            if record.saving:
+                self._spawn(record.id, self._server_stopper.stop(record))
         else:
             self._feed_end(record.id)
 
@@ -613,7 +625,7 @@ class Master:
         life = finished(read_life(self._life_of(container_id)), process.boottime())
         if (record := self._supervisor.record_of(container_id)) is not None:
             life = with_oom_cause(life, record, self._host)
-        self._feed(e.Ended(container_id, life))
+        self._feed(e.Ended(container_id, life, record is not None and was_stopped(self._host.places, record)))
 
     def _life_changed(self, container_id: str) -> None:
         """Report a change of the main process under `restart-process-only`."""

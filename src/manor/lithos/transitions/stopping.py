@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final, Protocol
 
 from manor.lithos import events as e
 from manor.lithos import hooks
@@ -12,13 +13,25 @@ from manor.lithos.events import Actions
 from manor.lithos.formats.state import Drain, Record
 from manor.lithos.slots import Slot, Step, changed
 
+WANTED_AGAIN_WITHIN_S: Final = 30.0  # after a failed operation, the processes file changes later than `must_save`
+
+
+class Servers(Protocol):
+    """Observes the servers in a container that keep their data in memory; see `instance/database_stop.py`."""
+
+    def volumes(self, record: Record) -> tuple[str, ...]: ...
+    def unsaved(self, record: Record) -> tuple[str, ...]: ...
+    def is_saving(self, record: Record) -> bool: ...
+    def must_save(self, record: Record) -> bool: ...
+
 
 @dataclass(frozen=True, slots=True)
 class Drains:
-    """What the node's network needs before a container gets its stop signal."""
+    """What the node's network and a container's servers need before it gets its stop signal."""
 
     delay: Callable[[Record], float]
     plan: Callable[[Record, float], Drain | None]
+    servers: Servers | None = None
 
 
 def begin(slot: Slot, drains: Drains, now: float) -> Actions:
@@ -31,20 +44,28 @@ def begin(slot: Slot, drains: Drains, now: float) -> Actions:
         delay_s = max(delay_s, slot.record.kill_timeout)
     slot.record = changed(slot.record, state="stopping", term_at=now + delay_s, drain=drain)
     if delay_s <= 0:
-        return send_stop_signal(slot, now)
+        return send_stop_signal(slot, now, drains.servers)
     return [e.WriteRecord(slot.record)]
 
 
-def send_stop_signal(slot: Slot, now: float) -> Actions:
+def send_stop_signal(slot: Slot, now: float, servers: Servers | None = None) -> Actions:
+    """Begin the grace period. The main process of a container with such servers gets its signal after their exit."""
     if postponed := hooks.begin_pre_stop(slot, now):
         return postponed
     record = slot.record
     assert record is not None
     slot.step(Step.TERM, now)
-    slot.record = changed(record, term_sent_at=now, kill_at=now + record.kill_timeout)
+    kill_at = now + record.kill_timeout
+    saving = () if servers is None else servers.volumes(record)
+    slot.record = changed(record, term_sent_at=now, kill_at=kill_at, saving=saving)
+    if servers is not None and saving and servers.must_save(slot.record):
+        slot.record = changed(slot.record, spared_until=kill_at + WANTED_AGAIN_WITHIN_S)
     # The record first: a master that dies in between must not send the signal twice.
-    number = signal.Signals[f"SIG{record.stop_signal}"]
-    return [e.WriteRecord(slot.record), e.SendSignal(record.id, number, or_kill=record.kill_if_unhandled)]
+    return [e.WriteRecord(slot.record), e.StopServers(slot.record) if saving else stop_signal(record)]
+
+
+def stop_signal(record: Record) -> e.SendSignal:
+    return e.SendSignal(record.id, signal.Signals[f"SIG{record.stop_signal}"], or_kill=record.kill_if_unhandled)
 
 
 def kill(slot: Slot, now: float) -> Actions:

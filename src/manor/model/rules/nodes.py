@@ -53,6 +53,7 @@ class Node(DataStruct, frozen=True):
     commands: Mapping[str, Any] = {}  # its `CommandContainer`s, by instance name
     runs_operations: bool = True  # it is not known to be too old for them
     supervisor_stopped: bool = False  # so it starts no container
+    abandoned_locks: Sequence[str] = ()  # by id
 
     @property
     def can_attach(self) -> bool:
@@ -136,6 +137,7 @@ def read_nodes(
             volume_operations=report.get("volume_operations") or {},
             runs_operations=report.get("volume_operations", {}) is not None,
             supervisor_stopped=report.get("supervisor_stopped", False),
+            abandoned_locks=report.get("abandoned_locks") or (),
             reported_ts=report.get("at", 0),
             storage=storage,
             commands=report.get("commands") or {},

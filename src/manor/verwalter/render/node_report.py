@@ -51,10 +51,12 @@ from manor.verwalter.election.node import Node
 from manor.verwalter.metadata import open_watches
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.volume_workers import VolumeWorkers
+from manor.volumes.abandoned_locks import read_abandoned_locks
 from manor.volumes.attached import StorageStatus, read_storage_status
 from manor.volumes.fence import read_fences
 from manor.volumes.replication import StorageReport
 from manor.volumes.stale_writes import read_written_copies
+from manor.volumes.unsaved import KilledServer
 
 log = logging.getLogger(__name__)
 
@@ -351,6 +353,8 @@ class Reporter:
             storage=None if storage is None else _storage_report(self._sandboxes, storage),
             volume_operations=None if self.volume_workers is None else self.volume_workers.progress(),
             commands=self._commands(),
+            killed_servers=self._killed_servers(),
+            abandoned_locks=read_abandoned_locks(),
             supervisor_stopped=self.lithos is not None and (status is None or status.master == self._dead_master),
             boot_id=boot_id(),
             reboot_pending=is_reboot_pending(),
@@ -389,11 +393,16 @@ class Reporter:
                 crashed_after_ms=status.crashed_after_ms,
                 failed_starts=status.failed_starts,
                 awaits_schedule=status.awaits_schedule,
+                unsaved=status.unsaved,
             )
             for status in (self._status.instances if self._status is not None else ())
         }
         self._history = mark_crash_loops(self._history, instances, self._node.outside.wall_ms())
         return instances
+
+    def _killed_servers(self) -> list[KilledServer]:
+        places = None if self.lithos is None else self.lithos.places
+        return [] if places is None else lithos.read_killed_servers(places)
 
     def _commands(self) -> dict[str, CommandContainer]:
         if self.lithos is None or self.lithos.records is None:

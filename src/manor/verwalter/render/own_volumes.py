@@ -13,6 +13,7 @@ from manor.verwalter.render.file_writer import FileWriter
 from manor.verwalter.settings import Options
 from manor.volumes.pin import State, VolumePin, read_pins
 from manor.volumes.policy.copies import left_at
+from manor.volumes.policy.unsaved import must_save
 from manor.volumes.presence import OWN_VOLUMES_FILE, AgentAddress, Label, OwnVolumes
 from manor.volumes.replication import Assignment
 
@@ -44,6 +45,7 @@ class OwnVolumesWriter(FileWriter):
             pins = {}
         replicated = {key: pin.host for key, pin in pins.items() if self._is_off_this_disk(pin)}
         departures = {key: left_at(pin, self._hostname) for key, pin in pins.items() if not pin.is_movable}
+        copied = sorted(key for key, pin in pins.items() if must_save(pin, self._hostname))
         pins = {key: pin for key, pin in pins.items() if pin.host == self._hostname}
         wanted = OwnVolumes(
             node=self._hostname,
@@ -53,6 +55,7 @@ class OwnVolumesWriter(FileWriter):
             replicated=replicated,
             # lithos compares these with file times, and a generation may be ahead of the clock.
             left_at={key: min(left, pins[key].began_at) for key, left in departures.items() if left is not None},
+            must_save=copied,
             agent=self._agent,
             assignments=[
                 Assignment(

@@ -19,6 +19,7 @@ from manor.volumes.damage import why_not_abandon
 from manor.volumes.pin import SavedCopy, State, VolumeLock, VolumePin
 from manor.volumes.policy.copies import holders_of, status_of
 from manor.volumes.policy.facts import NodeFacts, RoleFacts
+from manor.volumes.policy.unsaved import why_unsaved
 from manor.volumes.transitions import (
     Event,
     advance,
@@ -72,7 +73,8 @@ class PinActions:
             case "renew_volume_lock" if self.pins[key].lock is None:
                 raise VolumeActionRefused(f"the lock on {key} has expired")
             case "lock_volume" | "renew_volume_lock":
-                return self._lock(key, id, str(action.get("reason") or "an operator")[:100])
+                reason = str(action.get("reason") or "an operator")[:100]
+                return self._lock(key, id, reason, replaces_data=bool(action.get("replaces_data")))
         raise VolumeActionRefused(f"unknown action `{name}`")
 
     def _require_access(self, key: str, id: str, host: str) -> None:
@@ -86,9 +88,9 @@ class PinActions:
                 f"{key} is locked for {pin.lock.reason}; the lock of a killed command expires in {LEASE_MS // 1000} s"
             )
 
-    def _lock(self, key: str, id: str, reason: str) -> str:
+    def _lock(self, key: str, id: str, reason: str, *, replaces_data: bool) -> str:
         pin = self.pins[key]
-        lock = pin.lock or VolumeLock(id=id, reason=reason, until_ts=0)
+        lock = pin.lock or VolumeLock(id=id, reason=reason, until_ts=0, replaces_data=replaces_data)
         self.pins[key] = replace(pin, lock=replace(lock, until_ts=self.now + LEASE_MS))
         return f"volume {key} is locked for {lock.reason}"
 
@@ -235,10 +237,17 @@ class PinActions:
                 )
 
     def update_locks(self, wake: Callable[[int], None]) -> None:
-        """Expire leases, and mark those whose services had left the previous schedule and have now exited."""
+        """End the leases that have expired or whose command has died, and note how the others' services stand.
+
+        Those are stopped if they had left the previous schedule, and have now exited.
+        """
         for key, pin in self.pins.items():
             if pin.lock is not None:
                 wake(pin.lock.until_ts)
                 stopped = not any(key in role.not_stopped for role in self.roles)
-                lock = replace(pin.lock, stopped=stopped) if self.now < pin.lock.until_ts else None
+                node = self.nodes.get(pin.host)
+                error = pin.lock.error or ("" if pin.lock.replaces_data else why_unsaved(key, node))
+                is_abandoned = node is not None and pin.lock.id in node.abandoned_locks
+                has_ended = is_abandoned or self.now >= pin.lock.until_ts
+                lock = None if has_ended else replace(pin.lock, stopped=stopped, error=error)
                 self.pins[key] = replace(pin, lock=lock)

@@ -19,6 +19,8 @@ from manor.volumes.pin import VolumePin
 from manor.volumes.policy.copies import held_by, status_of
 from manor.volumes.policy.facts import Capacity, NodeFacts, ReplicationFacts, Service
 from manor.volumes.policy.placement import merge_groups
+from manor.volumes.policy.replication import RETRY_AFTER_MS
+from manor.volumes.policy.unsaved import why_unsaved
 from manor.volumes.transitions import hand_over
 
 FAILING_MAX_MS: Final = 20_000
@@ -42,6 +44,8 @@ class FailoverPolicy(ReplicationFacts):
     def _place_group(self, movable: list[str], fixed: list[str]) -> None:
         for key in movable:
             self._watch_attachment(key)
+        if not fixed:
+            self._return_unsaved(movable)
         if fixed:
             host = self.pins[fixed[0]].host
             obstacle = f"a service also mounts {fixed[0]}, which is not replicated"
@@ -58,6 +62,25 @@ class FailoverPolicy(ReplicationFacts):
                 self.pins[key] = hand_over(self.pins[key], host, self.now)
                 self.say(f"volume {key} moves to {host}, because {reason or 'it shares a service with one there'}")
             self._note(key, obstacle=obstacle)
+
+    def _return_unsaved(self, keys: list[str]) -> None:
+        """Give a group back to the node that it is leaving, if a server there has not saved its data."""
+        for key in keys:
+            for host, node in self.nodes.items():
+                if host == self.pins[key].host or not held_by(node, self.pins[key]).is_mapped:
+                    continue
+                if key not in self.in_operation and (error := why_unsaved(key, node)):
+                    self.pins[key] = hand_over(self.pins[key], host, self.now)
+                    self._note(key, error=error)
+                    self.say(f"volume {key} stays on {host}: {error}")
+
+    def _awaits_retry(self, pin: VolumePin) -> bool:
+        """Return whether it has just come back to its node, because a server had not saved."""
+        has_returned = pin.replication is not None and pin.replication.error and _arrived_at(pin) == pin.generation
+        if not has_returned or self.now >= pin.ts + RETRY_AFTER_MS:
+            return False
+        self.wake(pin.ts + RETRY_AFTER_MS)
+        return True
 
     def _note(self, key: str, **fields: object) -> None:
         pin = self.pins[key]
@@ -113,6 +136,8 @@ class FailoverPolicy(ReplicationFacts):
         deadlines = (self._give_up_at(pin) for pin in pins if pin.host == host)
         if any(deadline is not None and self.now >= deadline for deadline in deadlines):
             return f"{host} cannot attach it"
+        if any(map(self._awaits_retry, pins)):
+            return ""
         is_busy = any(status_of(key, self.pins[key], self.nodes, self.in_use).is_busy for key in keys)
         if node.mode == "drain" and node.state == "alive" and node.reported and (node.leaves_at_once or not is_busy):
             return f"{host} is draining"

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from manor.volumes.pin import State, VolumePin
 from manor.volumes.policy.copies import has_copy, held_by
 from manor.volumes.policy.facts import ReplicationFacts, WantedReplication
+from manor.volumes.policy.unsaved import must_save, why_unsaved
 from manor.volumes.replication import SIZE_DEFAULT, HeldVolume, Replication, Stage, image_name, volume_of
 from manor.volumes.transitions import with_replication
 
@@ -85,10 +86,13 @@ class ReplicationPolicy(ReplicationFacts):
         self, key: str, pin: VolumePin, current: Replication, wanted: WantedReplication | None
     ) -> Replication | None:
         held = held_by(self.nodes[pin.host], pin)
+        held = held if held.generation == pin.generation else HeldVolume()
+        if must_save(pin, pin.host) and not held.is_done:
+            held = replace(held, error=why_unsaved(key, self.nodes[pin.host]) or held.error)
         volume = _Volume(
             key=key,
             pin=pin,
-            held=held if held.generation == pin.generation else HeldVolume(),
+            held=held,
             wants_in=wanted is not None and wanted.replicated,
             wants_out=wanted is not None and not wanted.replicated,
             size=(wanted and wanted.size) or current.size,

@@ -77,7 +77,7 @@ def _prepare(role: RoleRound, key: str, declared: Backup) -> bool:
     if pin.lock is not None:
         give_up_at = pin.lock.until_ts - TIMEOUT_MS
         role.wake(give_up_at)
-        return pin.lock.id == LOCK_ID and (pin.lock.stopped or role.now >= give_up_at)
+        return pin.lock.id == LOCK_ID and (pin.lock.stopped or bool(pin.lock.error) or role.now >= give_up_at)
     if role.state.update is not None or role.state.preparing_ts is not None:
         return False
     if not declared.command:

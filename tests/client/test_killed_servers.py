@@ -1,0 +1,35 @@
+"""A command names the servers that were killed while it ran, once."""
+
+import contextlib
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from manor.client import changes
+from manor.client.connection import Connection
+from manor.client.killed_servers import warning_of_kills
+from manor.config.errors import ManorError
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_only_new_kills_are_named_and_nested_steps_do_not_repeat_them(fails):
+    killed = [{"id": "earlier", "instance": "blog/cache-a.0", "volume": "data", "grace_s": 10}]
+
+    def get(_path, into):
+        return msgspec.convert({"n1": {"report": {"id": "", "hostname": "", "at": 0, "killed_servers": killed}}}, into)
+
+    said = []
+    agent = SimpleNamespace(get=get)
+    changes.clear()
+    with (
+        contextlib.suppress(ManorError),
+        warning_of_kills(Connection(agent), said.append),
+        warning_of_kills(Connection(agent), said.append),
+    ):
+        killed.append({"id": f"now-{fails}", "instance": "shop/cache-a.0", "volume": "data", "grace_s": 10})
+        if fails:
+            raise ManorError("it has failed")
+    (warning,) = said
+    assert warning.startswith("warning: shop/cache-a.0 on n1 was killed") and "stop_grace_period" in warning
+    assert changes.unchanged() != changes.NONE_MADE
