@@ -103,7 +103,7 @@ def boot_without_disk(run, step):
     bed, key = run.bed, step.subject
     home = run.model.volumes[key].home
     volumes = bed.file(home, VOLUMES)
-    bed.kill(home)
+    run.power_off(home)
     disk = volumes.rename(volumes.with_name("disk"))
     bed.boot(home)
 

@@ -36,8 +36,8 @@ class Checkout:
         if self._application.mounts_directory:
             self._rename_directory(release.source)
         elif release.source != IMAGE_VOLUME:
-            backup = {"schedule": "*/2 * * * *", "service": release.service, "command": "pg_dump -U app postgres"}
-            document["volumes"] = {release.source: {"x-manor": {"backup": backup}}}
+            backup = {"schedule": "*/2 * * * *", "service": release.service, "command": self._engine.backup_command}
+            document["volumes"] = {release.source: {"x-manor": {"backup": backup}} if backup["command"] else {}}
         if not (self._directory / "image").exists():
             shutil.copytree(self._image, self._directory / "image", copy_function=os.link)
         banner = "BANNER=welcome\n" if release.has_banner else ""

@@ -1,4 +1,4 @@
-"""What stores a project's rows: PostgreSQL, SQLite or a directory of uploads.
+"""What stores a project's rows: PostgreSQL, Redis, SQLite or a directory of uploads.
 
 Each stores a row as the text `<row-N>`. So rows can be found without a server too: on the disk of a node that is off,
 in an unused volume, in an archive or in a dump. Whether the files still make a database shows when they are served.
@@ -27,6 +27,7 @@ class Postgres:
     mount_point = "/var/lib/postgresql/data"
     row_files = ("pg_wal/0*", "base/*/[1-9]????")  # the log first, because rows move from there to the tables
     tracked_files = ()
+    backup_command = "pg_dump -U app postgres"
     read_command = ("psql", "-U", "app", "-Atc", "select name from rows", "postgres")
 
     def write_image(self, place, *more_layers):
@@ -87,6 +88,38 @@ class WrappedPostgres(Postgres):
         return super().service() | {"command": "postgres -D /etc/postgresql"}
 
 
+class Redis:
+    """With its default settings. A row is a key, which is too short for a snapshot to compress."""
+
+    port = 6379
+    mount_point = "/data"
+    row_files = ("dump.rdb",)
+    tracked_files = ()
+    backup_command = None
+    read_command = ("redis-cli", "keys", "*")
+
+    def write_image(self, place):
+        programs = files_layer(unpacked_packages(), "usr/bin/redis-server", "usr/bin/redis-cli")
+        write_layout(place, [busybox_layer(), programs], Env=["PATH=/usr/bin:/bin"], WorkingDir=self.mount_point)
+
+    def service(self):
+        """Its shell forwards no signal."""
+        return {"command": ["busybox", "sh", "-c", "redis-server --protected-mode no; echo ended"], "environment": {}}
+
+    def client_command(self, host, new_row):
+        return ["redis-cli", "-h", host, "set", f"<{new_row}>", "1"]
+
+    def request(self, address, port, new_row):
+        commands = [*([f"SET <{new_row}> 1"] if new_row else []), "KEYS *", "QUIT", ""]
+        try:
+            with socket.create_connection((address, port), REQUEST_TIMEOUT_S) as server, server.makefile() as replies:
+                server.sendall("\r\n".join(commands).encode())
+                text = replies.read()
+        except OSError:
+            return None
+        return text if text.startswith("+OK" if new_row else "*") and text.endswith("\n+OK\n") else None
+
+
 class CgiServer:
     port = 8000
     mount_point = "/data"
@@ -134,6 +167,7 @@ class Uploads(CgiServer):
 ENGINES = {
     Engine.POSTGRES: Postgres(),
     Engine.WRAPPED_POSTGRES: WrappedPostgres(),
+    Engine.REDIS: Redis(),
     Engine.SQLITE: Sqlite(),
     Engine.UPLOADS: Uploads(),
 }

@@ -13,7 +13,7 @@ from manor.provision.forgetting import read_view
 from tests.chaos.nodes import NotApplicable
 from tests.sequences.checkout import SECRET
 from tests.sequences.engines import find_rows, find_undeleted
-from tests.sequences.model import LOCAL_ROWS, Invariant, Violation, project_name, token_name
+from tests.sequences.model import LOCAL_ROWS, SERVICES, Invariant, Violation, is_in_memory, project_name, token_name
 
 REVOKED_CHECKED = 3  # the latest ones; ten wrong tokens would block a name
 SAMPLE_EVERY_S = 0.2
@@ -65,8 +65,14 @@ def lost_rows(bed, model):
     for key, volume in model.volumes.items():
         if volume.home is None or volume.is_destroyed:
             continue
+        if is_in_memory(key) and volume.home in model.running and _runs_server(bed, volume.home, key):
+            continue  # its responses are checked
         if missing := volume.rows - bed.stored_rows(volume.home, key):
             yield Invariant.DURABILITY, f"{len(missing)} rows of {key} are not on the disk of {volume.home}"
+
+
+def _runs_server(bed, node, key):
+    return any(f"{project_name(key)}/{service}" in bed.services(node) for service in SERVICES)
 
 
 def needless_restarts(before, after, may_stop):

@@ -23,6 +23,7 @@ class Engine(Enum):
     WRAPPED_POSTGRES = "wrapped-postgres"
     SQLITE = "sqlite"
     UPLOADS = "uploads"
+    REDIS = "redis"
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,7 @@ APPLICATIONS = {
     "wiki": Application("wiki", Engine.WRAPPED_POSTGRES, (IMAGE_VOLUME,), 8005, 8006),
     "notes": Application("notes", Engine.SQLITE, ("./data", "./state"), 8007, 8008),
     "photos": Application("photos", Engine.UPLOADS, ("./uploads", "./media"), 8009, 8010),
+    "cache": Application("cache", Engine.REDIS, ("data",), 8011, 8012),
 }
 
 
@@ -265,6 +267,11 @@ class Model:
 
 def project_name(key):
     return key.partition("/")[0]
+
+
+def is_in_memory(key):
+    """Whether a volume has its latest rows only once its server has stopped."""
+    return APPLICATIONS[project_name(key)].engine is Engine.REDIS
 
 
 def token_name(token):

@@ -104,7 +104,7 @@ def activate(run, step):
 
 
 def kill(run, step):
-    run.bed.kill(step.node)
+    run.power_off(step.node)
     run.model.running.discard(step.node)
     run.model.current.discard(step.node)
     run.may_stop.add(step.node)

@@ -19,6 +19,7 @@ HELD_FOR_S = 5  # a database is watched for so long after the stateless services
 UNLOCKED_WITHIN_S = 80  # a node is declared dead after 15 s, and TCP's keepalive gives up after 120 s
 CLOCKS_DIFFER_BY_S = 6  # an earlier write to a stale copy is not reported
 STALE_ROW = "row-stale"
+WORKER_UNIT = "manor-transfer@.service"
 
 
 def cut_off_and_restore(run, step):
@@ -31,6 +32,24 @@ def cut_off_and_restore(run, step):
         run.bed.kill(home)
         _boot_alone(run, home)
         _require_fenced(run, key, home)
+
+
+def cut_off_and_fail_to_restore(run, step):
+    """A restore elsewhere fails after its fence. The node serves every row again, while it is still cut off."""
+    bed, model = run.bed, run.model
+    key, home = _volume(run, step)
+    target = min(model.active - {home})
+    backup_steps.back_up_volumes(run, [key])
+    run.write_rows([model.projects[step.subject]])
+    with _cut_off(run, key):
+        bed.nodes[target].run("systemctl", "mask", "--runtime", WORKER_UNIT)
+        words = ["backup", "restore", key, "--node", target, "--yes", "--from-cluster", "this", "--at", "now"]
+        output = run.once(*words, statuses=(1,)).stdout
+        bed.nodes[target].run("systemctl", "unmask", "--runtime", WORKER_UNIT)
+        run.require("run again" in output and "nothing was changed" not in output, output)
+        failure = f"{home} does not serve {key} after the failed restore"
+        response = run.require_soon(Invariant.DURABILITY, failure, lambda: bed.request_rows(home, step.subject))
+        require_fresh(key, model.volumes[key], response, home)
 
 
 def cut_off_and_promote(run, step):
@@ -90,7 +109,7 @@ def _cut_off(run, key, *, is_one_way=False):
             rules.enter_context(bed.filtering(others, "postrouting", f"ip daddr {bed.cluster.address(home)} drop"))
         run.require_soon(Invariant.RESULTS, f"{key} is not listed as lost", lambda: _is_lost(run, key))
         yield
-    database = model.database_of(key)
+    database = model.database_of(key) if model.volumes[key].home != home else set()
     run.require_soon(
         Invariant.FENCING, f"{home} still runs {database}", lambda: database.isdisjoint(bed.services(home))
     )
@@ -128,7 +147,7 @@ def boot_without_leader(run, step):
     key, home = _volume(run, step)
     _excuse_outage(run, *model.members)
     for node in model.members:
-        bed.kill(node)
+        run.power_off(node)
     model.current = set()
     _boot_alone(run, home)
     if len(model.members) > 2:

@@ -19,7 +19,7 @@ from tests.sequences import (
     project_steps,
     volume_steps,
 )
-from tests.sequences.model import ADMINISTRATORS, CI, NODES, OPERATOR, Engine, Step, token_name
+from tests.sequences.model import ADMINISTRATORS, CI, NODES, OPERATOR, Engine, Step, is_in_memory, token_name
 
 SCENARIOS = Path(__file__).with_name("scenarios")
 KILLED_SHARE = 0.12
@@ -86,6 +86,7 @@ KINDS = {
     "restore_elsewhere": Kind(volume_steps.restore, 20),
     "promote": Kind(volume_steps.promote, 30),
     "move": Kind(volume_steps.move, 4, 7),
+    "copy_unsaved": Kind(volume_steps.copy_unsaved, 2, 3),
     "delete_stale_copy": Kind(volume_steps.delete_stale_copy, 2, 2),
     "delete_volume": Kind(volume_steps.delete_volume, 1, 1),
     "enable_backups": Kind(backup_steps.enable, 30, 30),
@@ -101,6 +102,7 @@ KINDS = {
     "deploy_then_restore": Kind(disaster_steps.deploy_then_restore, 40, 60),
     "partition": Kind(outage_steps.partition, 3),
     "cut_off_and_restore": Kind(outage_steps.cut_off_and_restore, 4),
+    "cut_off_and_fail_to_restore": Kind(outage_steps.cut_off_and_fail_to_restore, 3),
     "cut_off_and_promote": Kind(outage_steps.cut_off_and_promote, 8),
     "stop_while_off": Kind(outage_steps.stop_while_off, 2),
     "boot_without_leader": Kind(outage_steps.boot_without_leader, 1.5, 0.5),
@@ -377,6 +379,8 @@ def _outages(run, project):
     others = model.active - {volume.home}
     if len(model.members) > 1:
         yield "boot_without_leader"
+    if others and is_in_memory(project.key) and project.count == 1 and run.bed.copies(project.key) == {volume.home}:
+        yield "copy_unsaved"
     if len(model.members) < 3 or not others:
         return
     if project.count == 1:
@@ -384,6 +388,6 @@ def _outages(run, project):
     if project.application.engine in (Engine.POSTGRES, Engine.WRAPPED_POSTGRES):
         yield "kill_client"
     if model.repository:
-        yield from ("partition", "cut_off_and_restore")
+        yield from ("partition", "cut_off_and_restore", "cut_off_and_fail_to_restore")
     if run.bed.copies(project.key, others):
         yield "cut_off_and_promote"

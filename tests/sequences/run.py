@@ -14,7 +14,7 @@ from manor.demo.wait import WaitTimeout, wait_until
 from manor.provision.forgetting import read_view
 from manor.volumes.operation import read_operations, running_on
 from tests.sequences import bystander, invariants, servers
-from tests.sequences.model import ROLES, Invariant, Model, Step, Violation, project_name
+from tests.sequences.model import ROLES, Invariant, Model, Step, Violation, is_in_memory, project_name
 
 COMMAND_WITHIN_S = 420
 SETTLE_WITHIN_S = 200  # a lock's lease is 90 s, and nodes fetch the cluster record every two minutes
@@ -134,6 +134,14 @@ class Run:
             return wait_until(failure, condition, within_s=within_s)[0]
         except WaitTimeout as timeout:
             raise Violation((invariant, str(timeout))) from None
+
+    def power_off(self, node):
+        """Redis loses what it has not saved, as its settings allow."""
+        self.bed.kill(node)
+        for key in filter(is_in_memory, self.model.volumes_on(node)):
+            volume = self.model.volumes[key]
+            volume.unconfirmed |= volume.rows - self.bed.stored_rows(node, key)
+            volume.rows -= volume.unconfirmed
 
     # The operators.
 

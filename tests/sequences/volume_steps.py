@@ -2,8 +2,11 @@
 
 import tarfile
 
+from msgspec.structs import replace
+
 from tests.sequences.engines import saved_rows
 from tests.sequences.invariants import lost_rows
+from tests.sequences.testbed import VOLUMES
 
 
 def _save(run, key, *options):
@@ -70,6 +73,22 @@ def move(run, step):
     run.note_restarted(step.subject)
     copies = run.bed.copies(step.subject, run.model.up)
     run.require(copies == {step.node}, f"{step.subject} is on {copies}")
+
+
+def copy_unsaved(run, step):
+    """While Redis cannot save, a move and a save fail, and it goes on serving every row. Afterwards it moves."""
+    project = run.model.projects[step.subject]
+    key, home = project.key, run.model.volumes[project.key].home
+    target = min(run.model.active - {home})
+    snapshot = run.bed.file(home, f"{VOLUMES}/{key}/dump.rdb")
+    snapshot.unlink(missing_ok=True)
+    snapshot.mkdir()  # no file can be renamed to it
+    for words in (("move", key, target), ("save", key, run.bed.directory / f"backup-{run.next_number()}")):
+        output = run.once("volumes", *words, statuses=(1,)).stdout
+        run.require("stop_grace_period" in output, f"it names no remedy:\n{output}")
+        run.require_serving(project)
+    snapshot.rmdir()
+    move(run, replace(step, subject=key, node=target))
 
 
 def delete_stale_copy(run, step):
