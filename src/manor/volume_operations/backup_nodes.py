@@ -102,7 +102,10 @@ class BackupNodes:
             volume: corrected_times({file.id for file in files if file.volume == volume}, shift_ms, now)
             for volume in {file.volume for file in files}
         }
-        return [replace(file, time=times[file.volume].get(file.id, file.time)) for file in files]
+        return [
+            replace(file, time=times[file.volume][file.id], dated=file.time) if times[file.volume] else file
+            for file in files
+        ]
 
     def list_all(self, name: str | None, *, stored_only: bool = False, on_all_nodes: bool = False) -> Response:
         """Off-site and stored backups. Of a file's two copies, that on the volume's own node comes first."""

@@ -3,21 +3,27 @@
 import itertools
 import random
 import re
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from manor.backup.model import STORED, Snapshot
 from manor.model.reports import Reports
 from manor.model.role_state import Parent, merge_role
 from manor.model.schedule import ANCESTORS_MAX, Envelope, ancestors_of, true_parents
 from manor.model.views.announcements import list_announcements
 from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.scheduler.clock_steps import on_present_clock
+from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.merge import record_start
 from manor.volumes.pin import VolumeLock, VolumePin, read_pins
 from manor.volumes.transitions import Event, begin_generation
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, after, changes, release, settle, simulate, site
+from tests.verwalter.scheduler.test_releases import DECLARATION, deploy
+from tests.verwalter.scheduler.test_releases import disks as disks
+from tests.verwalter.scheduler.test_releases import play as play
 
 MINUTE, HOUR, MONTH = 60_000, 3_600_000, 30 * 86_400_000
 NOW = 1_800_000_000_000
@@ -181,3 +187,25 @@ def test_schedules_from_the_future_hide_no_later_one():
     assert true_parents(line[-2], [line[-1]])[0] == (line[-1],)
     of_next_leader = envelope({}, NOW + 5, epoch=2)
     assert of_next_leader in true_parents(line[-3], [of_next_leader])[0]
+
+
+@pytest.mark.parametrize("ahead_ms", [MONTH, -MONTH])
+def test_stored_backups_go_on_and_the_last_one_is_the_newest(play, monkeypatch, ahead_ms):
+    clock = LeaderClock(play)
+    deploy(play, "v1", DECLARATION | {"backups": {"data": {"schedule": "every 1m", "command": ["dump"]}}})
+    settle(play)
+    made = {}
+    for clock.ahead_ms in (0, ahead_ms, 0):
+        before = len(made)
+        for round in play.rounds(2.5):
+            for job in itertools.chain.from_iterable(round.outcome.data["jobs"].values()):
+                made.setdefault(job["backup"]["file"], play.now // 1000 * 1000)
+        assert len(made) - before in (2, 3)
+
+    files = [
+        Snapshot(id=name, time=1, volume="site/data", node="n2", cluster="", method=STORED) for name in sorted(made)
+    ]
+    nodes = BackupNodes(SimpleNamespace(schedule=lambda: play.schedule))
+    monkeypatch.setattr(BackupNodes, "inventory", lambda _: SimpleNamespace(volumes={}, live_nodes={"n2"}))
+    monkeypatch.setattr(BackupNodes, "call", lambda *_: SimpleNamespace(snapshots=files))
+    assert {file.id: file.time for file in nodes.list_stored(None)} == made

@@ -18,7 +18,7 @@ def check_backups(snapshot: Snapshot) -> Iterator[Problem]:
     for key, pin in read_pins(snapshot.schedule).items():
         if not pin.has_existed or key in excluded or _judges_itself(snapshot.nodes.get(pin.host)):
             continue
-        if (pin.ts if pin.off_site is None else pin.off_site.ts) < expected_since:
+        if (pin.began_at if pin.off_site is None else pin.off_site.ts) < expected_since:
             yield snapshot.problem(
                 Kind.BACKUP_LATE,
                 "warning",

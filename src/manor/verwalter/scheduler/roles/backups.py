@@ -6,7 +6,6 @@ due waits for a running update, or for the volume's node. The nodes' side is `ve
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import Final
 
 import msgspec
@@ -18,6 +17,7 @@ from manor.model.role_state import Cron, Run
 from manor.model.rules.node_usage import tie_value
 from manor.model.rules.role import RoleRound
 from manor.model.schedule import BackupJob
+from manor.model.stored_backups import backup_name
 from manor.verwalter.scheduler.roles import jobs
 from manor.volumes.pin import StoredBackup, VolumeLock
 from manor.volumes.policy.copies import is_gone
@@ -105,7 +105,7 @@ def _start(role: RoleRound, volume: str, declared: Backup) -> str:
     host, instance = role.pins[f"{role.sandbox}/{volume}"].host, ""
     if declared.command:  # without an instance the job fails, and so shows as a problem
         host, instance = backup_instance(role, volume, declared) or (host, "")
-    file = f"{datetime.fromtimestamp(role.now // 1000, UTC):%Y%m%dT%H%M%SZ}.{'dump' if declared.command else 'tar.gz'}"
+    file = backup_name(role.now, role.state.clock_shift_ms, "dump" if declared.command else "tar.gz")
     job = BackupJob(
         volume=volume,
         file=file,
