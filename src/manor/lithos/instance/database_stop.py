@@ -20,6 +20,7 @@ from manor.kernel import cgroups, process
 from manor.lithos.databases.running import RunningServer, memory_servers_among
 from manor.lithos.formats.killed_servers import write_killed_server
 from manor.lithos.formats.master_config import Places
+from manor.lithos.formats.service_map_file import standby_path
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.volume_sharers import shared_directories
 from manor.volumes.presence import read_own_volumes
@@ -104,12 +105,16 @@ class MemoryServers:
 
     def must_save(self, record: Record) -> bool:
         """Return whether a volume of its stopping servers is about to be copied, as by a move."""
+        if self.own_volumes is None:
+            return False
         try:
-            keys = [] if self.own_volumes is None else read_own_volumes(self.own_volumes).must_save
+            own = read_own_volumes(standby_path(self.own_volumes))  # it exists while verwalter's disk is full
+            if not own.node:
+                own = read_own_volumes(self.own_volumes)
         except OSError:
             return True
         sandbox = record.name.partition("/")[0]
-        return any(f"{sandbox}/{volume}" in keys for volume in record.saving)
+        return any(f"{sandbox}/{volume}" in own.must_save for volume in record.saving)
 
     def note_kill(self, record: Record, volume: str) -> KilledServer:
         killed = KilledServer(id=record.id, instance=record.name, volume=volume, grace_s=record.kill_timeout)
