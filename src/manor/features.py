@@ -21,6 +21,7 @@ class Feature(StrEnum):
     EARLIER_CONTENT = "earlier-content"  # it deletes `.replaced/` with a volume
     FENCES = "fences"  # it stops the containers of a volume that another node takes over
     HOST_MODE = "host-mode"  # of a published port
+    INSPECTION = "inspection"  # it describes its copies of volumes, and can override a part of the boot hold
     LISTENERS = "listeners"  # `/v1/listeners`
     MAINTENANCE = "maintenance"
     MANUAL_RUNS = "manual-runs"  # `manor run JOB` counts as a run of that job

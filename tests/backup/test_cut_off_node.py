@@ -64,7 +64,7 @@ def test_the_old_node_writes_again_only_once_the_volume_is_its_own(tmp_path):
             return "it is fenced" in cluster.file(old, "/run/lithos/status.json").read_text()
 
         def is_override_refused():
-            return "it is fenced" in manor("node", "start-services", old, "--yes", status=None).stderr
+            return f"the copy on {old} is stale" in manor("node", "start-services", old, "--yes", status=None).stderr
 
         def is_alerted():
             return f"shop/data was written to on {old}" in manor("status", status=None).stdout
@@ -75,16 +75,20 @@ def test_the_old_node_writes_again_only_once_the_volume_is_its_own(tmp_path):
         old = volume["node"]
         new, third = (name for name in cluster.names if name != old)
 
-        # A command that is killed after the fence.
         isolate()
+        for words in (["node", "forget", old, "--yes"], ["volumes", "load", "data", "saved", "--node", new]):
+            assert f"{old} has a copy of shop/data" in manor(*words, status=1).stderr
+        wait_for_old_node_to_write()
+
+        # A command that is killed after the fence.
         killed = "import manor.cli.data.volumes as v, manor.cli; v.run_load = lambda *_: exit(9); manor.cli.main()"
-        operator.run(f"python -c '{killed}' volumes load data saved --node {new}", status=9)
+        operator.run(f"python -c '{killed}' volumes load data saved --node {new} --yes", status=9)
         wait_until("a refused start", is_refused, within_s=WITHIN_S)
         rejoin()
         wait_for_old_node_to_write()
 
         isolate()
-        assert f"{old}: they are stopped" in manor("volumes", "load", "data", "saved", "--node", new).stderr
+        assert f"{old}: they are stopped" in manor("volumes", "load", "data", "saved", "--node", new, "--yes").stderr
         rows = old_rows()
         cluster.kill_node(old)
         cluster.start_node(old)

@@ -68,6 +68,7 @@ def manor(tmp_path, monkeypatch, capsys):
     )
     envelope = {"schedule": schedule(), "data": schedule()}
     responses = {"/v1/schedule": envelope, "/v1/nodes": nodes("shop/web-a.0"), "/v1/releases/shop": {}}
+    responses["/v1/nodes?brief=1"] = responses["/v1/nodes"]
     responses["/v1/delivery/base/shop/v3"] = {"release": {}}
     responses["/v1/status"] = Status(leader=Leader(hostname="a"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

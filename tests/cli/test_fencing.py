@@ -1,7 +1,12 @@
 """What a command does about a volume's old node before it gives the volume to another."""
 
+import contextlib
 import json
+import re
+import shutil
+import time
 from argparse import Namespace
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,6 +15,7 @@ import pytest
 
 from manor.cli.data import backup_restore, volumes
 from manor.cli.data.fencing import confirm_and_fence
+from manor.cli.findings import report_findings
 from manor.cli.nodes import removal
 from manor.client import changes
 from manor.config.errors import ManorError
@@ -18,10 +24,14 @@ from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.provision.forgetting import view_of
 from manor.provision.remote import Remote
+from manor.volume_operations import evidence
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.load import LoadPlan
+from manor.volume_operations.lookup import fetch_inventory
+from manor.volume_operations.remove import RemoveRequest, inspect_removal, plan_removal
 from manor.volumes.fence import read_fences, write_fence
-from manor.volumes.presence import OwnVolumes
+from manor.volumes.inspection import InspectedCopy, Inspection
+from manor.volumes.presence import Label, OwnVolumes, write_label
 from manor.volumes.replication import Stage
 from tests.cli.test_node import view
 from tests.provision.installed_node import installed_node
@@ -49,6 +59,9 @@ class Nodes(VolumeAccess):
         (directory / "master.yaml").write_text(json.dumps(master))
         (directory / "sandboxes").mkdir()
         (directory / "sandboxes/shop.yaml").write_text(f"volumes-dir: {directory}/volumes\n")
+        self.copy = directory / "volumes/data"
+        self.copy.mkdir(parents=True)
+        (self.copy / "rows").write_bytes(bytes(2**21))
         if ssh == "cannot write":
             (directory / "processes").touch()
 
@@ -70,8 +83,7 @@ class Nodes(VolumeAccess):
         return {name: {"state": state, "report": report} for name, state in self.states.items()}
 
     def remote(self, node):
-        assert node == "old"
-        if self.ssh == "no login":
+        if node != "old" or self.ssh == "no login":
             raise ManorError("`old` is not in the cluster")
         return Silent("old") if self.ssh == "silent" else self.login
 
@@ -101,7 +113,7 @@ def promote(nodes, hand_over, patch):
 def load(nodes, hand_over, patch):
     patch(volumes, "prepare_load", lambda *_: LoadPlan(volume=VolumeInfo(KEY), node="new", warning=""))
     patch(volumes, "run_load", hand_over)
-    volumes.Volumes(nodes).load(Namespace(name=KEY, file="", node="new", yes=False))
+    volumes.Volumes(nodes).load(Namespace(name=KEY, file="", node="new", yes=True))
 
 
 def restore(nodes, hand_over, patch):
@@ -113,18 +125,22 @@ def restore(nodes, hand_over, patch):
     backup_restore.restore(SimpleNamespace(transfer=nodes), "shop", Namespace(**options, scope="lost", yes=True))
 
 
-def forget(nodes, hand_over, patch):
-    cluster = view_of(view(old="dead", new="alive", third="alive").nodes, nodes.schedule())
+def forget(nodes, hand_over, patch, third="alive"):
+    cluster = view_of(view(old="dead", new="alive", third=third).nodes, nodes.schedule())
     patch(Cluster, "any_agent", lambda _: None)
     patch(removal, "read_view", lambda _: cluster)
     patch(removal, "VolumeAccess", lambda *_: nodes)
     patch(removal, "forget_nodes", hand_over)
-    removal.NodeRemoval(Cluster("c", nodes.directory, ClusterFile()), LinesDisplay(), True).forget(["old"])
+    removal.NodeRemoval(Cluster("c", nodes.directory, ClusterFile()), LinesDisplay(), True).forget(
+        ["old", "third"] if third == "dead" else ["old"]
+    )
 
 
 @pytest.mark.parametrize("command", [promote, load, restore, forget])
 def test_each_command_fences_the_old_node_first(tmp_path, monkeypatch, command):
     nodes = Nodes(tmp_path)
+    if command is forget:  # it refuses a node that has the copy
+        shutil.rmtree(nodes.copy)
 
     def hand_over(*_, **__):
         raise InterruptedError(nodes.fences)
@@ -194,7 +210,8 @@ def test_a_live_node_and_a_replicated_volume_are_left_alone(tmp_path, change):
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])
-def test_a_node_that_responds_is_probed_once(tmp_path, monkeypatch, is_confirmed):
+def test_a_node_that_responds_is_probed_once(tmp_path, monkeypatch, answer, is_confirmed):
+    answer("y")
     changes.clear()
     nodes, scripts, run = Nodes(tmp_path), [], Remote.run
 
@@ -204,7 +221,7 @@ def test_a_node_that_responds_is_probed_once(tmp_path, monkeypatch, is_confirmed
 
     monkeypatch.setattr(Remote, "run", record)
     confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=is_confirmed)
-    assert (scripts.count("true"), nodes.fences) == (1, FENCED)
+    assert (scripts.count(evidence._PROBE), nodes.fences) == (1, FENCED)
     assert changes.describe()[0] == "the containers of shop/data on old are stopped until it rejoins"
     assert "shop/data was not replaced" in changes.describe()
 
@@ -246,3 +263,115 @@ def test_a_node_that_runs_and_is_not_fenced_needs_yes(tmp_path, ssh, cause):
         confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=False)
     confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=True)
     assert nodes.said[-1].startswith("warning: old is running") and cause in nodes.said[-1]
+
+
+def test_a_copy_that_is_within_reach_is_described_first_and_given_up_only_with_consent(tmp_path, monkeypatch):
+    nodes = Nodes(tmp_path)
+    with pytest.raises(ManorError, match=r"nothing was changed; .* give up its copy with --yes"):
+        confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=False, asks_anyway=False)
+    found, remedy = nodes.said
+    assert re.search(r"but running: old has a copy of shop/data \(2(\.0)? MiB, last written \d+s ago\)", found)
+    assert f"`manor volumes load shop/data old:{nodes.copy} --node new`" in remedy
+    assert nodes.fences == {}
+
+    confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=False, asks_anyway=False, source=f"old:{nodes.copy}")
+    assert nodes.fences == FENCED
+
+
+def test_a_running_node_that_has_lost_its_copy_needs_no_consent(tmp_path):
+    nodes = Nodes(tmp_path)
+    shutil.rmtree(nodes.copy)
+    confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=False)
+    assert nodes.said[0] == "old has no copy of shop/data"
+
+
+def test_a_disk_that_is_not_mounted_is_not_taken_for_an_empty_one(tmp_path):
+    nodes = Nodes(tmp_path)
+    shutil.rmtree(nodes.copy)
+    (tmp_path / "processes/.disks").mkdir(parents=True)
+    (tmp_path / "processes/.disks" / str(nodes.copy.parent).lstrip("/").replace("/", "%2F")).touch()
+    with pytest.raises(ManorError, match="--yes"):
+        confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=False)
+    assert re.search(r"old may have a copy of shop/data \(the disk at \S+ is not mounted", nodes.said[0])
+
+
+@pytest.mark.parametrize("ssh", ["works", "older release"])
+def test_a_node_that_runs_and_may_have_the_only_copy_is_not_forgotten(tmp_path, monkeypatch, ssh):
+    nodes = Nodes(tmp_path, ssh)
+    with pytest.raises(ManorError, match=r"nothing was changed; .*`manor node remove old --abandon-volumes`"):
+        forget(nodes, pytest.fail, monkeypatch.setattr)
+    assert nodes.fences == {}
+
+
+def test_a_majority_that_is_only_cut_off_is_not_given_up(tmp_path, monkeypatch, capsys):
+    nodes = Nodes(tmp_path)
+    nodes.pin["host"] = "new"
+    with pytest.raises(ManorError, match="switch old off and repeat this"):
+        forget(nodes, pytest.fail, monkeypatch.setattr, third="dead")
+    assert "the majority is not lost: old is only cut off" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("third", ["alive", "dead"])
+@pytest.mark.parametrize("ssh", ["silent", "no login", "reinstalled"])
+def test_a_node_that_is_gone_is_forgotten(tmp_path, monkeypatch, ssh, third):
+    nodes = Nodes(tmp_path, ssh)
+    if ssh == "reinstalled":
+        nodes.login = installed_node(tmp_path / "bare")
+        shutil.rmtree(tmp_path / "bare")
+    forgotten = []
+    monkeypatch.setattr(removal.NodeRemoval, "_drop_member", lambda *_, **__: None)
+    forget(nodes, lambda *words, **_: forgotten.extend(words[2]), monkeypatch.setattr, third)
+    assert "old" in forgotten
+
+
+@pytest.mark.parametrize("abandons", [False, True])
+def test_removing_a_node_that_is_cut_off_names_a_way_that_forgetting_would_not_refuse(tmp_path, capsys, abandons):
+    nodes = Nodes(tmp_path)
+    cluster = view_of(view(old="dead", new="alive", third="alive").nodes, nodes.schedule())
+    command = removal.NodeRemoval(SimpleNamespace(remote=lambda _: nodes.login), LinesDisplay(), True, abandons)
+    with contextlib.nullcontext() if abandons else pytest.raises(ManorError, match="remove old --abandon-volumes`"):
+        command._inspect_before_removal(SimpleNamespace(name="old"), cluster)
+    assert "old has a copy of shop/data" in capsys.readouterr().err
+
+
+def check_deletion(nodes, left_ms_ago):
+    """Inspect the stale copy on `old`, whose volume is on `new`."""
+    left_at = time.time_ns() // 1_000_000 - left_ms_ago
+    nodes.pin.update(host="new", ts=left_at, arrivals=[{"host": "new", "generation": left_at}])
+    nodes.states["old"] = "alive"
+    plan = plan_removal(fetch_inventory(nodes), RemoveRequest(name=KEY, node="old"))
+    report_findings(inspect_removal(nodes, [plan]), nodes.said.append)
+    return "\n".join(nodes.said)
+
+
+@pytest.mark.parametrize(("left_ms_ago", "is_written"), [(0, False), (3_600_000, True)])
+def test_later_writes_to_a_stale_copy_are_named_before_it_is_deleted(tmp_path, left_ms_ago, is_written):
+    said = check_deletion(Nodes(tmp_path), left_ms_ago)
+    assert said.startswith("old has a copy of shop/data")
+    assert ("the live copy lacks those writes" in said) == is_written
+
+
+def test_a_stale_copy_that_is_the_last_one_is_not_deleted(tmp_path):
+    nodes = Nodes(tmp_path)
+    nodes.states["new"] = "dead"
+    with pytest.raises(ManorError, match="`manor volumes promote shop/data old`"):
+        check_deletion(nodes, 0)
+    nodes.pin["off_site"] = {"ts": 1}
+    assert "the live copy of shop/data on new is lost" in check_deletion(nodes, 0)
+
+
+def test_a_copy_of_a_generation_that_the_cluster_has_missed_is_not_deleted(tmp_path):
+    nodes = Nodes(tmp_path)
+    write_label(nodes.copy, Label(id="", generation=2**60))
+    with pytest.raises(ManorError, match="first delete") as refusal:
+        check_deletion(nodes, 0)
+    Path(re.search(r"first delete (\S+)", str(refusal.value))[1]).unlink()
+    check_deletion(nodes, 0)
+
+
+def test_a_volume_that_a_cut_off_node_still_uses_is_not_deleted(tmp_path, monkeypatch):
+    nodes = Nodes(tmp_path)
+    in_use = Inspection(copies={KEY: InspectedCopy(path="/data", users=["shop/db-a.0"])})
+    monkeypatch.setattr(evidence, "_INSPECT", lambda *_: in_use)
+    with pytest.raises(ManorError, match="bring old back into the cluster"):
+        volumes.Volumes(nodes).remove(Namespace(name=KEY, node=None, yes=True))

@@ -79,7 +79,7 @@ def test_a_load_and_a_promotion_warn_before_they_ask(shop, monkeypatch, capsys, 
     volume = SimpleNamespace(name=DATA, copies=["node2"], replicated=False, backups=[], off_site=SimpleNamespace(ts=0))
     monkeypatch.setattr(volumes, "prepare_load", lambda *_: LoadPlan(volume=volume, node="node1", warning=""))
     monkeypatch.setattr(volumes, "find_volume", lambda *_: volume)
-    monkeypatch.setattr(volumes, "fetch_inventory", lambda _: None)
+    monkeypatch.setattr(volumes, "fetch_inventory", lambda _: SimpleNamespace(live_nodes=set()))
     monkeypatch.setattr(volumes, "confirm_and_fence", decline)
     access = SimpleNamespace(schedule=lambda: shop.cluster.view().schedule, say=print)
     with pytest.raises(ManorError, match="not confirmed"):

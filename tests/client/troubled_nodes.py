@@ -10,6 +10,7 @@ from manor.model.backup_status import NodeBackups
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest
 from manor.shell import shell_script
+from manor.volumes.inspection import InspectedCopy, InspectedInstance, Inspection
 from manor.volumes.operation import Milestone, Phase, read_operations
 from manor.volumes.pin import read_pins
 from tests.client.troubled_cluster import LEADER, WORKER
@@ -69,6 +70,10 @@ def add_volume(cluster):
         responses = {"state": state, "size": "1", "available": "9" * 12, "staged-transfer": request.transfer}
         return responses.get(request.operation, "")
 
+    def inspect(node, request):
+        copy = InspectedCopy(path=f"/volumes/{VOLUME}") if node in cluster.disks else None
+        return Inspection(copies=dict.fromkeys(request.volumes, copy))
+
     def archive(*_, **__):
         cluster.run_script(WORKER, "archive")
         yield b"data"
@@ -76,7 +81,7 @@ def add_volume(cluster):
     def stage(access, key, node, *_, **__):
         access.on_node(node, "extract", key)
 
-    cluster.scripts |= {"volume": on_node, "backup": lambda *_: protocol.Response()}
+    cluster.scripts |= {"volume": on_node, "backup": lambda *_: protocol.Response(), "inspect": inspect}
     cluster.monkeypatch.setattr("manor.volume_operations.save.capture", archive)
     cluster.monkeypatch.setattr("manor.volume_operations.load.stage", stage)
     cluster.monkeypatch.setattr("manor.volume_operations.remove.run_on", lambda node, _: cluster.run_script(node, ""))
@@ -149,6 +154,7 @@ def add_machines(cluster):
         shell_script("reboot"): reboot,
         removal.STOP: cluster.cut_off,
         "override-boot-hold": start_services,
+        "inspect": lambda *_: Inspection(instances=[InspectedInstance(name="shop/app-a.0", is_held=True)]),
     }
     patch = cluster.monkeypatch.setattr
     patch(

@@ -20,6 +20,7 @@ from manor.provision.remote import Remote, RemoteFailed
 from manor.provision.setup import _Setup
 from manor.trust.keys import generate_key
 from manor.trust.tokens import make_token
+from manor.volume_operations.evidence import _PROBE
 from tests.provision.simulated_nodes import Computer, Machines
 
 
@@ -60,12 +61,12 @@ def test_a_cluster_named_by_one_node_has_all_its_members(monkeypatch):
 @pytest.mark.parametrize("abandon_volumes", [False, True])
 def test_the_only_known_host_is_not_wiped_as_the_last_node(monkeypatch, abandon_volumes):
     scripts = []
-    monkeypatch.setattr(Remote, "run", lambda _, script, **__: scripts.append(script))
+    monkeypatch.setattr(Remote, "run", lambda _, script, **__: scripts.append(script) or "")
     monkeypatch.setattr("manor.cli.nodes.removal.record_removal", lambda *_: None)
     cluster = Cluster.of_host("root@a")
     with pytest.raises(SetupFailed, match=r"knows no login for b; run `manor setup root@a`"):
         NodeRemoval(cluster, LinesDisplay(), abandon_volumes=abandon_volumes).remove(cluster.file.hosts[0])
-    assert scripts == ["true"]
+    assert scripts == [_PROBE]
 
 
 @pytest.mark.usefixtures("two_nodes")

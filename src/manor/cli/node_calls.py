@@ -38,6 +38,11 @@ def _respond(name: CallName, request: bytes) -> msgspec.Struct | str:
             from manor.volumes.fence import FenceRequest
 
             return fence_volumes(decode(request, type=FenceRequest))
+        case "inspect":
+            from manor.lithos.commands.inspection import inspect_node
+            from manor.volumes.inspection import InspectionRequest
+
+            return inspect_node(decode(request, type=InspectionRequest))
         case "install-record":
             from manor.provision.node_store import install_on_member
             from manor.provision.record import Record
@@ -56,8 +61,9 @@ def _respond(name: CallName, request: bytes) -> msgspec.Struct | str:
             return public_node_key(NodeStore().node_key())
         case "override-boot-hold":
             from manor.lithos.commands.boot_override import override_boot_hold
+            from manor.lithos.formats.boot_override import BootOverride
 
-            return override_boot_hold()
+            return override_boot_hold(override=decode(request, type=BootOverride | None))
         case "start-transfer":
             from manor.transfer.launcher import start
             from manor.transfer.order import Order

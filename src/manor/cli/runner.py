@@ -71,9 +71,9 @@ class Context:
     def is_running(self, node: str) -> bool:
         """Return whether a node responds over SSH."""
         from manor.volume_operations.access import VolumeAccess
-        from manor.volume_operations.fencing import probe_node
+        from manor.volume_operations.evidence import probe
 
-        return probe_node(VolumeAccess(self.cluster, self.agent, self.warn), node) is None
+        return probe(node, VolumeAccess(self.cluster, self.agent, self.warn).remote, self.warn).is_running
 
     @cached_property
     def project(self) -> ProjectSelection:

@@ -4,7 +4,7 @@ The processes files are from before the boot. Since then, services may have been
 
 - A sandbox is released, for the rest of the boot, once `applied.json` confirms it and the master has loaded its file.
 - After SCHEDULE_AWAITED_S, instances without data start unconfirmed; in a cluster of two nodes, all do.
-- An operator's override releases everything.
+- An operator's override releases everything but the instances that it leaves out.
 - Nothing is held on a single node, or on a machine without `applied.json`.
 """
 
@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from manor.kernel.files import write_whole
 from manor.lithos.formats.applied_schedule import APPLIED_SCHEDULE_FILE, AppliedSchedule, read_applied_schedule
+from manor.lithos.formats.boot_override import BootOverride, read_boot_override
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.state import InstanceStatus
@@ -64,6 +65,7 @@ class BootHold:
         self._places = places
         self._applied_file = Path(config.services_file).with_name(APPLIED_SCHEDULE_FILE)
         self._read_at = float("-inf")
+        self._override: BootOverride | None = None
         self.released_at: dict[str, float] = {}  # by sandbox
         stored = self._read_hold()
         if stored is not None and stored.boot_id == boot_id:
@@ -83,13 +85,26 @@ class BootHold:
         sandbox = instance.name.sandbox
         if sandbox in self._hold.sandboxes and now >= self._read_at + _READ_EVERY_S:
             self._read_at = now
+            self._read_override(now)
             self._release(self._confirmed_sandboxes(loaded), now)
-        return sandbox in self._hold.sandboxes and is_held(instance, self._hold.nodes, now - self._hold.since)
+        if sandbox not in self._hold.sandboxes:
+            return False
+        if self._override is not None:
+            return str(instance.name) in self._override.left_out
+        return is_held(instance, self._hold.nodes, now - self._hold.since)
+
+    def _read_override(self, now: float) -> None:
+        override = read_boot_override(self._places.boot_override)
+        if override is not None and override != self._override:
+            self._override = override
+            self.released_at |= dict.fromkeys(self._hold.sandboxes, now)
+            in_doubt = {name.partition("/")[0] for name in override.left_out}
+            self._release(self._hold.sandboxes - in_doubt, now)
 
     def _confirmed_sandboxes(self, loaded: Iterable[Instance]) -> frozenset[str]:
         hold = self._hold
         applied = self._read_applied()
-        if applied is None or self._places.boot_override.exists():
+        if applied is None:
             return hold.sandboxes
         confirmed = {name: list[Instance]() for name in hold.sandboxes if applied.confirms(name, hold.boot_id)}
         for instance in loaded if confirmed else ():

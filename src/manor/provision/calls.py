@@ -22,6 +22,7 @@ CallName = Literal[
     "backup",
     "configure",
     "fence",
+    "inspect",
     "install-record",
     "lift-fence",
     "node-key",

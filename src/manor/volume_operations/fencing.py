@@ -13,7 +13,7 @@ from manor.client import changes
 from manor.client.conditions.services import settles_within_s
 from manor.client.killed_servers import warn_of_kill
 from manor.client.snapshot import Snapshot
-from manor.client.timeouts import SETTLES_WITHIN_S, SSH_RESPONDS_WITHIN_S
+from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature
@@ -22,12 +22,13 @@ from manor.provision.calls import Call
 from manor.provision.forgetting import membership_of
 from manor.provision.remote import NodeTooOld, RemoteFailed, RootRefused
 from manor.volume_operations.access import SetFence, VolumeAccess
+from manor.volume_operations.evidence import probe
 from manor.volumes.fence import FenceRequest, FenceResult, LiftRequest, LiftResult
 from manor.volumes.operation import read_operations, running_on
 from manor.volumes.pin import read_pins
 
 # Its response is a `FenceResult`, or empty from an older node.
-_FENCE: Final[Call[FenceRequest, str]] = Call(name="fence", response=str, needs=Feature.FENCES, older=lambda _: [])
+FENCE: Final[Call[FenceRequest, str]] = Call(name="fence", response=str, needs=Feature.FENCES, older=lambda _: [])
 _LIFT: Final[Call[LiftRequest, LiftResult]] = Call(
     name="lift-fence", response=LiftResult, needs=Feature.FENCES, older=lambda _: [], timeout_s=120.0
 )
@@ -82,7 +83,7 @@ def try_fence(
 
 
 def fence_node(access: VolumeAccess, node: str, request: FenceRequest) -> Unfenced | None:
-    fence = replace(_FENCE, timeout_s=_stops_within_s(access))
+    fence = replace(FENCE, timeout_s=_stops_within_s(access))
     access.set_fences[node] = SetFence(request.generations, [])
     try:
         with announce_if_slow(Waiting("the containers to stop", [node]), access.say):
@@ -150,13 +151,5 @@ def _lift(access: VolumeAccess, node: str, fence: SetFence) -> None:
 
 def probe_node(access: VolumeAccess, node: str) -> Unfenced | None:
     """Return None if a node responds over SSH, or else why it does not."""
-    try:
-        with announce_if_slow(Waiting("SSH", [node]), access.say):
-            access.remote(node).run("true", timeout_s=SSH_RESPONDS_WITHIN_S)
-    except RootRefused:  # which is a response
-        return None
-    except RemoteFailed as error:
-        return Unfenced(node=node, cause=f"cannot reach {node} over SSH ({error})", is_running=False)
-    except ManorError:
-        return Unfenced(node=node, cause=f"cannot reach {node}, for which no SSH login is known", is_running=False)
-    return None
+    evidence = probe(node, access.remote, access.say)
+    return None if evidence.is_running else Unfenced(node=node, cause=evidence.obstacle, is_running=False)

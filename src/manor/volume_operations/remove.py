@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -28,8 +29,10 @@ from manor.model.responses import Caller, NodeInfo
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.trust.tokens import CLUSTER, Identity
 from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.evidence import gather_evidence
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node, require_report
 from manor.volume_operations.node_streams import run_on
+from manor.volume_operations.premises import Finding, check_copies_unused, check_copy_stale, describe_copies
 from manor.volumes.replication import volume_of
 
 RIGHT: Final = "a token with `--delete-volumes`"
@@ -90,6 +93,29 @@ def require_unused(access: VolumeAccess, plan: RemovalPlan) -> None:
             f"{volume.name} is used by {', '.join(volume.users)}; deploy without it, or `manor down` its project"
         )
     access.operations.require_idle([volume.name])
+
+
+def inspect_removal(access: VolumeAccess, plans: Sequence[RemovalPlan]) -> list[Finding]:
+    """Return what the nodes say about the copies that would be deleted. A node that SSH does not reach adds nothing."""
+    pins = access.pins()
+    keys_by_node: dict[str, set[str]] = defaultdict(set)
+    for plan in plans:
+        live = [plan.volume.node] if plan.is_stale and not (plan.volume.lost or plan.volume.replicated) else []
+        for node in filter(None, [*plan.hosts, *live]):
+            keys_by_node[node].add(plan.volume.name)
+    evidence = {
+        node: gather_evidence(node, access.remote, pins, keys, access.say) for node, keys in keys_by_node.items()
+    }
+    findings = []
+    for plan in plans:
+        key = plan.volume.name
+        for node in plan.hosts:
+            findings += describe_copies(evidence[node], [key])
+            if node not in plan.inventory.live_nodes:
+                findings += check_copies_unused(evidence[node], [key])
+            if plan.is_stale and key in pins:
+                findings += check_copy_stale(evidence[node], plan.volume, evidence.get(plan.volume.node or ""))
+    return findings
 
 
 def check_removal(access: VolumeAccess, plan: RemovalPlan) -> VolumeRemoval:

@@ -1,19 +1,34 @@
 """A real master on a cluster node that has booted."""
 
 import json
+import re
+from pathlib import Path
 
 import pytest
 
 from manor.cli.nodes import start
 from manor.config.errors import ManorError
+from manor.features import Feature
 from manor.kernel.files import write_whole
 from manor.kernel.process import boot_id
 from manor.lithos.commands.boot_override import override_boot_hold
+from manor.lithos.commands.fence import fence_volumes
+from manor.provision.remote import THIS_MACHINE, Remote
+from manor.volume_operations.evidence import ClusterKnowledge
+from manor.volumes.fence import FenceRequest
+from manor.volumes.pin import read_pins
 from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.provision.installed_node import installed_node
 
 pytestmark = pytest.mark.system
 
 SLEEP = {"executable": "/bin/busybox", "arguments": ["sleep", "600"]}
+DATABASE = """
+executable: /bin/busybox
+arguments: [sleep, "600"]
+volumes: {/data: !Volume {name: data}}
+"""
+KEY = "shop/data"
 ENTRY = {"image": "first", "config": "/config/sleep.yaml"}
 
 
@@ -47,20 +62,108 @@ def test_a_service_that_was_stopped_while_the_node_was_off_never_starts(machine)
     assert machine.metric("starts_total") == 2
 
 
-def test_the_override_starts_what_waits_and_reports_what_it_sees(machine, monkeypatch, capsys):
-    def call(_remote, _request):
-        return override_boot_hold(machine.config, PATIENCE_S)
+@pytest.fixture
+def override(machine, monkeypatch):
+    """Run the command on this machine, as node3. The arguments are what the cluster knows."""
+    login = installed_node(machine.root)
 
-    monkeypatch.setattr(start, "_OVERRIDE", call)
+    class Node(Remote):
+        def _shell(self, script, options=()):
+            paths = {"/run/lithos": machine.run_dir, "/var/lib/verwalter": machine.root, "/etc/lithos": machine.root}
+            return login._shell(re.sub("|".join(paths), lambda match: str(paths[match[0]]), script))
+
+    def run(*, is_older=False, within_s=PATIENCE_S, **knowledge):
+        features = set(Feature) - {Feature.INSPECTION} if is_older else Feature
+        (machine.root / "features").write_text("\n".join(features))
+
+        def call(_remote, request):
+            return override_boot_hold(machine.config, within_s, None if is_older else request)
+
+        monkeypatch.setattr(start, "_OVERRIDE", call)
+        monkeypatch.setattr(start, "ask_cluster", lambda *_: ClusterKnowledge(**knowledge))
+        start.start_services(Node(THIS_MACHINE), "node3", confirmed=True, cluster=object())
+
+    return run
+
+
+def test_the_override_starts_what_waits_and_reports_what_it_sees(machine, override, capsys):
     boot(machine, web=ENTRY)
-    start.start_services(None, "node3", confirmed=True)
+    override()
     assert machine.pid("shop/web.0")
-    start.start_services(None, "node3", confirmed=True)
+    override()
     assert capsys.readouterr().out == "shop/web.0 has started\nnothing on node3 waits for a schedule\n"
 
 
-def test_the_override_fails_if_an_instance_does_not_start(machine, monkeypatch):
-    monkeypatch.setattr(start, "_OVERRIDE", lambda _remote, _request: override_boot_hold(machine.config, 1))
+def test_the_override_fails_if_an_instance_does_not_start(machine, override):
     boot(machine, web=ENTRY | {"after": ["absent"]})
     with pytest.raises(ManorError, match=r"not running on node3: shop/web\.0 \(waits for "):
-        start.start_services(None, "node3", confirmed=True)
+        override(within_s=1)
+
+
+def boot_with_database(machine):
+    machine.default_sandbox()
+    machine.image("shop/first", configs={"sleep": SLEEP, "db": DATABASE})
+    write_whole(machine.root / "volumes.json", json.dumps({"labels": {KEY: {"id": "a", "generation": 5}}}).encode())
+    boot(machine, **{"web-a": ENTRY, "db-a": ENTRY | {"config": "/config/db.yaml"}})
+
+
+def leader_knows(host, generation, **state):
+    setup = {"image": "first", "config": ""}
+    slot = {"version": "v1", "daemons": {"web": setup, "db": setup | {"volumes": ["data"]}}}
+    state = {"version": "v1", "version_ts": 1, "slots": {"a": slot}} | state
+    pins = {KEY: {"host": host, "ts": generation, "id": "a"}}
+    schedule = {
+        "roles": {"shop": {"sandbox": "shop", "unplaced": {"web": 1, "db": 1}}},
+        "state": {"shop": state, "_cluster": {"volumes": pins}},
+    }
+    return {"leader": "node1", "schedule": schedule, "pins": read_pins(schedule)}
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+@pytest.mark.parametrize(
+    ("knowledge", "reason"),
+    [
+        (leader_knows("node2", 9), "shop/data is on node2 now, so the copy on node3 is stale"),
+        (leader_knows("node3", 5, overrides={"db": {"count": 0, "ts": 1}}), "it was stopped"),
+    ],
+    ids=["restored", "stopped"],
+)
+def test_what_is_left_out_stays_down_when_lithos_restarts(machine, override, capsys, knowledge, reason, is_older):
+    boot_with_database(machine)
+    override(is_older=is_older, within_s=3 if is_older else PATIENCE_S, **knowledge)
+    assert f"shop/db-a.0 is left out: {reason}" in capsys.readouterr().err
+    wait_until(lambda: machine.instances()["shop/web-a.0"].pid, machine.describe)
+    machine.kill()
+    machine.start()
+    machine.restarted(2)
+    wait_until(lambda: re.search("fenced|waits for a schedule", machine.error("shop/db-a.0")), machine.describe)
+    with pytest.raises(ManorError, match="nothing was started on node3"):
+        override(is_older=is_older, **knowledge)
+    assert machine.instances()["shop/db-a.0"].pid is None
+
+    write_whole(machine.root / "volumes.json", json.dumps({"labels": {KEY: {"id": "a", "generation": 10}}}).encode())
+    apply(machine, boot_id())
+    wait_until(lambda: machine.instances()["shop/db-a.0"].pid, machine.describe)
+
+
+def test_a_stale_database_that_an_earlier_override_has_started_is_stopped(machine, override, capsys):
+    boot_with_database(machine)
+    override()
+    assert machine.pid("shop/db-a.0")
+    with pytest.raises(ManorError, match="nothing was started"):
+        override(**leader_knows("node2", 9))
+    assert re.search(r"node3 has a copy of shop/data \(.* in use by shop/db-a.0\)", capsys.readouterr().err)
+    wait_until(lambda: "fenced" in machine.error("shop/db-a.0"), machine.describe)
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_fenced_service_is_named_and_the_remedy_starts_it(machine, override, capsys, is_older):
+    boot_with_database(machine)
+    override()
+    fence_volumes(FenceRequest(generations={KEY: 5}), machine.config)
+    wait_until(lambda: "fenced" in machine.error("shop/db-a.0"), machine.describe)
+    with pytest.raises(ManorError, match="nothing was started"):
+        override(is_older=is_older)
+    fence = re.search(r"db-a.0 is left out: it is fenced.* delete (\S+) there", capsys.readouterr().err)
+    Path(fence[1]).unlink()
+    wait_until(lambda: machine.instances()["shop/db-a.0"].pid, machine.describe)

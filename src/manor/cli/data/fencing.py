@@ -5,10 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from manor.cli.confirmation import confirm
+from manor.cli.findings import report_findings
 from manor.client import changes
+from manor.client.wait import Done
+from manor.model.views.volumes import Inventory
 from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.fencing import Unfenced, plan_fences, probe_node, try_fence
+from manor.volume_operations.evidence import Contact, gather_evidence
+from manor.volume_operations.fencing import plan_fences, try_fence
 from manor.volume_operations.lookup import fetch_inventory
+from manor.volume_operations.premises import Finding, check_copies_lost
 
 
 def confirm_and_fence(
@@ -18,38 +23,52 @@ def confirm_and_fence(
     is_confirmed: bool,
     asks_anyway: bool = True,
     refusal: str | None = None,
+    source: str = "",
 ) -> None:
     """Raise ManorError unless each volume's old node has stopped using it, or the operator says that it is off.
 
     Released scripts recover from a dead node without `--yes`, so they only get a warning of a node that is silent.
+    They need it to give up a copy on a node that responds.
 
     Args:
         targets: the next node of each volume.
         asks_anyway: the command needs a confirmation even if no node is in doubt.
         refusal: the error of that question without a terminal; None lets a script go on.
+        source: where the new content is from, if it is a directory.
     """
     for key in targets:
         changes.pending(key, f"{key} was not replaced")
-    probes = {} if is_confirmed else _probe_old_nodes(access, targets)
-    silent = [node for node, unreachable in probes.items() if unreachable is not None]
-    if silent or (asks_anyway and not is_confirmed):
-        confirm(" ".join(map(_condition, silent)), refusal=refusal)
+    inventory = fetch_inventory(access)
+    if plan_fences(inventory, targets):  # a node without a leader may take the others for dead
+        access.connection.wait(lambda _: Done(None), within_s=0)
+        inventory = fetch_inventory(access)
+    lost = _lost_copies(inventory, targets)
+    evidence = {node: gather_evidence(node, access.remote, {}, keys, access.say) for node, keys in lost.items()}
+    findings: list[Finding] = []
+    for node, found in evidence.items():
+        findings += check_copies_lost(found, lost[node], is_member=node in inventory.live_nodes, source=source)
+    contradiction = report_findings(findings, access.say)
+    silent = [node for node in lost if not evidence[node].is_running and node not in inventory.live_nodes]
+    if not is_confirmed and (silent or contradiction or asks_anyway):
+        confirm(" ".join(map(_condition, silent)), refusal=contradiction or refusal)
     fences = plan_fences(fetch_inventory(access), targets)  # a node may have returned during the question
     for node, generations in fences.items():
-        unfenced = None if node in silent else try_fence(access, node, generations, has_responded=node in probes)
+        if node in silent or (node in evidence and evidence[node].contact is Contact.BARE):
+            continue
+        unfenced = try_fence(access, node, generations, has_responded=node in evidence)
         if unfenced is not None and not is_confirmed:
             remedy = f"no volume was changed; switch {node} off and repeat this, or accept the loss with --yes"
             confirm(_condition(node), refusal=remedy if unfenced.is_running else None)
 
 
-def _probe_old_nodes(access: VolumeAccess, targets: Mapping[str, str]) -> dict[str, Unfenced | None]:
-    """Return the result of `probe_node` for each old node, and warn of those that SSH does not reach."""
-    probes = {}
-    for node, generations in plan_fences(fetch_inventory(access), targets).items():
-        unreachable = probes[node] = probe_node(access, node)
-        if unreachable is not None:
-            access.say(unreachable.warning(generations))
-    return probes
+def _lost_copies(inventory: Inventory, targets: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """Return the part of `targets` that counts as lost on a node's own disk, by that node."""
+    lost: dict[str, dict[str, str]] = {}
+    for key, target in sorted(targets.items()):
+        volume = inventory.volumes.get(key)
+        if volume is not None and volume.node is not None and volume.lost and not volume.replicated:
+            lost.setdefault(volume.node, {})[key] = target
+    return lost
 
 
 def _condition(node: str) -> str:

@@ -13,6 +13,7 @@ import msgspec
 
 from manor.cli.confirmation import confirm
 from manor.cli.data.fencing import confirm_and_fence
+from manor.cli.findings import report_findings
 from manor.cli.listing import print_rows, warn_of_unknown
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
@@ -24,6 +25,7 @@ from manor.model.views.migrations import migration_warnings
 from manor.model.views.volumes import Inventory
 from manor.model.views.volumes import VolumeInfo as VolumeInfo
 from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.evidence import gather_evidence
 from manor.volume_operations.load import LoadRequest, prepare_load, run_load
 from manor.volume_operations.lookup import (
     fetch_inventory,
@@ -34,10 +36,12 @@ from manor.volume_operations.lookup import (
     require_report,
 )
 from manor.volume_operations.move import MoveRequest, move_volume
+from manor.volume_operations.premises import check_copy_exists
 from manor.volume_operations.remove import (
     RemoveRequest,
     VolumeRemoval,
     check_removal,
+    inspect_removal,
     plan_removal,
     require_unused,
     run_removal,
@@ -131,6 +135,7 @@ class Volumes:
             is_confirmed=getattr(options, "yes", True),
             asks_anyway=bool(warnings),
             refusal=refusal if plan.needs_consent else None,
+            source=str(options.file),
         )
         run_load(self._access, plan)
         print(f"{plan.volume.name} is loaded on {plan.node}")
@@ -160,6 +165,9 @@ class Volumes:
         if volume.replicated:
             load = f"manor volumes load {volume.name} {options.node}:{default_local_path(volume.name)}"
             raise ManorError(f"{volume.name} is replicated; `{load}` replaces its content with that copy")
+        for node in sorted(self._inventory.live_nodes.intersection(volume.copies)):
+            evidence = gather_evidence(node, self._access.remote, {}, [volume.name], self._access.say)
+            report_findings(check_copy_exists(evidence, volume.name, is_needed=node == options.node), self._access.say)
         risk = f"the copy on {options.node} lacks all writes since {volume.name} left that node"
         if volume.backups:
             risk += f", and its backups will replace the one from {ago(volume.backups[0].ts)}"
@@ -175,8 +183,9 @@ class Volumes:
 
     def remove(self, options: argparse.Namespace) -> None:
         plan = plan_removal(self._inventory, RemoveRequest(name=options.name, node=options.node))
+        require_unused(self._access, plan)
+        report_findings(inspect_removal(self._access, [plan]), self._access.say)
         if not options.yes:
-            require_unused(self._access, plan)
             effect = f"This will delete {plan.subject} on {', '.join(plan.hosts)} for good."
             confirm(effect, refusal="this deletes data for good; confirm it with --yes", to_type=plan.volume.name)
         run_removal(self._access, plan, print)

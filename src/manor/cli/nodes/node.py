@@ -126,7 +126,7 @@ def _start_services(context: Context) -> None:
 
     cluster = context.cluster
     for host in [require_host(cluster, name) for name in context.options.nodes]:
-        start_services(cluster.remote(host), host.name, confirmed=context.options.yes)
+        start_services(cluster.remote(host), host.name, confirmed=context.options.yes, cluster=cluster)
 
 
 def _remove(context: Context) -> None:

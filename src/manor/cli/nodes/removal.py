@@ -18,19 +18,20 @@ from typing import Final
 import msgspec
 
 from manor.cli.confirmation import confirm
+from manor.cli.findings import report_findings
 from manor.cli.nodes.drain import DRAINED_WITHIN_S as DRAINED_WITHIN_S
 from manor.cli.nodes.drain import wait_for_moves
 from manor.client import changes
 from manor.client.conditions.nodes import node_drained, node_left
 from manor.client.connection import Connection, act
 from manor.client.snapshot import Snapshot
-from manor.client.wait import Done, Outcome, Waiting, announce_if_slow, poll
+from manor.client.wait import Done, Outcome, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment.nodes.drain import runs_on
 from manor.http.client import Client, ClientError
 from manor.provision import wireguard
-from manor.provision.clusters import Cluster, Host, RemoteFailed
+from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.forgetting import (
@@ -47,8 +48,10 @@ from manor.provision.removal_plan import ClusterView, Risk
 from manor.provision.storage_nodes import stores_copy
 from manor.shell import shell_script
 from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.evidence import Contact, gather_evidence, leader_of, probe
 from manor.volume_operations.fencing import try_fence
 from manor.volume_operations.move import MoveRequest, move_volume
+from manor.volume_operations.premises import check_nodes_gone, check_nothing_left, local_volumes
 from manor.volume_operations.verify import verify_operation
 
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
@@ -100,7 +103,7 @@ class NodeRemoval:
 
     def remove(self, host: Host) -> None:
         changes.pending(membership_of(host.name), f"{host.name} was not removed")
-        is_reachable = self._is_reachable(host)
+        is_reachable = probe(host.name, lambda _: self.cluster.remote(host)).has_root
         survivors = self._without([host.name])
         if survivors.file.hosts:
             self._leave_cluster(host, survivors, is_reachable=is_reachable)
@@ -130,20 +133,33 @@ class NodeRemoval:
         if members:
             for name in members:
                 changes.pending(membership_of(name), f"{name} was not forgotten")
-            self._confirm(view.risks_of_forgetting(members))
-            self._fence(agent, view, members)
+            risks = view.risks_of_forgetting(members)
+            running = self._require_gone(agent, view, members)
+            self._confirm(risks)
+            self._fence(agent, view, running)
             forget_nodes(survivors, agent, members, recover=not view.has_majority)
         for name in names:
             self._drop_member(name, survivors, leaving=names)
             self.display.node(name, "forgotten")
 
+    def _require_gone(self, agent: Client, view: ClusterView, names: Sequence[str]) -> list[str]:
+        """Say what SSH finds on the nodes, and return those that run.
+
+        Refuses if they have a volume's current copy, or if the majority is not lost after all.
+        """
+        access = VolumeAccess(self.cluster, agent, self.display.say)
+        evidence = [gather_evidence(name, access.remote, view.pins, local_volumes(view, name)) for name in names]
+        hosts = [find_host(self.cluster, found.node) for found in evidence if found.is_running]
+        leaders = {host.name: leader for host in hosts if host and (leader := leader_of(self.cluster, host))}
+        report_findings(check_nodes_gone(view, evidence, leaders), to_stderr, SetupFailed)
+        return [found.node for found in evidence if found.contact is Contact.ROOT]
+
     def _fence(self, agent: Client, view: ClusterView, names: Sequence[str]) -> None:
-        """Stop the containers of the nodes' volumes where SSH still works. A later restore has no login for them."""
+        """Keep running nodes from using a copy that turns up later. A restore then has no login for them."""
         access = VolumeAccess(self.cluster, agent, self.display.say)
         for name in names:
-            keys = [key for key in view.volumes_on(name) if not view.pins[key].is_movable]
-            if keys:
-                try_fence(access, name, {key: view.pins[key].generation for key in keys})
+            if keys := local_volumes(view, name):
+                try_fence(access, name, {key: view.pins[key].generation for key in keys}, has_responded=True)
 
     def _leave_cluster(self, host: Host, survivors: Cluster, *, is_reachable: bool) -> None:
         agent = survivors.any_agent()
@@ -164,6 +180,8 @@ class NodeRemoval:
                 verify_operation(access, operation)
             view = read_view(agent)
         is_alive = view.nodes[name].state == "alive"
+        if is_reachable and not is_alive:
+            self._inspect_before_removal(host, view)
         moves = self._plan_moves(view, name, access if is_reachable and is_alive else None)
         if is_alive:
             view.require_active_successor(name)
@@ -182,6 +200,14 @@ class NodeRemoval:
         if is_reachable:
             self.cluster.remote(host).run(STOP)
         forget_nodes(survivors, agent, [name], recover=True)
+
+    def _inspect_before_removal(self, host: Host, view: ClusterView) -> None:
+        """Say which copies a node has that cannot report, and refuse unless the current ones are to be left behind."""
+        evidence = gather_evidence(
+            host.name, lambda _: self.cluster.remote(host), view.pins, local_volumes(view, host.name)
+        )
+        findings = check_nothing_left(view, evidence, abandons_volumes=self.abandon_volumes)
+        report_findings(findings, to_stderr, SetupFailed)
 
     def _plan_moves(self, view: ClusterView, name: str, access: VolumeAccess | None) -> dict[str, str]:
         """Return the next node of each volume. Without `access`, nothing can be moved."""
@@ -267,14 +293,6 @@ class NodeRemoval:
             return
         needs_consent = any(risk.needs_consent for risk in risks)
         confirm(refusal="nothing was changed; accept this with --yes" if needs_consent else None, error=SetupFailed)
-
-    def _is_reachable(self, host: Host) -> bool:
-        try:
-            with announce_if_slow(Waiting("SSH", [host.name])):
-                self.cluster.remote(host).run("true", timeout_s=10)
-        except RemoteFailed:
-            return False
-        return True
 
     def _without(self, names: Collection[str]) -> Cluster:
         hosts = tuple(host for host in self.cluster.file.hosts if host.name not in names)

@@ -20,7 +20,7 @@ from manor.client.health_snapshot import fetch_usage
 from manor.client.problems import fetch_problems, format_remedy
 from manor.client.tables import plain
 from manor.client.wait import announce_if_slow, awaited_response, queried_node, retry
-from manor.config.errors import visible
+from manor.config.errors import ManorError, visible
 from manor.http.client import Client, ClientError, Refused
 from manor.model.health import usage
 from manor.model.health.problems import find_problems
@@ -79,6 +79,7 @@ def fetch_overview(cluster: Cluster, agent: Client, *, brief: bool = False) -> d
     nodes = agent.get("/v1/nodes?brief=1" if brief else "/v1/nodes")
     if status.leader is None:
         problems += _waiting_peers(cluster, msgspec.convert(nodes, dict[str, NodeInfo]))
+        problems = [_without_refused_override(cluster, problem) for problem in problems]
     return {
         "cluster": cluster.name,
         "leader": None if status.leader is None else status.leader.hostname,
@@ -103,6 +104,21 @@ def _waiting_peers(cluster: Cluster, nodes: Mapping[str, NodeInfo]) -> list[Prob
     with ThreadPoolExecutor() as pool:
         responses = pool.map(ask, [host for host in cluster.file.hosts if host.name in running])
         return [problem for problems in responses for problem in problems]
+
+
+def _without_refused_override(cluster: Cluster, problem: Problem) -> Problem:
+    """Withdraw a leaderless node's advice to start its services, if other nodes know that all its copies are stale."""
+    if problem.kind != Kind.AWAITING_SCHEDULE or problem.node is None:
+        return problem
+    from manor.cli.nodes.start import gather_plan
+
+    with contextlib.suppress(ManorError):
+        host = next((host for host in cluster.file.hosts if host.name == problem.node), None)
+        plan = None if host is None else gather_plan(cluster.remote(host), host.name, cluster)
+        if plan is not None and plan.left_out and not plan.starting:
+            remedy = "Other nodes know that they must not start there, as after a restore or a move."
+            return msgspec.structs.replace(problem, remedy=remedy, command="manor doctor")
+    return problem
 
 
 def fetch_load(agent: Client) -> dict[str, dict[str, float]]:

@@ -9,12 +9,14 @@ from functools import partial
 
 from manor.cli.confirmation import confirm
 from manor.cli.develop.local import add_local_option, local_run
+from manor.cli.findings import report_findings
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.client.conditions.services import project_stopped, settles_within_s
 from manor.client.connection import Connection
 from manor.client.timeouts import SETTLES_WITHIN_S
+from manor.client.wait import to_stderr
 from manor.compose.local.background import BackgroundRun
 from manor.compose.mounts import external_volumes
 from manor.config.errors import ManorError
@@ -31,7 +33,14 @@ from manor.model.schedule_parts import ScheduleData, role_part, role_parts, sand
 from manor.model.views.listings import describe_roles
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory
-from manor.volume_operations.remove import RemovalPlan, RemoveRequest, check_removal, plan_removal, run_removal
+from manor.volume_operations.remove import (
+    RemovalPlan,
+    RemoveRequest,
+    check_removal,
+    inspect_removal,
+    plan_removal,
+    run_removal,
+)
 
 
 def _down_arguments(parser: Parser) -> None:
@@ -75,6 +84,9 @@ def _down(context: Context) -> None:
     if _is_removed(view.schedule, project) and not options.dry_run:  # an earlier command may not have seen it stop
         context.connection.wait(partial(project_stopped, project), within_s=SETTLES_WITHIN_S)
         refuse_cut_off_nodes(context.agent, project, None, context.is_running)
+    if doomed:
+        access = _access(context)
+        report_findings(inspect_removal(access, [_plan_removal(access, name) for name in doomed]), to_stderr)
     if not effects:
         print(f"{project} is not deployed {place}")
     elif _is_confirmed(context, f"{' and '.join(effects)} {place}", to_type=project if doomed else None):

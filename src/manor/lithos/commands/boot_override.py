@@ -9,7 +9,9 @@ from typing import Final
 
 import msgspec
 
+from manor.kernel.files import write_whole
 from manor.lithos.errors import LithosError
+from manor.lithos.formats.boot_override import BootOverride
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
 from manor.lithos.formats.state import InstanceStatus, read_status
 from manor.lithos.master.bootstrap import read_master_config
@@ -25,15 +27,18 @@ class Overridden(msgspec.Struct, frozen=True, kw_only=True):
     instances: list[InstanceStatus]
 
 
-def override_boot_hold(master: Path = DEFAULT_MASTER_CONFIG, within_s: float = STARTED_WITHIN_S) -> Overridden:
-    """Let the held instances start, and wait until they run. Raises LithosError, OSError."""
+def override_boot_hold(
+    master: Path = DEFAULT_MASTER_CONFIG, within_s: float = STARTED_WITHIN_S, override: BootOverride | None = None
+) -> Overridden:
+    """Let the held instances start, except those left out, and wait until they run. Raises LithosError, OSError."""
+    override = override or BootOverride()
     _, places = read_master_config(master)
     if running_master(places.pid_file) is None:
         raise LithosError("lithos is not running; see `systemctl status lithos`")
-    held = {status.name for status in _read_instances(places) if status.awaits_schedule}
+    held = {status.name for status in _read_instances(places) if status.awaits_schedule} - set(override.left_out)
     if not held:
         return Overridden(instances=[])
-    places.boot_override.touch()
+    write_whole(places.boot_override, msgspec.json.encode(override))
     deadline = time.monotonic() + within_s
     while not all(map(has_started, instances := _select(places, held))) and time.monotonic() < deadline:
         time.sleep(_POLL_S)

@@ -14,6 +14,7 @@ from manor.model.health.snapshot import Snapshot
 from manor.model.limits import SCHEDULE_AWAITED_S
 from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
+from manor.model.views.held_services import has_startable_data, may_start
 
 USAGE_WARNING: Final = 0.90
 USAGE_CRITICAL: Final = 0.97
@@ -103,20 +104,24 @@ def _awaiting_schedule(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield a problem if booted nodes hold instances back. With a leader, a short wait is part of every boot."""
     grace_ms = 0 if snapshot.status.leader is None else 1000 * SCHEDULE_AWAITED_S
     held: dict[str, list[int]] = defaultdict(list)
+    startable = set()
     for host in _in_state(snapshot, "alive"):
         report = snapshot.nodes[host].report
-        for instance in (report.instances or {}).values() if report is not None else ():
+        for name, instance in (report.instances or {}).items() if report is not None else ():
             if instance.awaits_schedule and snapshot.now - instance.since >= grace_ms:
                 held[host].append(instance.since)
+                if may_start(snapshot.schedule or {}, host, name, writes_to_host=bool(instance.writes_to_host)):
+                    startable.add(host)
     if held:
+        remedy = "They start by themselves then. Start them now only if no other node has taken over their volumes."
         yield snapshot.problem(
             Kind.AWAITING_SCHEDULE,
             "critical",
             f"{name_nodes(held, 'has', 'have')} booted, and services wait there until a leader's schedule is applied",
             nodes=held,
             since=min(map(min, held.values())),
-            remedy="They start by themselves then. Start them now only if no other node has taken over their volumes.",
-            command=("manor", "node", "start-services", *held),
+            remedy=remedy if startable else "They were stopped or moved meanwhile, and must not start there.",
+            command=("manor", "node", "start-services", *sorted(startable)) if startable else ("manor", "doctor"),
         )
 
 
@@ -154,6 +159,8 @@ def _liveness(snapshot: Snapshot) -> Iterator[Problem]:
             command=("manor", "doctor"),
         )
     if hosts := _in_state(snapshot, "unmanaged"):
+        startable = [host for host in hosts if has_startable_data(snapshot.schedule or {}, host)]
+        override = f", or for `manor node start-services {startable[0]}`" if startable else ""
         yield snapshot.problem(
             Kind.NODE_UNMANAGED,
             "warning",
@@ -162,7 +169,7 @@ def _liveness(snapshot: Snapshot) -> Iterator[Problem]:
             since=silent_since(hosts),
             remedy=(
                 f"Instances keep running but cannot be updated. On {hosts[0]}, run `systemctl status verwalter`. "
-                f"After a boot, services with volumes wait for it, or for `manor node start-services {hosts[0]}`."
+                f"After a boot, services with volumes wait for it{override}."
             ),
         )
 

@@ -12,6 +12,7 @@ from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo, Severit
 from manor.model.role_errors import RoleError
 from manor.model.schedule import found_at
 from manor.model.views.compose import is_compose_project
+from manor.model.views.held_services import has_startable_data
 from manor.model.volume_wait import VolumeCause, VolumeWait
 from manor.volumes.pin import VolumePin, read_pins
 
@@ -21,7 +22,7 @@ ONE_OFF_JOB_MS: Final = 900_000  # a failed job without a schedule has no next r
 VOLUME_REMEDIES: Final[dict[VolumeCause, str]] = {
     "unpinned": "It starts once its volume has a node.",
     "locked": "It starts again when that has finished.",
-    "node_dead": "Start {node}. If it has booted but stays cut off, use `manor node start-services {node}`.",
+    "node_dead": "Start {node}.",
     "gone": "If {node} still has the data, mount its disk or add the node again.",
     "split": "Bring its volumes together with `manor volumes move`.",
 }
@@ -224,6 +225,8 @@ def _volume_remedy(snapshot: Snapshot, waits: Sequence[VolumeWait]) -> tuple[str
     first = waits[0]
     sentences = [VOLUME_REMEDIES[first.cause].format(node=first.node)]
     command: Sequence[str] = ("manor", "volumes")
+    if first.cause == "node_dead" and has_startable_data(snapshot.schedule or {}, first.node or ""):
+        sentences.append(f"If it has booted but stays cut off, use `manor node start-services {first.node}`.")
     if first.cause in ("node_dead", "gone"):
         lost = _lost_volumes(snapshot, first)
         if any(_can_restore(snapshot, pin) for pin in lost.values()):

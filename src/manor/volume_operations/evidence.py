@@ -1,0 +1,222 @@
+"""Gather the facts within reach before a command overrides a safeguard or gives up a copy.
+
+There are two sources: the cluster's schedule, and the node itself over SSH. A node that counts as dead may only be cut
+off, and one that has booted may have missed a restore. `premises.py` draws the conclusions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from enum import Enum, auto
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.client.snapshot import schedule_of
+from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
+from manor.client.wait import QUICK_S, Say, Waiting, announce_if_slow, to_stderr
+from manor.config.errors import ManorError
+from manor.features import Feature
+from manor.http.client import ClientError
+from manor.lithos.formats.state import MasterStatus
+from manor.model.responses import Status
+from manor.provision.calls import Call
+from manor.provision.clusters import Cluster, Host
+from manor.provision.remote import CONNECTIONS_AT_ONCE, NodeTooOld, Remote, RemoteFailed, RootRefused
+from manor.shell import shell_script
+from manor.volumes.inspection import InspectedCopy, InspectedInstance, Inspection, InspectionRequest
+from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.presence import OwnVolumes
+
+_INSPECT: Final[Call[InspectionRequest, Inspection]] = Call(
+    name="inspect", response=Inspection, needs=Feature.INSPECTION, older=lambda _: (), timeout_s=60.0
+)
+_PROBE: Final = "[ -d /usr/lib/manor ] || echo bare"
+
+
+class Contact(Enum):
+    """How far SSH gets on a node."""
+
+    SILENT = auto()  # it may be off
+    NO_ROOT = auto()
+    BARE = auto()  # the machine has no node package, as after a reinstall
+    ROOT = auto()
+
+
+class Evidence(msgspec.Struct, frozen=True, kw_only=True):
+    """What is known about one node and its copies."""
+
+    node: str
+    contact: Contact
+    obstacle: str = ""  # why there is no inspection
+    inspection: Inspection | None = None
+    pins: Mapping[str, VolumePin] = {}  # the cluster's
+
+    @property
+    def is_running(self) -> bool:
+        return self.contact is not Contact.SILENT
+
+    @property
+    def has_root(self) -> bool:
+        return self.contact in (Contact.BARE, Contact.ROOT)
+
+    def copy_of(self, key: str) -> InspectedCopy | None:
+        return None if self.inspection is None else self.inspection.copies.get(key)
+
+    def lacks(self, key: str) -> bool:
+        """Return whether the node is known to have no copy of a volume."""
+        if self.inspection is None:
+            return self.contact is Contact.BARE
+        return key in self.inspection.copies and self.inspection.copies[key] is None
+
+    def why_unknown(self, key: str) -> str:
+        if self.inspection is None:
+            return self.obstacle
+        return self.inspection.errors.get(key, "its manor is too old to tell")
+
+
+class ClusterKnowledge(msgspec.Struct, frozen=True, kw_only=True):
+    """What the rest of the cluster knows, for a command that also works without a leader."""
+
+    leader: str | None = None
+    schedule: Mapping[str, Any] = {}  # the leader's, or one that is known to be newer than the node's; else empty
+    pins: Mapping[str, VolumePin] = {}  # without a leader: the latest generation that any other node knows
+
+
+def probe(node: str, login: Callable[[str], Remote], say: Say = to_stderr) -> Evidence:
+    """Find out whether a node responds over SSH. `login` raises ManorError if it knows none."""
+    try:
+        with announce_if_slow(Waiting("SSH", [node]), say):
+            is_bare = login(node).run(_PROBE, timeout_s=SSH_RESPONDS_WITHIN_S).strip() == "bare"
+    except RootRefused as error:
+        return Evidence(node=node, contact=Contact.NO_ROOT, obstacle=str(error))
+    except RemoteFailed as error:
+        return Evidence(node=node, contact=Contact.SILENT, obstacle=f"cannot reach {node} over SSH ({error})")
+    except ManorError:
+        obstacle = f"cannot reach {node}, for which no SSH login is known"
+        return Evidence(node=node, contact=Contact.SILENT, obstacle=obstacle)
+    if is_bare:
+        return Evidence(node=node, contact=Contact.BARE, obstacle="it has no package of manor")
+    return Evidence(node=node, contact=Contact.ROOT)
+
+
+def gather_evidence(
+    node: str,
+    login: Callable[[str], Remote],
+    pins: Mapping[str, VolumePin],
+    volumes: Collection[str] | None,
+    say: Say = to_stderr,
+) -> Evidence:
+    """Inspect a node's copies of these volumes, or with None of its own. A failure is a part of the result."""
+    evidence = replace(probe(node, login, say), pins=pins)
+    if evidence.contact is not Contact.ROOT:
+        return evidence
+    request = InspectionRequest(volumes=None if volumes is None else sorted(volumes))
+    try:
+        with announce_if_slow(Waiting("an inspection", [node]), say):
+            return replace(evidence, inspection=_inspect(login(node), request))
+    except RemoteFailed as error:
+        return replace(evidence, obstacle=str(error))
+
+
+class _Fence(msgspec.Struct, frozen=True):
+    generation: int
+
+
+class _OlderFiles(msgspec.Struct, frozen=True):
+    """The output of `shell/inspect_older.sh`."""
+
+    status: MasterStatus | None
+    own: OwnVolumes
+    fences: dict[str, _Fence]  # by path
+
+
+def _inspect(remote: Remote, request: InspectionRequest) -> Inspection:
+    with contextlib.suppress(NodeTooOld):
+        return _INSPECT(remote, request)
+    try:
+        files = msgspec.json.decode(remote.run(shell_script("inspect_older")), type=_OlderFiles)
+    except msgspec.MsgspecError as error:
+        raise RemoteFailed(f"{remote.login}: cannot read the state of its lithos: {error}") from error
+    labels = files.own.labels
+    fences = {}
+    for path, fence in files.fences.items():
+        key = "/".join(path.split("/")[-2:])
+        if key not in labels or labels[key].generation <= fence.generation:
+            fences[key] = path
+    instances = [
+        InspectedInstance(
+            name=status.name,
+            is_held=bool(status.awaits_schedule),
+            is_waiting=status.state == "waiting",
+            writes_to_host=bool(status.writes_to_host),
+        )
+        for status in (() if files.status is None else files.status.instances)
+    ]
+    return Inspection(assigned=labels, fences=fences, instances=instances if files.status else None, is_older=True)
+
+
+def leader_of(cluster: Cluster, host: Host) -> str | None:
+    """Return the leader that a node follows, if a majority does."""
+    with contextlib.suppress(ClientError):
+        status: Status = cluster.agent(host, answer_within_s=QUICK_S).get("/v1/status", Status)
+        if status.leader is not None and status.partition.majority and status.schedule_id is not None:
+            return status.leader.hostname
+    return None
+
+
+def ask_cluster(cluster: Cluster, node: str, say: Say = to_stderr) -> ClusterKnowledge:
+    """Return what a leader knows, through any node that has one. Without one, ask what the other nodes have stored."""
+    hosts = cluster.file.hosts
+    with (
+        announce_if_slow(Waiting("a response", [host.name for host in hosts]), say),
+        ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool,
+    ):
+        leaders = pool.map(lambda host: leader_of(cluster, host), hosts)
+        led = [(host, leader) for host, leader in zip(hosts, leaders, strict=True) if leader is not None]
+        for host, leader in sorted(led, key=lambda pair: pair[0].name != pair[1]):  # the leader itself comes first
+            if envelope := _fetch_envelope(cluster, host):
+                schedule = schedule_of(envelope)
+                return ClusterKnowledge(leader=leader, schedule=schedule, pins=_pins_in(schedule))
+        stored = pool.map(lambda host: _fetch_envelope(cluster, host), hosts)
+        claims = pool.map(lambda host: _fetch_claims(cluster, host), [host for host in hosts if host.name != node])
+        envelopes = {host.name: envelope for host, envelope in zip(hosts, stored, strict=True) if envelope}
+        return _without_leader(node, envelopes, list(claims))
+
+
+def _without_leader(
+    node: str, envelopes: Mapping[str, Mapping[str, Any]], claims: Collection[Mapping[str, VolumePin]]
+) -> ClusterKnowledge:
+    def position(host: str) -> tuple[int, int]:
+        return envelopes[host].get("epoch", 0), envelopes[host].get("timestamp", 0)
+
+    stored = [_pins_in(schedule_of(envelope)) for host, envelope in envelopes.items() if host != node]
+    candidates = [pair for pins in (*claims, *stored) for pair in pins.items()]
+    latest = dict(sorted(candidates, key=lambda pair: pair[1].generation))
+    newer = [host for host in envelopes if node in envelopes and position(host) > position(node)]
+    return ClusterKnowledge(schedule=schedule_of(envelopes[max(newer, key=position)]) if newer else {}, pins=latest)
+
+
+def _fetch_envelope(cluster: Cluster, host: Host) -> Mapping[str, Any]:
+    try:
+        envelope: Mapping[str, Any] = cluster.agent(host, answer_within_s=2 * QUICK_S).get("/v1/schedule")
+    except ClientError:
+        return {}
+    return envelope
+
+
+def _fetch_claims(cluster: Cluster, host: Host) -> dict[str, VolumePin]:
+    """Return the volumes that a node takes for its own. It can tell even if its verwalter does not run."""
+    inspection = gather_evidence(host.name, lambda _: cluster.remote(host), {}, (), lambda _: None).inspection
+    assigned = {} if inspection is None else inspection.assigned
+    return {key: VolumePin(host=host.name, ts=label.generation, id=label.id) for key, label in assigned.items()}
+
+
+def _pins_in(schedule: Mapping[str, Any]) -> dict[str, VolumePin]:
+    try:
+        return read_pins(schedule)
+    except msgspec.ValidationError:  # a custom scheduler's state
+        return {}
