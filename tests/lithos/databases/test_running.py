@@ -55,9 +55,9 @@ def test_a_server_is_recognised_with_its_directory(tmp_path, code, engine, direc
         assert server.directory_below(tmp_path / "other") is None
 
 
-def test_a_temporary_directory_does_not_hide_the_real_one(tmp_path):
+def test_a_scratch_store_is_no_second_server(tmp_path):
     with running("first = hold('WiredTiger.lock'); hold('_tmp/spilldb/WiredTiger.lock')", tmp_path) as servers:
-        assert {server.directory_below(tmp_path) for server in servers} == {".", "_tmp/spilldb"}
+        assert {server.directory_below(tmp_path) for server in servers} == {"."}
 
 
 @pytest.mark.parametrize(

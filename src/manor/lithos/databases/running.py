@@ -64,7 +64,7 @@ def memory_servers_among(pids: Iterable[int]) -> Iterator[RunningServer]:
 def _observe(pid: int) -> Iterator[RunningServer]:
     proc = Path(f"/proc/{pid}")
     threads = _thread_names(proc)
-    found = dict.fromkeys(_held_directories(proc))  # MongoDB has a second, temporary one
+    found = {(engine, held): None for engine, held in _held_directories(proc) if not engine.is_scratch(held)}
     found |= {(engine, "."): None for engine in SERVERS if _shows_signs(proc, engine, threads)}
     for engine, held in found:
         if engine.enters_directory:
