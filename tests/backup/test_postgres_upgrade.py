@@ -84,6 +84,8 @@ def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
         write_project(None, db=old)
         user.manor("deploy")
         user.manor("exec", "db", "psql", "-U", "shop", "-c", "create table t (n serial primary key)")
+        write_project(None, db=old | {"environment": old["environment"] | {"PGDATA": "/var/lib/postgresql/17/docker"}})
+        assert "`--allow-empty db`" in user.manor("deploy", "--yes", status=1).stderr
         write_project("db", db=old, db17=new)
         follow("Add the new server")
         wait_until("writes", lambda: len(acknowledged()) > 10, within_s=120)

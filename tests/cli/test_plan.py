@@ -192,6 +192,21 @@ def test_another_volume_is_a_hazard_if_the_old_one_has_data(project, command):
     check_renamed_volume(project, command)
 
 
+@pytest.mark.parametrize("command", ["deploy", "rollback"])
+def test_only_allow_empty_tells_the_leader_to_accept_an_empty_database(project, command):
+    def permitted():
+        return [change.get("allow_empty") for change in project.cluster.changes if isinstance(change, dict)]
+
+    project.build(volume="other")
+    words = project.prepare(command)
+    assert "there is no service `db`; known are app" in project.manor(f"{words} --allow-empty db", 1)
+    assert "warning" not in project.manor(f"{words} --strict --allow-empty app")
+    assert permitted() == [["app"]]
+    project.build(volume="third")
+    assert "warning" in project.manor("deploy --no-build --yes")
+    assert permitted() == [None]
+
+
 @pytest.mark.parametrize("command", [name for name, case in CASES.items() if case.instances])
 def test_a_command_fails_if_its_service_does(project, command):
     check_crash(project, command)

@@ -19,15 +19,16 @@ def deploy_words(run, project, release):
 
 def _change(run, project, release, words):
     """Run a command that leads to a release. If `--strict` lets it pass, the operator expects the same rows."""
-    if release.mount == project.release.mount or not project.is_deployed:
+    wants_other_data = ["--allow-empty", release.service] if release.mount != project.release.mount else []
+    if not wants_other_data or not project.is_deployed:
         with run.writing():
-            run.manor(*words)
+            run.manor(*words, *wants_other_data)
     elif run.once(*words, "--strict", statuses=(0, 1)).returncode == 0:
         project.keys[release.mount] = project.key
     else:
         run.totals["refusals by --strict"] += 1
         run.require_serving(project)
-        run.manor(*words)
+        run.manor(*words, *wants_other_data)
     _check_change(run, project, release)
 
 

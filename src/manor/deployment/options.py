@@ -15,6 +15,7 @@ class ChangeOptions(DataStruct, frozen=True, kw_only=True):
     dry_run: bool = False
     strict: bool = False
     yes: bool = False
+    allow_empty: Sequence[str] = ()  # services
     json: bool = False
     no_follow: bool = False
     wait_for_verdict: bool = False

@@ -10,6 +10,7 @@ from typing import Final
 from manor.kernel import syscalls
 
 # sys/inotify.h
+ACCESS: Final = 0x0000_0001
 MODIFY: Final = 0x0000_0002
 CREATE: Final = 0x0000_0100
 ONESHOT: Final = 0x8000_0000

@@ -53,6 +53,21 @@ class DatabaseFound:
 
 
 @dataclass(frozen=True, slots=True)
+class StoreAccepted:
+    """A container with `awaits_store` may become ready."""
+
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class StoreRefused:
+    """The container's database server must not go on, because it may be running without its data."""
+
+    id: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class NotLaunched:
     """The start failed. `refused` means that it failed before the launch."""
 
@@ -180,6 +195,8 @@ Event = (
     | Launched
     | LaunchDeferred
     | DatabaseFound
+    | StoreAccepted
+    | StoreRefused
     | NotLaunched
     | LaunchAdvanced
     | LaunchInterrupted

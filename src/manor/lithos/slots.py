@@ -111,6 +111,7 @@ class Slot:
     awaits_schedule: bool = False  # see `boot_hold.py`
     unsaved: tuple[str, ...] = ()  # the volumes for which it is spared; see `transitions/saving.py`
     check_at: float = 0.0  # when that is decided again
+    has_passed_probe: bool = False  # while its record `awaits_store`
 
     @property
     def alive(self) -> bool:
@@ -137,7 +138,7 @@ class Slot:
     @property
     def active_probe(self) -> ResolvedProbe | None:
         """Return the probe that runs now: readiness while starting, health while ready. An older container has none."""
-        if self.instance is None or self.upgrading or self.awaits_hooks:
+        if self.instance is None or self.upgrading or self.awaits_hooks or self.has_passed_probe:
             return None
         if self.phase is Phase.STARTING:
             return self.instance.readiness
@@ -154,6 +155,7 @@ class Slot:
         self.probe = None
         self.hook_run = None
         self.has_opened_ports = False
+        self.has_passed_probe = False
         self.unsaved = ()
 
     @property

@@ -30,7 +30,7 @@ from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Reco
 from manor.lithos.policies import FIRST_PROBES_S as FIRST_PROBES_S
 from manor.lithos.policies import is_restarted, longest_stop_s
 from manor.lithos.slots import STOPPING_PHASES, Phase, Slot, Step, changed
-from manor.lithos.transitions import exits, readiness, saving, starting, stopping
+from manor.lithos.transitions import exits, readiness, saving, starting, stopping, stores
 from manor.lithos.transitions.starting import REFUSED_AGAIN_S as REFUSED_AGAIN_S
 from manor.lithos.validation.results import Address, DesiredState, Instance
 
@@ -204,6 +204,10 @@ class Supervisor:
                 return starting.deferred(slot, event, now, self._removal)
             case e.DatabaseFound():
                 return starting.database_found(slot, event.volume)
+            case e.StoreAccepted():
+                return stores.accepted(slot, now)
+            case e.StoreRefused():
+                return stores.refused(slot, event.reason, now)
             case e.NotLaunched():
                 return starting.not_launched(slot, event, now, self._removal)
             case e.LaunchAdvanced():

@@ -15,6 +15,7 @@ from manor.model.network.expected_ports import ListeningPorts
 from manor.model.network.status import NetworkStatus
 from manor.volumes.operation import Progress
 from manor.volumes.replication import StorageReport
+from manor.volumes.stores import Store
 from manor.volumes.unsaved import KilledServer
 
 REPORT_BYTES_MAX: Final = 256 * 1024
@@ -67,6 +68,8 @@ class Instance(msgspec.Struct, frozen=True, kw_only=True):
     crashed_after_ms: int | msgspec.UnsetType = msgspec.UNSET  # its longest run that ended in a crash
     crash_loop: bool | msgspec.UnsetType = msgspec.UNSET  # whatever `state` is at this moment
     failed_starts: int | msgspec.UnsetType = msgspec.UNSET  # in a row, before its program ran
+    stores: tuple[Store, ...] | msgspec.UnsetType = msgspec.UNSET  # that its database servers use
+    starts_empty: bool | msgspec.UnsetType = msgspec.UNSET  # beside its data, so lithos has stopped it
     awaits_schedule: bool | msgspec.UnsetType = msgspec.UNSET  # the first after its node's boot
     unsaved: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # it is not killed while these volumes lack its data
 

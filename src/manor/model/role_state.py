@@ -25,6 +25,7 @@ from manor.volumes.pin import State
 from manor.volumes.pin import StoredBackup as StoredBackup
 from manor.volumes.pin import VolumeLock as VolumeLock
 from manor.volumes.pin import VolumePin as VolumePin
+from manor.volumes.stores import Store
 
 Places = dict[str, dict[str, dict[str, int]]]  # daemon -> slot -> host name -> instances
 Ports = dict[
@@ -227,6 +228,13 @@ class Receipt(_Fixed, frozen=True, kw_only=True):
     message: str  # of the response; for a run, its id
 
 
+class EmptyPermission(_Fixed, frozen=True, kw_only=True):
+    """The daemons that may start with an empty database, until they have started in this version."""
+
+    version: str
+    daemons: list[str]
+
+
 class RoleState(_State, kw_only=True):
     """A role's persistent state."""
 
@@ -252,6 +260,8 @@ class RoleState(_State, kw_only=True):
     auto_update: tuple[bool, int] | None = None  # None: as declared
     overrides: dict[str, Override] = {}
     databases: dict[str, str] = {}  # daemon -> the volume on which it runs a database server
+    stores: dict[str, dict[str, list[Store]]] = {}  # daemon -> host name -> what its servers were seen to use
+    empty_permission: EmptyPermission | None = None
     wrong_port_ts: dict[str, int] = {}  # daemon -> since when a new instance listens elsewhere than expected
     maintenance: Maintenance = Maintenance()
     scaling: dict[str, Scaling] = {}

@@ -31,6 +31,11 @@ class VolumeHazard(msgspec.Struct, frozen=True, kw_only=True):
     volume: str  # that has the data, or had it
     consequence: str
     remedy: str
+    successor: str = ""  # the service in the wanted release, if it has one
+
+    def is_waived_by(self, may_start_empty: Collection[str]) -> bool:
+        """Return whether it only predicts what the user has asked for."""
+        return (self.successor or self.service) in may_start_empty
 
     @property
     def message(self) -> str:
@@ -274,7 +279,10 @@ class _Change(msgspec.Struct, frozen=True):
     def _hazard(self, kind: HazardKind, service: str, volume: str, consequence: str, remedy: str) -> VolumeHazard:
         if self.is_rollback:
             remedy = "to keep using the data, deploy the earlier code with the current mounts"
-        return VolumeHazard(kind=kind, service=service, volume=volume, consequence=consequence, remedy=remedy)
+        successor = self._successor(service) or ""
+        return VolumeHazard(
+            kind=kind, service=service, volume=volume, consequence=consequence, remedy=remedy, successor=successor
+        )
 
 
 def _mount_by_name(volume: str, path: str | None = None) -> str:

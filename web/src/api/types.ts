@@ -386,7 +386,10 @@ export type Instance = {
   crashed_after_ms?: number
   crash_loop?: boolean
   failed_starts?: number
+  stores?: Array<Store>
+  starts_empty?: boolean
   awaits_schedule?: boolean
+  unsaved?: Array<string>
 }
 
 export type InstanceInfo = {
@@ -431,6 +434,13 @@ export type JobRun = {
   last_line: string
   started: number
   ended: number | null
+}
+
+export type KilledServer = {
+  id: string
+  instance: string
+  volume: string
+  grace_s: number
 }
 
 export type Leader = {
@@ -513,6 +523,8 @@ export type NodeReport = {
   boot_id?: string
   reboot_pending?: boolean
   storage?: StorageReport | null
+  killed_servers?: Array<KilledServer>
+  abandoned_locks?: Array<string>
 }
 
 export type OffSiteBackup = {
@@ -621,6 +633,7 @@ export type Progress = {
   error?: string
   deferred?: Array<string>
   kept?: Record<string, string>
+  waits_for?: string
 }
 
 export type Project = {
@@ -837,6 +850,14 @@ export type StorageReport = {
   pool?: PoolHealth | null
   held?: Record<string, HeldVolume>
   on_disk?: Array<string>
+}
+
+export type Store = {
+  engine: string
+  volume: string
+  mounted: string
+  directory?: string
+  log?: string
 }
 
 export type StoredBackup = {

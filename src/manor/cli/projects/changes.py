@@ -22,6 +22,11 @@ def add_hazard_options(parser: Parser, hazards: str) -> None:
     add("-y", "--yes", action="store_true", help="only warn about that, also on a terminal")
 
 
+def add_allow_empty(parser: Parser) -> None:
+    text = "let this service's database start empty, this once, although it has data elsewhere; repeatable"
+    parser.add_argument("--allow-empty", metavar="SERVICE", action="append", default=[], help=text)
+
+
 def change_services(context: Context, change: Change, first: Callable[[], None] = lambda: None) -> None:
     """Apply a change that keeps the release. `first` runs once its plan is accepted."""
     session = Session(context.agent, LinesDisplay(), to_stderr=context.warn, is_running=context.is_running)

@@ -17,7 +17,7 @@ from msgspec import structs
 from manor.cli.clusters import DEFAULT, Cluster
 from manor.cli.habits import PULL_POLICIES
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
-from manor.cli.projects.changes import add_hazard_options
+from manor.cli.projects.changes import add_allow_empty, add_hazard_options
 from manor.cli.projects.rollback import roll_back_projects
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
@@ -73,6 +73,7 @@ def _arguments(parser: Parser) -> None:
     add("--dry-run", action="store_true", help="build, print the plan and the guarantees, and change nothing")
     add("-v", "--verbose", action="store_true", help="show the build's output, the uploads and the scheduler's steps")
     add_hazard_options(parser, "on another repository, an older commit, or data that a service would no longer find")
+    add_allow_empty(parser)
     add = parser.add_argument_group("Compose projects").add_argument
     add("--remove-orphans", action="store_true", help="stop services that are no longer in the file")
     add(

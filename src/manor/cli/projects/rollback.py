@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from manor.cli.projects.changes import add_dry_run, add_hazard_options
+from manor.cli.projects.changes import add_allow_empty, add_dry_run, add_hazard_options
 from manor.cli.runner import Command, Context, Parser
 from manor.delivery.progress import QuietDisplay
 from manor.deployment.change import apply_changes
@@ -22,6 +22,7 @@ def _arguments(parser: Parser) -> None:
     add("--no-follow", action="store_true", help="exit once the rollback has started")
     add_dry_run(parser)
     add_hazard_options(parser, "if a service would no longer find its data")
+    add_allow_empty(parser)
     add("-v", "--verbose", action="store_true", help="show the scheduler's steps")
 
 

@@ -51,6 +51,18 @@ def other_update_over(project: str, version: str, source: str | None, snapshot: 
     return Waiting(f"the update to {target} to finish", remedy=remedy, within_s=UPDATE_WITHIN_S, progress=target)
 
 
+def empty_starts_allowed(project: str, services: Collection[str], snapshot: Snapshot) -> Outcome[None]:
+    """No node still refuses to start one of these services for lack of its data."""
+    view = snapshot.view
+    for service in services:
+        for host, names in view.reported_instances(project, service).items():
+            report = view.nodes[host].report
+            instances = (report.instances if report is not None else None) or {}
+            if any(instances[name].starts_empty is True for name in names if name in instances):
+                return Waiting(f"{service} to start empty", [host])
+    return Done(None)
+
+
 def slot_in_force(project: str, version: str, snapshot: Snapshot) -> Outcome[Slot | None]:
     """The queried node's schedule has caught up with an update that the leader has finished. Done with its slot."""
     state = role_state(snapshot.schedule, project)

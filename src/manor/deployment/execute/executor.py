@@ -16,7 +16,7 @@ from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_step
 from manor.deployment.execute.rollback import dismiss_rollback, start_rollback
 from manor.deployment.execute.scaling import send_counts, wait_for_images
-from manor.deployment.execute.updates import begin, describe_continuing, restart_service
+from manor.deployment.execute.updates import begin, describe_continuing, permit_empty, restart_service
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.steps import Action, Plan, ReleaseStep
 from manor.deployment.queries import fetch_roles
@@ -58,6 +58,8 @@ def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
     agent = session.agent
     if plan.release is None and plan.goal.version is not None:  # an earlier command has begun it
         changes.made(plan.project, describe_continuing(plan.project, plan.goal.version))
+    if plan.release is None and plan.done_release is not None and (version := plan.done_release.role.destination):
+        permit_empty(agent, plan.project, version, options.allow_empty)
     if plan.release is not None:
         _start_release(session, plan, plan.release, options)
     elif plan.done_release is not None and (jobs := plan.services_to(Action.RUN_JOB)):
@@ -77,7 +79,7 @@ def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
 def _start_release(session: Session, plan: Plan, step: ReleaseStep, options: ChangeOptions) -> None:
     if step.built is not None:
         show_step(session.display, plan.project, f"deploying {step.version}")
-        begin(session.agent, step.built, session.display)
+        begin(session.agent, step.built, session.display, options.allow_empty)
         return
     assert step.rollback_to is not None
     start_rollback(
@@ -89,6 +91,7 @@ def _start_release(session: Session, plan: Plan, step: ReleaseStep, options: Cha
         is_named=options.version is not None,
         accepted=[hazard.message for hazard in plan.hazards],
         confirm=partial(_confirm_leader_hazards, session, plan.project, options),
+        allow_empty=options.allow_empty,
     )
 
 

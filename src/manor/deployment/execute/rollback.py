@@ -16,7 +16,7 @@ from manor.client.snapshot import schedule_of
 from manor.client.timeouts import FAST_POLL_S
 from manor.delivery.progress import Display, show_row
 from manor.deployment.execute.shipped_updates import fetch_shipped_notices
-from manor.deployment.execute.updates import roll_back, send_action, send_checked_action
+from manor.deployment.execute.updates import empty_option, roll_back, send_action, send_checked_action
 from manor.deployment.release import DeployFailed
 from manor.http.client import Client, ClientError
 from manor.model.responses import Kind, NodeInfo, RoleInfo
@@ -33,6 +33,7 @@ def start_rollback(
     is_named: bool,
     accepted: Sequence[str] = (),
     confirm: Callable[[list[str]], None] = lambda _: None,
+    allow_empty: Sequence[str] = (),
 ) -> None:
     """Start the rollback. Raises DeployFailed.
 
@@ -45,7 +46,8 @@ def start_rollback(
     else:
         # A scheduler that does not know `exact` refuses any version but its own choice.
         exact = {"exact": True} if is_named or target != role.rollback_to else {}
-        send_checked_action(agent, name, accepted, confirm, change, action="rollback", version=target, **exact)
+        options = {**exact, **empty_option(allow_empty)}
+        send_checked_action(agent, name, accepted, confirm, change, action="rollback", version=target, **options)
     show_row(display, name, f"rolling back to {target}")
 
 

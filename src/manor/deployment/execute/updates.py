@@ -11,7 +11,7 @@ import msgspec
 
 from manor.client import changes
 from manor.client.conditions.services import restarted
-from manor.client.conditions.updates import other_update_over, release_listed
+from manor.client.conditions.updates import empty_starts_allowed, other_update_over, release_listed
 from manor.client.connection import Connection, act
 from manor.client.snapshot import Snapshot
 from manor.client.timeouts import FAST_POLL_S, ROLLED_BACK_WITHIN_S, SETTLES_WITHIN_S, SLOW_POLL_S
@@ -22,11 +22,11 @@ from manor.http.client import Client, Refused
 from manor.model.responses import RoleInfo, Update
 
 
-def begin(agent: Client, release: BuiltRelease, display: Display) -> None:
+def begin(agent: Client, release: BuiltRelease, display: Display, allow_empty: Sequence[str] = ()) -> None:
     """Start the update, unless it starts by itself. An update or rollback that is still running is waited for."""
     connection = Connection(agent, display.say)
     role = _wait_until_listed(connection, release)
-    start = _UpdateStart(agent, release, display, role.version)
+    start = _UpdateStart(agent, release, display, role.version, allow_empty)
     if not isinstance(start.attempt(role), Done):
         connection.wait(start, within_s=ROLLED_BACK_WITHIN_S, every_s=SLOW_POLL_S, error=DeployFailed)
 
@@ -38,6 +38,7 @@ class _UpdateStart(msgspec.Struct):
     release: BuiltRelease
     display: Display
     source: str | None  # the version that ran at first
+    allow_empty: Sequence[str] = ()
     _idle_refusal: str | None = None  # the last one, unless an update explains it
 
     def __call__(self, snapshot: Snapshot) -> Outcome[None]:
@@ -53,13 +54,14 @@ class _UpdateStart(msgspec.Struct):
         change = describe_continuing(name, version)
         if version in (role.update_target, role.version) or role.version is None:
             changes.made(name, change)
+            permit_empty(self.agent, name, version, self.allow_empty)
             return Done(None)
         if self._idle_refusal is not None and role.update is None:
             return Failed(self._idle_refusal)
         self._idle_refusal = None
         try:
             with changes.attempt(name, change):
-                start_update(self.agent, name, version, self.display)
+                start_update(self.agent, name, version, self.display, self.allow_empty)
         except DeployFailed as refusal:
             self._idle_refusal = str(refusal) if role.update is None else None
             return Waiting("the running rollback to finish", remedy=str(refusal))
@@ -81,9 +83,22 @@ def _wait_until_listed(connection: Connection, release: BuiltRelease) -> RoleInf
     return connection.wait(listed, within_s=math.inf, every_s=FAST_POLL_S, needs_leader=False, wake_on_schedule=True)
 
 
-def start_update(agent: Client, role: str, version: str, display: Display) -> None:
-    send_action(agent, role, action="start_update", version=version)
+def start_update(agent: Client, role: str, version: str, display: Display, allow_empty: Sequence[str] = ()) -> None:
+    send_action(agent, role, action="start_update", version=version, **empty_option(allow_empty))
     display.node(role, f"starting the update to {version}")
+
+
+def empty_option(services: Sequence[str]) -> dict[str, list[str]]:
+    """Return `--allow-empty` as a part of an action."""
+    return {"allow_empty": list(services)} if services else {}
+
+
+def permit_empty(agent: Client, role: str, version: str, services: Sequence[str]) -> None:
+    """Send `--allow-empty` for a version that has started already, and wait until no node refuses those services."""
+    if services:
+        send_action(agent, role, action="allow_empty", version=version, **empty_option(services))
+        lifted = partial(empty_starts_allowed, role, services)
+        Connection(agent).wait(lifted, within_s=SETTLES_WITHIN_S, error=DeployFailed)
 
 
 def roll_back(agent: Client, role: str, version: str, update: Update | None, display: Display) -> None:

@@ -282,11 +282,13 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
     old = state.release.document
     new = wanted.release.document
     for hazard in find_hazards(state.sandbox, old, new, state.volumes, is_rollback=is_rollback, orphans=wanted.orphans):
-        yield Hazard(hazard.message, hazard.service, hazard.volume)
+        if not hazard.is_waived_by(wanted.may_start_empty):
+            yield Hazard(hazard.message, hazard.service, hazard.volume)
     yield from _shared_database_hazards(wanted.release)
     if state.declares_itself and not is_rollback:
         for hazard in find_idle_volume_hazards(old, new, state.volumes):
-            yield Hazard(hazard.message, hazard.service, hazard.volume)
+            if not hazard.is_waived_by(wanted.may_start_empty):
+                yield Hazard(hazard.message, hazard.service, hazard.volume)
     if state.version and not is_rollback:
         yield from find_lacking_files(state.release, wanted.release, state.volumes)
 

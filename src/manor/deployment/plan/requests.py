@@ -16,7 +16,7 @@ from manor.deployment.plan.release_diff import differs
 from manor.deployment.plan.rollback_target import is_current, leader_checks_volumes, rollback_target
 from manor.deployment.plan.steps import Action, Plan, ReleaseStep, ServiceStep, Wanted
 from manor.deployment.queries import fetch_role
-from manor.deployment.release import BuiltRelease
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.routes import has_routes
 from manor.deployment.services import ClusterView, schedule_of
 from manor.deployment.state import ProjectState, fetch_metadata, fetch_state, read_state
@@ -80,6 +80,8 @@ def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run
 
 def make_plans(reads: Connection, changes: Sequence[Change], options: ChangeOptions) -> list[Plan]:
     """Return a plan for each change, with all that executing and verifying it need. Raises DeployFailed."""
+    if options.allow_empty:
+        changes = _with_permission(changes, options.allow_empty)
     if options.dry_run:
         changes = [_with_restarted_release(reads, change) for change in changes]
     plans = [_plan(change) for change in changes]
@@ -98,6 +100,21 @@ def make_plans(reads: Connection, changes: Sequence[Change], options: ChangeOpti
         else:
             completed.append(_with_served(plan, change.served))
     return completed
+
+
+def _with_permission(changes: Sequence[Change], services: Sequence[str]) -> list[Change]:
+    """Add `--allow-empty` to the changes of release. Raises DeployFailed for a name that none of them has."""
+    specs = [change.wanted.release if change.built is None else change.built.spec for change in changes]
+    known = {name for spec in specs if spec for name in spec.daemons}
+    unknown = [service for service in services if service not in known]
+    if unknown and all(specs):
+        raise DeployFailed(f"--allow-empty: there is no service `{unknown[0]}`; known are {', '.join(sorted(known))}")
+    return [
+        change
+        if change.wanted.release is None
+        else replace(change, wanted=structs.replace(change.wanted, may_start_empty=tuple(services)))
+        for change in changes
+    ]
 
 
 def _release_step(change: Change, plan: Plan, step: ReleaseStep) -> ReleaseStep:

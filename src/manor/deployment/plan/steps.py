@@ -29,6 +29,7 @@ class Wanted(Struct, frozen=True, kw_only=True):
     leader_checks: bool = False  # the leader checks the volumes, so releases that the node does not show are no hazard
     orphans: tuple[str, ...] = ()  # services that it keeps, although the Compose file no longer has them
     hazards: tuple[str, ...] = ()  # of the new release, as far as only its source shows them
+    may_start_empty: tuple[str, ...] = ()  # services whose data the user gives up
     counts: Mapping[str, int | None] = {}  # None: the file's count
     restarted: tuple[str, ...] = ()
     migrations: tuple[str, ...] = ()  # of the running release, to run again

@@ -129,6 +129,11 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.processes / ".disks"
 
     @cached_property
+    def used_stores(self) -> Path:
+        """Return the directory that records, by sandbox, where database servers keep their data."""
+        return self.processes / ".stores"
+
+    @cached_property
     def volume_fences(self) -> Path:
         """Return the directory of fences, which keep containers from volumes that were given to another node."""
         return self.processes / ".fences"

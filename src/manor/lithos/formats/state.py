@@ -20,6 +20,7 @@ from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.processes import entry_of_instance
 from manor.model.network.expected_ports import ListeningPorts
 from manor.model.network.status import NetworkStatus
+from manor.volumes.stores import Store
 
 # --- records ----------------------------------------------------------------------------------------------------------
 
@@ -84,6 +85,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     job: str | None = None  # of `lithos_cmd --job`
     label: str | None = None  # of `lithos_cmd --name`
     database: str | None = None  # the volume on which its command starts a database server
+    awaits_store: bool = False  # it is not ready until its database server has found the data
     scratch: bool = False  # a backup runs it on a copy of the volumes
     init_pid: int | None = None
     init_start_time: int | None = None
@@ -302,6 +304,8 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         open_ports: present while a container with `networks` and sockets of its own listens.
         start_ms: how long that container took to become ready.
         crashed_after_ms: present after a crash: the longest run that ended in one.
+        stores: where its database servers were seen to keep their data.
+        starts_empty: present while it is not started, because its server has started without its data.
         failed_starts: present while its starts fail before the program runs: how many did in a row.
         unsaved: present while it outlasts its grace period, because its server has not saved to these volumes.
     """
@@ -334,6 +338,8 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     start_ms: int | msgspec.UnsetType = msgspec.UNSET
     crashed_after_ms: int | msgspec.UnsetType = msgspec.UNSET
     failed_starts: int | msgspec.UnsetType = msgspec.UNSET
+    stores: tuple[Store, ...] | msgspec.UnsetType = msgspec.UNSET
+    starts_empty: bool | msgspec.UnsetType = msgspec.UNSET
     unsaved: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 

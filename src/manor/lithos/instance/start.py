@@ -13,7 +13,7 @@ import resource
 import signal
 import socket
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
@@ -85,6 +85,7 @@ class Request:
         tee: copy the output to our stdout and stderr as well as to the log.
         owns_thread: the calling thread ends after this start, so it may be left in another mount namespace.
         scratch_volumes: its volumes are throwaway directories, which need not exist.
+        admit: gets the instance with the present paths of its volumes, and returns the record to launch it with.
     """
 
     instance: Instance
@@ -98,6 +99,7 @@ class Request:
     tee: bool = False
     owns_thread: bool = False
     scratch_volumes: bool = False
+    admit: Callable[[Instance, Record], Record] = lambda _instance, record: record
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +166,7 @@ def start(request: Request, host: Host) -> Started:
                 request = replace(request, instance=require_volumes(instance, host))
                 record, prepared = _lock_databases(request, record, prepared, life, host)
             request = opened.enter_context(_with_volumes(request, prepared, output, host))
+            record = request.admit(request.instance, record)
             around.network, record = _join_network(instance, record, host)
             if around.network is not None:
                 opened.callback(os.close, around.network)

@@ -67,6 +67,7 @@ from manor.lithos.master.service_map import CachedServiceMap
 from manor.lithos.master.shipped_watcher import watch_shipped_volumes
 from manor.lithos.master.signals import SignalReader
 from manor.lithos.master.stale_watcher import watch_stale_copies
+from manor.lithos.master.store_guard import StoreGuard
 from manor.lithos.master.threads import in_thread
 from manor.lithos.network.bridge import keep_rules
 from manor.lithos.network.watcher import NetworkWatcher
@@ -160,6 +161,7 @@ class Master:
         if self._supervisor.final_exits != final_exits:
             self._write_final_exits(self._supervisor.final_exits)
         self._wanted = wanted
+        self._store_guard = StoreGuard(host, self._supervisor.record_of, self._feed)
         self._meters: dict[str, CpuMeter] = {}  # by sandbox, because its starts wait for each other's layers
         self._status = StatusPublisher(
             host.places.status_file,
@@ -293,6 +295,7 @@ class Master:
         if not self._supervisor.can_reconfigure(wanted):
             return False
         self._wanted, self._converged = wanted, False
+        self._store_guard.take(wanted)
         self._reserve = SpaceReserve(self._host.places.runtime, len(wanted.instances))
         self._metrics.count_start()
         self._perform(self._supervisor.reconfigure(wanted, process.boottime()))
@@ -366,7 +369,7 @@ class Master:
         self._reserve.balance()
         self._update_sockets()
         self._metrics.set_levels(core.levels(), retired=core.retired, removals=core.removals)
-        return tuple(map(self._network.hold_back, core.statuses()))
+        return tuple(self._store_guard.annotate(self._network.hold_back(status)) for status in core.statuses())
 
     def _perform(self, actions: Iterable[e.Action]) -> None:
         for action in actions:
@@ -383,6 +386,7 @@ class Master:
                 self._spawn(record.id, self._launch(instance, record))
             case e.WriteRecord(record):
                 self._watch_drain(record)
+                self._store_guard.record_changed(record)
                 try:
                     self._write_record(record)
                 except OSError as error:
@@ -510,6 +514,7 @@ class Master:
             if self._notices.descriptor(record.id) is None and (self._host.places.notify / record.id).exists():
                 self._notices.open(record.id)  # the old socket closed with its master
             self._watch(record, pidfd)
+            self._spawn(record.id, self._store_guard.watch(record, self._status.touch, is_adopted=True))
             self._life_changed(record.id)
             if record.saving:
                 self._spawn(record.id, self._server_stopper.stop(record))
@@ -539,7 +544,13 @@ class Master:
             notices = self._notices.open(record.id) if instance.container.wants_notify_socket else None
             term = os.environ.get("TERM") or "dumb"
             request = Request(
-                instance=instance, record=record, sockets=sockets, notify=notices, term=term, owns_thread=True
+                instance=instance,
+                record=record,
+                sockets=sockets,
+                notify=notices,
+                term=term,
+                owns_thread=True,
+                admit=self._store_guard.admit,
             )
             meter = self._meters.setdefault(instance.name.sandbox, CpuMeter())
             started = in_thread(partial(meter.run, partial(start, request, self._host)))
@@ -569,6 +580,7 @@ class Master:
                 log.warning("the cgroups of this machine cannot enforce `%s`; it has no effect", name)
             self._watch(result.record, result.container.pidfd)
             self._feed(e.Launched(result.record))
+            self._spawn(record.id, self._store_guard.watch(result.record, self._status.touch, is_adopted=False))
             self._life_changed(record.id)  # it may have ended already
         finally:
             for held in held_once:
@@ -649,6 +661,7 @@ class Master:
         while True:
             try:
                 async with one_at_a_time:
+                    await in_thread(partial(self._store_guard.settle, record))
                     await in_thread(partial(remove, record, self._host, retired=retired))
                 break
             except Exception as error:

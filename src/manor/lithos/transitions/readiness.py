@@ -15,6 +15,9 @@ _LISTENING_INTERVAL_S: Final = 1.0
 
 def became_ready(slot: Slot, now: float) -> Actions:
     assert slot.record is not None
+    if slot.record.awaits_store:
+        slot.has_passed_probe = True
+        return [e.WriteRecord(slot.record)]
     slot.step(Step.BECAME_READY, now)
     slot.ever_ready = True
     if not slot.restarts:  # otherwise keep the reason for the last restart

@@ -13,6 +13,7 @@ import msgspec
 
 from manor.model.names import PLAIN_NAME
 from manor.model.network.expected_ports import ExpectedPorts
+from manor.volumes.stores import Succession
 
 SERVICE_NUMBERS: Final = range(1, 65_535)  # offsets into `service-addresses`, a /16
 NODE_PORTS: Final = range(61_001, 65_536)  # above Linux's ephemeral ports and those of mosh
@@ -161,6 +162,7 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         generation: grows when an instance is taken out of use.
         confirmed_generation: every living node has applied this one or a later one.
         upcoming_images: sandbox -> the images that its services are about to be restarted with.
+        successions: by `SANDBOX/DAEMON`, for databases that are being replaced.
     """
 
     version: Literal[1]
@@ -172,6 +174,7 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     generation: int = 0
     confirmed_generation: int = 0
     upcoming_images: dict[_SandboxName, tuple[str, ...]] = {}
+    successions: dict[str, Succession] = {}
 
     def __post_init__(self) -> None:
         subnets = [node.subnet for node in self.nodes.values() if node.subnet is not None]

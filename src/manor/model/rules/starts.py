@@ -52,6 +52,11 @@ def initializing_daemon(this: RoleRound) -> str | None:
     return next((daemon for daemon, _ in _initializing(this)), None)
 
 
+def is_database_initializing(role: RoleRound, *, besides: str) -> bool:
+    """Return whether one of those daemons is another database. The rest may only be waiting for `besides`."""
+    return any(daemon != besides and daemon in role.state.databases for daemon, _ in _initializing(role))
+
+
 def describe_patience(role: RoleRound, daemon: str) -> str:
     """Return what an update waits for while `daemon` is initializing."""
     update = role.state.update

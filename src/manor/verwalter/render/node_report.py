@@ -392,6 +392,8 @@ class Reporter:
                 start_ms=status.start_ms,
                 crashed_after_ms=status.crashed_after_ms,
                 failed_starts=status.failed_starts,
+                stores=status.stores,
+                starts_empty=status.starts_empty,
                 awaits_schedule=status.awaits_schedule,
                 unsaved=status.unsaved,
             )

@@ -27,6 +27,7 @@ from manor.model.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.generations import number_map
 from manor.verwalter.scheduler.instance_ips import assign_positions
 from manor.verwalter.scheduler.pauses import with_pause
+from manor.volumes.stores import Succession
 
 T = TypeVar("T")
 
@@ -62,6 +63,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     declared: dict[str, _Declared] = {}
     networks: dict[str, tuple[str, ...]] = {}
     upcoming: dict[str, tuple[str, ...]] = {}
+    successions: dict[str, Succession] = {}
     errors: dict[str, str] = {}
     for role, part in sorted((data.get("roles") or {}).items()):
         sandbox = part.get("sandbox", role)
@@ -76,7 +78,10 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
             with contextlib.suppress(ValueError):
                 if images := msgspec.convert(part.get("upcoming_images", ()), tuple[str, ...]):
                     upcoming[sandbox] = upcoming.get(sandbox, ()) + images
-    if not declared and not errors:
+            with contextlib.suppress(ValueError):
+                by_daemon = msgspec.convert(part.get("successions", {}), dict[str, Succession])
+                successions |= {f"{sandbox}/{daemon}": succession for daemon, succession in by_daemon.items()}
+    if not declared and not errors and not successions:
         return {}
     parents = _previous_maps(document.get("parents") or ())
     previous = _first_wins(parent.services for parent in parents)
@@ -148,6 +153,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         generation=generation,
         confirmed_generation=confirmed,
         upcoming_images=upcoming,
+        successions=successions,
     )
     held = (route for parent in document.get("parents") or () for route in scheduled_routes(parent))
     wanted = (route for name in services for route in declared[name].routes)

@@ -17,7 +17,7 @@ from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.model.schedule import COUNT_MAX
 from manor.model.versions import version_key
-from manor.verwalter.scheduler.roles import backups, jobs, rollback, slots
+from manor.verwalter.scheduler.roles import backups, database_stores, jobs, rollback, slots
 from manor.verwalter.scheduler.roles.migrations import unmigrated_volumes
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_action
 
@@ -53,11 +53,20 @@ def apply(this: RoleRound, action: Action) -> str:
     for key in ("daemon", "version", "command", "node"):
         if not isinstance(action.get(key, ""), str | None):
             raise ActionRefused(f"`{key}` has to be a string")
-    hazards = [hazard.message for hazard in hazards_of_action(this, action, rollback.rollback_target(this))]
+    may_start_empty = action.get("allow_empty") or []
+    if not isinstance(may_start_empty, list) or not all(isinstance(daemon, str) for daemon in may_start_empty):
+        raise ActionRefused("`allow_empty` has to be a list of daemons")
+    found = hazards_of_action(this, action, rollback.rollback_target(this))
+    hazards = [hazard.message for hazard in found if not hazard.is_waived_by(may_start_empty)]
     if "accepted_hazards" not in action:  # the client cannot ask its user, so it is warned, as a script is
-        return "; warning: ".join([handler(this, action), *hazards])
-    _require_accepted(hazards, action["accepted_hazards"])
-    return handler(this, action)
+        warnings = hazards
+    else:
+        _require_accepted(hazards, action["accepted_hazards"])
+        warnings = []
+    text = handler(this, action)
+    if may_start_empty and name in ("start_update", "force_version", "rollback", "allow_empty"):
+        database_stores.allow_empty(this, may_start_empty)
+    return "; warning: ".join([text, *warnings])
 
 
 def _require_accepted(hazards: list[str], accepted: object) -> None:
@@ -168,6 +177,14 @@ def _rollback(role: RoleRound, action: Action) -> str:
         _require_images(role, target)
     rollback.roll_back(role)
     return f"rollback to {target}"
+
+
+def _allow_empty(role: RoleRound, action: Action) -> str:
+    """Only check `version`: `apply` grants `allow_empty`, as it does with the start of an update."""
+    version = database_stores.starting_version(role)
+    if action.get("version") != version or not action.get("allow_empty"):
+        raise ActionRefused(f"name the daemons as `allow_empty`, and as `version` the one that is starting, {version}")
+    return f"{', '.join(action['allow_empty'])} of {version} may start empty"
 
 
 def _dismiss(role: RoleRound, _action: Action) -> str:
@@ -374,6 +391,7 @@ _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
     "revert": _revert,
     "rollback": _rollback,
     "dismiss": _dismiss,
+    "allow_empty": _allow_empty,
     "proceed": _proceed,
     "auto_update": _auto_update,
     "scale": _scale,

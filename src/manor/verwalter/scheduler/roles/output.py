@@ -23,6 +23,7 @@ from manor.model.rules.starts import overdue_daemon
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.model.schedule import found_at
 from manor.verwalter.scheduler.roles import backups, jobs, rollout
+from manor.verwalter.scheduler.roles.database_stores import successions
 from manor.verwalter.scheduler.roles.early_exits import is_on_trial
 from manor.verwalter.scheduler.roles.migrations import migrations_of, unmigrated_volumes
 from manor.verwalter.scheduler.roles.placement import Placed
@@ -169,6 +170,7 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
         "volumes": pinned_hosts(role),
         "services": _services(role),
         "allowed_pauses": _allowed_pauses(role),
+        "successions": msgspec.json.decode(msgspec.json.encode(successions(role))),
         "networks": list(declaration.networks),
         "upcoming_images": sorted(set(upcoming_images(role).values())),
     }

@@ -18,10 +18,11 @@ from manor.model.role_state import Update
 from manor.model.rules.handover import awaits_ingress
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import describe_patience, final_failure, initializing_daemon
+from manor.model.rules.starts import describe_patience, final_failure, initializing_daemon, is_database_initializing
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
+from manor.verwalter.scheduler.roles.database_stores import find_empty_start
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
 from manor.verwalter.scheduler.roles.preparation import awaits_preparation
@@ -55,7 +56,11 @@ def advance(this: RoleRound) -> None:
     if update.only_migrations and not update.backward:
         _run_only_migrations(this, update)
         return
-    if (daemon := initializing_daemon(this)) is not None:
+    empty = find_empty_start(this)
+    if empty is not None and not is_database_initializing(this, besides=empty.daemon):
+        # Whatever `on-failure` says: there is nothing to inspect, and the service is down until the rollback.
+        revert_update(this, empty.reason, [this.entry(empty.daemon, update.target)])
+    elif (daemon := initializing_daemon(this)) is not None:
         this.waits_for = describe_patience(this, daemon)
         _suspend_timeout(this, update)
     elif not update.backward and (trouble := final_failure(this, update.target) or why_unhealthy(this)):

@@ -46,6 +46,7 @@ from manor.verwalter.scheduler.roles import (
     volume_operations,
 )
 from manor.verwalter.scheduler.roles.allocation import Allocator
+from manor.verwalter.scheduler.roles.database_stores import expire_permission, note_stores
 from manor.verwalter.scheduler.roles.early_exits import note_exits
 from manor.verwalter.scheduler.roles.mount_records import record_backup_exclusions, record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions
@@ -432,6 +433,8 @@ class _Round:
 
     def _advance(self, role: RoleRound) -> None:
         note_databases(role)
+        note_stores(role)
+        expire_permission(role)
         note_ports(role)
         undeployed = [name for name in role.declaration.with_ if name not in self.rounds]
         if undeployed and role.state.preparing_ts is not None:

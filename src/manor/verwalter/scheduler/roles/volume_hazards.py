@@ -24,7 +24,9 @@ def hazards_of_change(this: RoleRound, version: str) -> list[VolumeHazard]:
     """Return the hazards of going from the current version to another."""
     current = _metadata(this, this.state.version)
     wanted = _metadata(this, version)
-    return find_hazards(this.sandbox or "", current, wanted, _existing(this), is_rollback=is_earlier(this, version))
+    return find_hazards(
+        this.sandbox or "", current, wanted, existing_volumes(this), is_rollback=is_earlier(this, version)
+    )
 
 
 def hazards_of_revert(this: RoleRound) -> list[VolumeHazard]:
@@ -47,7 +49,7 @@ def hazards_of_revert(this: RoleRound) -> list[VolumeHazard]:
 
     current = _metadata(this, target.version)
     wanted = _metadata(this, source.version)
-    hazards = find_hazards(this.sandbox or "", current, wanted, _existing(this), is_rollback=True)
+    hazards = find_hazards(this.sandbox or "", current, wanted, existing_volumes(this), is_rollback=True)
     return list(filter(has_new_data, hazards))
 
 
@@ -76,7 +78,9 @@ def _hazards_of_jump(role: RoleRound, version: str) -> list[VolumeHazard]:
         return []
     served = _metadata(role, target)
     wanted = _metadata(role, version)
-    after = find_hazards(role.sandbox or "", served, wanted, _existing(role), is_rollback=is_earlier(role, version))
+    after = find_hazards(
+        role.sandbox or "", served, wanted, existing_volumes(role), is_rollback=is_earlier(role, version)
+    )
     before = [hazard for hazard in hazards_of_change(role, version) if hazard.service not in update.served]
     return [*before, *(hazard for hazard in after if hazard.service in update.served)]
 
@@ -106,7 +110,7 @@ def _metadata(role: RoleRound, version: str) -> dict[str, Any]:
     return {"daemons": services, "commands": commands, "role": slot.declaration}
 
 
-def _existing(role: RoleRound) -> set[str]:
+def existing_volumes(role: RoleRound) -> set[str]:
     prefix = f"{role.sandbox}/"
     names = {key.removeprefix(prefix) for key, pin in role.pins.items() if key.startswith(prefix) and pin.has_existed}
     for node in role.nodes.values():

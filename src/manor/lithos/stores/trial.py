@@ -1,0 +1,174 @@
+"""The trial of a database's successor: does its server load data that was there before it started?
+
+1. `open_trial` lists the databases that the container can reach, and keeps Redis's snapshots from being overwritten.
+2. `loads_data` compares a running server with that list.
+3. `accept_trial` ends it. If the container exits first, `abandon_trial` restores the snapshots, and remembers what it
+   has created, so that the next attempt does not take that for data.
+
+All of it blocks, and raises OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import posixpath
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+
+from manor.lithos.databases.running import RunningServer
+from manor.lithos.stores import redis
+from manor.lithos.stores.contents import current_contents, read_contents, search_contents
+from manor.lithos.stores.files import Content, opened_directory
+from manor.lithos.stores.ledger import Existing, Expected, Ledger, Trial
+from manor.lithos.validation.results import HostPath
+from manor.volumes.engines import POSTGRES, REDIS
+from manor.volumes.stores import Store
+
+
+def find_data(store: Store, unused: Collection[str]) -> Content | None:
+    """Return what a store on this node holds, or None if it is empty or gone."""
+    with opened_directory(store.mounted, store.directory) as top:
+        contents = [] if top is None else read_contents(top, with_redis=store.engine == REDIS.name)
+    contents = [content for content in contents if content.engine == store.engine]
+    if store.log:
+        contents = [content for content in contents if content.log == store.log]
+    elif store.engine == REDIS.name:
+        contents = current_contents(contents, unused)
+    newest = max(contents, key=lambda content: content.changed_ns, default=None)
+    return newest if newest is not None and newest.has_data else None
+
+
+def open_trial(
+    expected: Sequence[Expected], mounts: Sequence[HostPath], unused: Collection[str], *, holds: bool
+) -> Trial:
+    existing = [
+        Existing(directory=directory, content=content)
+        for directory, contents in _search(expected, mounts)
+        for content in current_contents(contents, unused)
+        if content.has_data
+    ]
+    return Trial(expected=tuple(expected), existing=tuple(existing), mounts=tuple(mounts), holds=holds)
+
+
+def keep_snapshots(trial: Trial) -> None:
+    """Set aside what the new server could overwrite. Where that fails, only its prompt kill protects the file."""
+    _with_snapshots(trial, redis.keep_snapshot)
+
+
+def watch_snapshots(trial: Trial) -> redis.SnapshotReads | None:
+    """Begin to watch the snapshots that the server might load. None if there are none."""
+    if not has_snapshots(trial):
+        return None
+    reads = redis.SnapshotReads()
+    try:
+        for top, name in _snapshots(trial):
+            reads.add(top, name)
+    except OSError:
+        reads.close()
+        raise
+    return reads
+
+
+def has_snapshots(trial: Trial) -> bool:
+    return any(existing.content.snapshot for existing in trial.existing)
+
+
+def loads_data(trial: Trial, server: RunningServer, reads: redis.SnapshotReads | None) -> bool | None:
+    """Return whether a server uses data from before its start. None while that cannot be told yet.
+
+    Without `reads`, Redis is assumed to have read a snapshot that is in its directory.
+    """
+    log = redis.open_log(server.pid) if server.engine is REDIS else ""
+    if log is None:
+        return None
+    for existing in trial.existing:
+        content = existing.content
+        if content.engine != server.engine.name or content.log != log:
+            continue
+        with opened_directory(existing.directory.base, existing.directory.beneath) as top:
+            if top is None or not os.path.samestat(os.fstat(top), server.status):
+                continue
+            if not content.snapshot or reads is None or reads.was_read(top, content.snapshot):
+                return True
+    return server.engine is POSTGRES and _is_copy(trial, server)
+
+
+def _is_copy(trial: Trial, server: RunningServer) -> bool:
+    """Return whether the start script has copied the old database to where the server runs."""
+    lineages = {expected.content.lineage for expected in trial.expected if expected.content is not None}
+    with opened_directory(f"/proc/{server.pid}/cwd", ".") as top:
+        contents = [] if top is None else read_contents(top, with_redis=False)
+    return any(content.has_data and content.lineage in lineages for content in contents)
+
+
+def is_left_behind(expected: Expected, unused: Collection[str]) -> bool:
+    """Return whether the old store still has its data, which a start script may have moved or converted."""
+    if expected.content is None or expected.content.snapshot:  # the new server may have overwritten that
+        return True
+    return find_data(expected.store, unused) is not None
+
+
+def accept_trial(ledger: Ledger, container_id: str) -> None:
+    trial = ledger.trials.pop(container_id, None)
+    if trial is not None:
+        _with_snapshots(trial, redis.release_snapshot)
+
+
+def abandon_trial(ledger: Ledger, container_id: str) -> None:
+    """End the trial of a container that has exited."""
+    trial = ledger.trials[container_id]
+    _with_snapshots(trial, redis.restore_snapshot)
+    known = {_identity(existing.directory, existing.content) for existing in trial.existing}
+    found = (
+        (directory, content) for directory, contents in _search(trial.expected, trial.mounts) for content in contents
+    )
+    ledger.mark_unused(
+        content.fingerprint for directory, content in found if _identity(directory, content) not in known
+    )
+    del ledger.trials[container_id]
+
+
+def _identity(directory: HostPath, content: Content) -> tuple[HostPath, str, str, str]:
+    return directory, content.engine, content.snapshot, content.log
+
+
+def _search(expected: Iterable[Expected], mounts: Sequence[HostPath]) -> Iterator[tuple[HostPath, list[Content]]]:
+    """Yield the data directories in these mounts: the old ones, however deep, and those that a search finds."""
+    stores = [old.store for old in expected]
+    with_redis = any(store.engine == REDIS.name for store in stores)
+    for mount in mounts:
+        found: dict[str, list[Content]] = {}
+        with opened_directory(mount.base, mount.beneath or ".") as top:
+            for path, contents in () if top is None else search_contents(top, with_redis=with_redis):
+                found[posixpath.normpath(posixpath.join(mount.beneath, path))] = contents
+        for path in filter(None, (_beneath(mount, store) for store in stores)):
+            with opened_directory(mount.base, path) as top:
+                if top is not None and path not in found:
+                    found[path] = read_contents(top, with_redis=with_redis)
+        yield from ((HostPath(base=mount.base, beneath=path), contents) for path, contents in found.items())
+
+
+def is_within(store: Store, mounts: Iterable[HostPath]) -> bool:
+    return any(_beneath(mount, store) for mount in mounts)
+
+
+def _beneath(mount: HostPath, store: Store) -> str | None:
+    """Return the path of a store's directory from the mount's base, or None if it is outside of the mount."""
+    path = posixpath.normpath(posixpath.join(os.path.realpath(store.mounted), store.directory))
+    is_inside = f"{path}/".startswith(f"{posixpath.normpath(mount.path).rstrip('/')}/")
+    return posixpath.relpath(path, mount.base) if is_inside else None
+
+
+def _snapshots(trial: Trial) -> Iterator[tuple[int, str]]:
+    """Yield the directory and the name of each snapshot with data."""
+    for existing in trial.existing:
+        if existing.content.snapshot:
+            with opened_directory(existing.directory.base, existing.directory.beneath) as top:
+                if top is not None:
+                    yield top, existing.content.snapshot
+
+
+def _with_snapshots(trial: Trial, action: Callable[[int, str], None]) -> None:
+    for top, name in _snapshots(trial):
+        with contextlib.suppress(OSError):  # a filesystem may lack hard links, or be full
+            action(top, name)

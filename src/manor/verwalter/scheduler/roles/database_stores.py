@@ -1,0 +1,114 @@
+"""The leader's part in keeping a changed database from starting empty; lithos observes that, in `store_guard.py`.
+
+The leader remembers each database's stores, tells the successor's node what that cannot know, and passes on the user's
+permission. `rollout.py` rolls back an update whose instance reports `starts_empty`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from manor.model.role_state import EmptyPermission
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import reported_instances
+from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
+from manor.volumes.stores import Store, Succession
+
+
+class EmptyStart(NamedTuple):
+    daemon: str
+    reason: str
+
+
+def note_stores(role: RoleRound) -> None:
+    """Record what each database with a single instance uses. That is remembered while it is stopped."""
+    state = role.state
+    stores = {daemon: by_node for daemon, by_node in state.stores.items() if daemon in state.databases}
+    for daemon in state.databases:
+        for slot in (name for name, slot in state.slots.items() if daemon in slot.daemons):
+            if sum(role.placed(daemon, slot).values()) > 1:
+                stores.pop(daemon, None)
+                break
+            for host, instance in reported_instances(role, daemon, slot):
+                if instance.get("stores"):
+                    stores[daemon] = {host: msgspec.convert(instance["stores"], list[Store])}
+    state.stores = stores
+
+
+def allow_empty(role: RoleRound, daemons: Sequence[str]) -> None:
+    """Let these daemons of the version that is being started begin with an empty database, once."""
+    role.state.empty_permission = EmptyPermission(version=starting_version(role), daemons=sorted(daemons))
+
+
+def starting_version(role: RoleRound) -> str:
+    return role.state.slots[_starting_slot(role)].version
+
+
+def _starting_slot(role: RoleRound) -> str:
+    return role.state.slot if role.state.update is None else role.state.update.growing
+
+
+def expire_permission(role: RoleRound) -> None:
+    """End the permission of each daemon that has started, and that of all once another version is started."""
+    permission = role.state.empty_permission
+    if permission is None:
+        return
+    slot = _starting_slot(role)
+    waiting = []
+    if permission.version == starting_version(role):
+        waiting = [daemon for daemon in permission.daemons if _has_yet_to_start(role, daemon, slot)]
+    role.state.empty_permission = msgspec.structs.replace(permission, daemons=waiting) if waiting else None
+
+
+def _has_yet_to_start(role: RoleRound, daemon: str, slot: str) -> bool:
+    if daemon not in role.state.slots[slot].daemons:
+        return False
+    placed = role.placed(daemon, slot)
+    return not placed or role.ready(daemon, slot, placed, any_age=True) < sum(placed.values())
+
+
+def successions(role: RoleRound) -> dict[str, Succession]:
+    """Return what the nodes need to know about the daemons that are about to start, by daemon."""
+    state = role.state
+    found = {}
+    update = state.update
+    if update is not None and not update.backward and state.databases:
+        before = state.slots[update.source].daemons
+        removed = tuple(sorted(state.databases.keys() & before.keys() - state.slots[update.target].daemons.keys()))
+        for daemon in role.changed_daemons(update.target):
+            predecessors = () if daemon in before else removed
+            stores = _last_stores(role, (daemon, *predecessors)) if role.total(daemon) == 1 else {}
+            if predecessors or stores:
+                found[daemon] = Succession(predecessors=predecessors, stores=stores)
+    permission = state.empty_permission
+    if permission is not None and permission.version == starting_version(role):
+        found |= dict.fromkeys(permission.daemons, Succession(may_start_empty=True))
+    return found
+
+
+def _last_stores(role: RoleRound, daemons: Sequence[str]) -> dict[str, tuple[Store, ...]]:
+    """Return the daemons' stores by node, except for those in deleted volumes."""
+    existing = existing_volumes(role)
+    found: dict[str, tuple[Store, ...]] = {}
+    for daemon in daemons:
+        for host, stores in role.state.stores.get(daemon, {}).items():
+            kept = tuple(store for store in stores if not store.is_on_volume or store.volume in existing)
+            if kept:
+                found[host] = found.get(host, ()) + kept
+    return found
+
+
+def find_empty_start(role: RoleRound) -> EmptyStart | None:
+    """Return a new daemon whose server has started empty beside its data, and what its node says about that."""
+    update = role.state.update
+    if update is None or update.backward:
+        return None
+    permitted = role.state.empty_permission.daemons if role.state.empty_permission else ()
+    for daemon in role.changed_daemons(update.target):
+        for host, instance in reported_instances(role, daemon, update.target):
+            if instance.get("starts_empty") and daemon not in permitted:
+                return EmptyStart(daemon, f"{daemon} started without its data on {host}: {instance.get('error')}")
+    return None

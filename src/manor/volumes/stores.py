@@ -1,0 +1,56 @@
+"""Where a database server was seen to keep its data. Nodes record and report this. No I/O."""
+
+from __future__ import annotations
+
+import posixpath
+
+import msgspec
+
+
+class Store(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The files from which a server loads its data.
+
+    Attributes:
+        engine: a name in `engines.py`.
+        volume: its name, or the mount point of a host directory.
+        mounted: the directory of the node that the container mounts.
+        directory: the data directory, relative to that.
+        log: Redis's append-only file, relative to the data directory. Without one, Redis loads a snapshot.
+    """
+
+    engine: str
+    volume: str
+    mounted: str
+    directory: str = "."
+    log: str = ""
+
+    @property
+    def is_on_volume(self) -> bool:
+        return not self.volume.startswith("/")
+
+    @property
+    def path(self) -> str:
+        """The data directory on the node."""
+        return posixpath.normpath(posixpath.join(self.mounted, self.directory))
+
+    def describe(self, name: str = "") -> str:
+        """Return where the data directory is, or a file in it."""
+        if not self.is_on_volume:
+            return f"{posixpath.normpath(posixpath.join(self.path, name))} on the node"
+        _, is_named, subpath = f"{self.mounted}/".rpartition(f"/{self.volume}/")
+        inner = posixpath.normpath(posixpath.join(subpath if is_named else "", self.directory, name))
+        return f"`{inner}` in the volume `{self.volume}`" if inner != "." else f"the volume `{self.volume}`"
+
+
+class Succession(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What only the leader knows about the data of a service whose new instance is about to start.
+
+    Attributes:
+        predecessors: the databases that the update removes while it adds this service, as in a rename.
+        stores: node -> what the service, or those, last used there.
+        may_start_empty: the user wants an empty database.
+    """
+
+    predecessors: tuple[str, ...] = ()
+    stores: dict[str, tuple[Store, ...]] = {}
+    may_start_empty: bool = False
