@@ -375,3 +375,12 @@ def test_a_volume_that_a_cut_off_node_still_uses_is_not_deleted(tmp_path, monkey
     monkeypatch.setattr(evidence, "_INSPECT", lambda *_: in_use)
     with pytest.raises(ManorError, match="bring old back into the cluster"):
         volumes.Volumes(nodes).remove(Namespace(name=KEY, node=None, yes=True))
+
+
+def test_a_copy_that_is_gone_since_the_last_report_is_not_promoted(tmp_path):
+    nodes = Nodes(tmp_path)
+    nodes.pin["host"] = "new"
+    nodes.states.update(old="alive", new="dead")
+    shutil.rmtree(nodes.copy)
+    with pytest.raises(ManorError, match="`manor volumes` lists the copies"):
+        volumes.Volumes(nodes).promote(Namespace(name=KEY, node="old", yes=True))

@@ -1,11 +1,14 @@
 """What `manor node start-services` starts and leaves out, by the real scheduler's schedule."""
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
+from manor.cli.nodes import start, status
 from manor.model.health.node_checks import _liveness
 from manor.model.health.snapshot import Snapshot
-from manor.model.responses import NodeInfo, Status
+from manor.model.responses import Kind, NodeInfo, Status
 from manor.volume_operations.evidence import ClusterKnowledge, Contact, Evidence, _without_leader
 from manor.volume_operations.start_plan import plan_start
 from manor.volumes.inspection import InspectedInstance, Inspection
@@ -128,3 +131,19 @@ def test_without_a_leader_only_a_newer_schedule_stops_a_service(booted, own_epoc
     booted.act(action="scale", daemon="db", count=0)
     envelopes[booted.other] = {"epoch": 2, "data": booted.play.schedule}
     assert (DB in booted.plan(_without_leader(booted.node, envelopes, [])).starting) == is_started
+
+
+@pytest.mark.parametrize(("later_by", "command"), [(1, "manor doctor"), (-1, "manor node start-services")])
+def test_without_a_leader_status_withdraws_an_override_that_would_start_nothing(booted, monkeypatch, later_by, command):
+    inspection = Inspection(
+        assigned={KEY: booted.label}, instances=[InspectedInstance(name=DB, is_held=True, volumes=[KEY])]
+    )
+    evidence = Evidence(node=booted.node, contact=Contact.ROOT, inspection=inspection)
+    pins = {KEY: VolumePin(host=booted.other, ts=booted.label.generation + later_by)}
+    monkeypatch.setattr(start, "gather_evidence", lambda *_: evidence)
+    monkeypatch.setattr(start, "ask_cluster", lambda *_: ClusterKnowledge(pins=pins))
+    cluster = SimpleNamespace(file=SimpleNamespace(hosts=[SimpleNamespace(name=booted.node)]), remote=str)
+    snapshot = Snapshot(now=1, status=Status(), nodes={}, from_leader=False, schedule={}, roles={})
+    offer = ("manor", "node", "start-services")
+    problem = snapshot.problem(Kind.AWAITING_SCHEDULE, "critical", "", remedy="", command=offer, nodes=[booted.node])
+    assert status._without_refused_override(cluster, problem).command == command
