@@ -9,6 +9,7 @@ import pytest
 from manor.cantal.alerting.announcements import Announcement, AnnouncementLog
 from manor.cli import clusters
 from manor.cli.nodes import status
+from manor.cli.runner import Command
 from manor.client.problems import fetch_problems
 from manor.config.errors import ManorError
 from manor.deployment.execute.upload import next_version
@@ -92,6 +93,8 @@ def test_three_nodes(tmp_path, monkeypatch, capsys):
                 scale(cluster, follower, 9)
             assert run_on(cluster, follower, status.main, monkeypatch) == 1
             assert capsys.readouterr().out.startswith(f"! {cause}")
+            assert run_on(cluster, leader, Command("deploy", "", fail), monkeypatch) == 1
+            assert cause in capsys.readouterr().err
 
             set_clock(tmp_path, wrong, 0)
             until(lambda: not any("clock" in text for name in cluster.names for text in problems(cluster, name)))
@@ -110,10 +113,12 @@ def test_a_lone_node_and_the_operators_computer(tmp_path, monkeypatch, capsys, s
             mode = agent.get("/v1/schedule")["data"]["state"]["_cluster"]["modes"]["alpha"]
             return mode.get("until_ts", 0) / 1000 - agent_clock.cluster_time()
 
-        for node_s, computer_s, _words in [(MONTH_S, 0, "ahead of"), (-MONTH_S, 0, "behind"), (0, MONTH_S, "behind")]:
+        for node_s, computer_s, words in [(MONTH_S, 0, "ahead of"), (-MONTH_S, 0, "behind"), (0, MONTH_S, "behind")]:
             set_clock(tmp_path, "alpha", node_s)
             step_clock(computer_s)
             until(lambda: 3000 < maintenance_left_s() < 3610, "the maintenance still ends in an hour")
+            assert run_on(cluster, "alpha", status.main, monkeypatch) == 1
+            assert f"! the cluster's clock is 30 days {words} this computer's" in capsys.readouterr().out
         step_clock(0)
         run_on(cluster, "alpha", status.main, monkeypatch)
         assert "clock" not in capsys.readouterr().out

@@ -19,6 +19,7 @@ from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
 from manor.client import changes
 from manor.config.errors import ManorError, NotFound
 from manor.config.structs import DataStruct
+from manor.http import agent_clock
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
     from manor.cli.clusters import Cluster
@@ -132,6 +133,7 @@ class Command(DataStruct, frozen=True):
         if chosen.run is None:
             parser.error(f"expected one of: {', '.join(command.name for command in self.subcommands)}")
         changes.clear()
+        agent_clock.forget()
         try:
             with contextlib.ExitStack() as cleanup:
                 status: int = _run(chosen.run, Context(chosen_parser, options, cleanup))
@@ -196,6 +198,13 @@ def _run(command: Callable[[Context], int | None], context: Context) -> int:
             from manor.client.snapshot import Snapshot
 
             Snapshot(context.agent).require_leader("it is unknown whether that exists")
+        raise
+    except ManorError as error:
+        if "agent" in vars(context) and error.exit_status != USAGE:
+            from manor.client.clocks import describe_wrong_clock
+
+            if (cause := describe_wrong_clock(context.agent)) is not None:
+                context.warn(cause)
         raise
 
 

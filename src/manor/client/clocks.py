@@ -40,8 +40,9 @@ def describe_wrong_clock(agent: Client) -> str | None:
     """Return a line about a clock that may have made a command fail, if there is one."""
     if agent_clock.offset_s() is None:  # no node has responded
         return None
+    last_used = replace(agent.pinned(), through=agent.login, answer_within_s=_RESPONSE_WITHIN_S)
     try:
-        problems = fetch_problems(replace(agent.pinned(), answer_within_s=_RESPONSE_WITHIN_S)).problems
+        problems = fetch_problems(last_used).problems
     except ClientError:
         problems = []
     critical = [problem for problem in problems if problem.kind == Kind.CLOCK_SKEW and problem.severity == "critical"]

@@ -16,6 +16,7 @@ import msgspec
 
 from manor.cli.clusters import Cluster
 from manor.cli.runner import Command, Context, Parser
+from manor.client.clocks import compare_with_this_computer
 from manor.client.health_snapshot import fetch_usage
 from manor.client.problems import fetch_problems, format_remedy
 from manor.client.tables import plain
@@ -76,6 +77,7 @@ def fetch_overview(cluster: Cluster, agent: Client, *, brief: bool = False) -> d
             raise
         roles = {}
     problems = fetch_problems(agent).problems
+    problems = compare_with_this_computer(problems) + problems
     nodes = agent.get("/v1/nodes?brief=1" if brief else "/v1/nodes")
     if status.leader is None:
         problems += _waiting_peers(cluster, msgspec.convert(nodes, dict[str, NodeInfo]))

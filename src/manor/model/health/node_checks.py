@@ -1,4 +1,4 @@
-"""Problems of the cluster and its nodes: leadership, liveness, resources, clocks and versions.
+"""Problems of the cluster and its nodes: leadership, liveness, resources and versions.
 
 Each check yields one problem for all nodes that it concerns.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from statistics import median_high, median_low
 from typing import Final
 
 from manor.model.health.snapshot import Snapshot
@@ -87,7 +86,7 @@ def check_cluster(snapshot: Snapshot) -> Iterator[Problem]:
 
 def check_nodes(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield what only the leader can tell."""
-    for check in (_liveness, _missing_data, _resources, _clocks, _drained, _versions):
+    for check in (_liveness, _missing_data, _resources, _drained, _versions):
         yield from check(snapshot)
 
 
@@ -222,34 +221,6 @@ def _resources(snapshot: Snapshot) -> Iterator[Problem]:
             subject=query,
             nodes=hosts,
             remedy=remedy,
-        )
-
-
-def _clocks(snapshot: Snapshot) -> Iterator[Problem]:
-    """Yield a problem if clocks are skewed.
-
-    Node reports measure small offsets. A node with a large one cannot report, but its metrics show the time.
-    """
-    offsets = {
-        host: snapshot.clock_offsets_ms.get(snapshot.nodes[host].id, 0) / 1000 for host in _in_state(snapshot, "alive")
-    }
-    clocks = snapshot.usage.readings.get("clock", [])
-    for host, clock in zip(_hostnames(snapshot, (reading.node for reading in clocks)), clocks, strict=True):
-        if abs(offset := clock.value - snapshot.usage.at / 1000) > CLOCK_CRITICAL_S:
-            offsets[host] = offset
-    if not offsets:
-        return
-    usual = min(median_low(offsets.values()), median_high(offsets.values()), key=abs)  # the leader may be the odd one
-    skews = {host: abs(offset - usual) for host, offset in offsets.items()}
-    skewed = {host: skew for host, skew in skews.items() if skew > CLOCK_SKEW_S}
-    if skewed:
-        worst = max(skewed.values())
-        yield snapshot.problem(
-            Kind.CLOCK_SKEW,
-            "critical" if worst > CLOCK_CRITICAL_S else "warning",
-            f"the clock of {name_nodes(skewed)} is {'up to ' if len(skewed) > 1 else ''}{worst:.0f} s off",
-            nodes=skewed,
-            remedy=f"Synchronise it with NTP: on {min(skewed)}, run `timedatectl set-ntp true`.",
         )
 
 

@@ -28,7 +28,7 @@ def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[
     found = [*check_clocks(snapshot), *check_cluster(snapshot)]
     if snapshot.from_leader:
         found += [
-            *(problem for problem in check_nodes(snapshot) if problem.kind != Kind.CLOCK_SKEW),
+            *check_nodes(snapshot),
             *check_networks(snapshot),
             *check_storage(snapshot),
             *check_volumes(snapshot),
