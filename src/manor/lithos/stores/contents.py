@@ -10,7 +10,7 @@ from typing import Final
 from manor.lithos.instance.live_tree import opened_path
 from manor.lithos.stores import redis
 from manor.lithos.stores.files import Content, fingerprint_of, list_entries, read_start, read_statuses, subdirectories
-from manor.volumes.engines import FIRST_USER_OID, MYSQL, MYSQL_OWN_SCHEMAS, POSTGRES, Engine, servers_in
+from manor.volumes.engines import FIRST_USER_OID, MYSQL, MYSQL_OWN_SCHEMAS, POSTGRES, SERVERS, Engine, servers_in
 
 _DEPTH_MAX: Final = 4
 _DIRECTORIES_MAX: Final = 200
@@ -31,7 +31,7 @@ def search_contents(top: int, *, with_redis: bool) -> Iterator[tuple[str, list[C
     waiting = ["."]
     for path in itertools.islice(waiting, _DIRECTORIES_MAX):
         with opened_path(top, path) as directory:
-            if directory is None:
+            if directory is None or any(engine.is_scratch(path) for engine in SERVERS):
                 continue
             contents = read_contents(directory, with_redis=with_redis)
             below = subdirectories(list_entries(directory)) if path.count("/") < _DEPTH_MAX else []

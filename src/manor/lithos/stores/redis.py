@@ -89,10 +89,12 @@ def _after_string(content: bytes, position: int) -> int:
     return position + 1 + (length if length <= _SHORT_STRING_MAX else _INTEGER_BYTES[length])
 
 
-def open_log(pid: int) -> str | None:
-    """Return a server's log as `Content` names it, or "" if it has none. None until it has loaded. Raises OSError."""
-    if not _has_begun_loading(pid):
-        return None
+def open_log(pid: int, *, idle_s: float = _IDLE_SETTLES_S) -> str | None:
+    """Return a server's log as `Content` names it, or "" if it has none. None until it has loaded. Raises OSError.
+
+    `idle_s` is how old a sleeping server must be to count as having none, if the kernel does not tell where it sleeps.
+    """
+    has_begun_loading = _has_begun_loading(pid, idle_s)
     proc = Path(f"/proc/{pid}")
     directory = os.readlink(proc / "cwd")
     log = ""
@@ -104,22 +106,23 @@ def open_log(pid: int) -> str | None:
             flags = int((proc / "fdinfo" / number).read_text().partition("flags:")[2].split()[0], 8)
             if flags & os.O_ACCMODE == os.O_RDONLY and path.endswith((".aof", ".rdb")):
                 return None
-            if flags & os.O_APPEND or path.endswith(".aof"):
+            # Its `logfile` is open for appending too, but only while it writes a line.
+            if path.endswith(".aof") or (flags & os.O_APPEND and has_begun_loading and not path.endswith(".log")):
                 log = _LOG_PART.sub("", posixpath.relpath(path, directory))
-    return log
+    return log if log or has_begun_loading else None
 
 
-def _has_begun_loading(pid: int) -> bool:
+def _has_begun_loading(pid: int, idle_s: float) -> bool:
     """Return whether the server is past the moment between starting its threads and opening its files.
 
-    Usually its main thread shows that by sleeping in the event loop. But it may be busy, or the kernel may not tell.
+    Its main thread shows that by sleeping in the event loop. But it may be busy, and a busy kernel may not tell.
     """
     with contextlib.suppress(FileNotFoundError):
         if re.search("ep_?poll", Path(f"/proc/{pid}/wchan").read_text()):
             return True
     newest_thread = max(process.start_time(int(thread)) for thread in os.listdir(f"/proc/{pid}/task"))
     age_s = process.boottime() - newest_thread / os.sysconf("SC_CLK_TCK")
-    return age_s > (_IDLE_SETTLES_S if process.state(pid) == "S" else _BUSY_SETTLES_S)
+    return age_s > (idle_s if process.state(pid) == "S" else _BUSY_SETTLES_S)
 
 
 class SnapshotReads:

@@ -14,6 +14,7 @@ import contextlib
 import os
 import posixpath
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Final
 
 from manor.lithos.databases.running import RunningServer
 from manor.lithos.stores import redis
@@ -23,6 +24,8 @@ from manor.lithos.stores.ledger import Existing, Expected, Ledger, Trial
 from manor.lithos.validation.results import HostPath
 from manor.volumes.engines import POSTGRES, REDIS
 from manor.volumes.stores import Store
+
+_LOADED_AFTER_S: Final = 0.05
 
 
 def find_data(store: Store, unused: Collection[str]) -> Content | None:
@@ -78,9 +81,17 @@ def loads_data(trial: Trial, server: RunningServer, reads: redis.SnapshotReads |
 
     Without `reads`, Redis is assumed to have read a snapshot that is in its directory.
     """
-    log = redis.open_log(server.pid) if server.engine is REDIS else ""
-    if log is None:
-        return None
+    if server.engine is not REDIS:
+        return _uses_existing(trial, server, "", reads) or (server.engine is POSTGRES and _is_copy(trial, server))
+    log = redis.open_log(server.pid)
+    if log is not None:
+        return _uses_existing(trial, server, log, reads)
+    # That a snapshot was read shows sooner than that none will be, and an ordinary update must not wait.
+    seems_loaded = reads is not None and redis.open_log(server.pid, idle_s=_LOADED_AFTER_S) == ""
+    return True if seems_loaded and _uses_existing(trial, server, "", reads) else None
+
+
+def _uses_existing(trial: Trial, server: RunningServer, log: str, reads: redis.SnapshotReads | None) -> bool:
     for existing in trial.existing:
         content = existing.content
         if content.engine != server.engine.name or content.log != log:
@@ -90,7 +101,7 @@ def loads_data(trial: Trial, server: RunningServer, reads: redis.SnapshotReads |
                 continue
             if not content.snapshot or reads is None or reads.was_read(top, content.snapshot):
                 return True
-    return server.engine is POSTGRES and _is_copy(trial, server)
+    return False
 
 
 def _is_copy(trial: Trial, server: RunningServer) -> bool:
