@@ -162,9 +162,11 @@ def fail_after_fence(nodes, command, monkeypatch, meanwhile=lambda: None):
         command(nodes, hand_over, monkeypatch.setattr)
 
 
-@pytest.mark.parametrize("command", [restore])
+@pytest.mark.parametrize("command", [promote, load, restore, forget])
 def test_a_command_that_fails_for_certain_lifts_its_fence(tmp_path, monkeypatch, command):
     nodes = Nodes(tmp_path)
+    if command is forget:  # it refuses a node that has the copy
+        shutil.rmtree(nodes.copy)
     fail_after_fence(nodes, command, monkeypatch)
     assert nodes.fences == {}
     assert changes.describe()[0] == "the containers of shop/data on old are no longer fenced"

@@ -148,7 +148,8 @@ def remove_during_move(removal, monkeypatch):
     """Remove a node while `shop/data` moves from `a` to `b`. Returns the volume's node at the time of the drain."""
     pins, drained = pinned("a"), []
     move = Operation(reason="a move to b", steps=[Step(volume="shop/data", source="a", target="b")])
-    survivors = SimpleNamespace(any_agent=lambda: SimpleNamespace(get=lambda *_: Status(leader=Leader(hostname="c"))))
+    responses = {"/v1/status": Status(leader=Leader(hostname="c")), "/v1/nodes?brief=1": {}}
+    survivors = SimpleNamespace(any_agent=lambda: SimpleNamespace(get=lambda path, *_: responses[path]))
 
     def refuse(*_, **__):
         raise ManorError(move.busy_message)

@@ -26,6 +26,7 @@ from manor.model.views.volumes import Inventory
 from manor.model.views.volumes import VolumeInfo as VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.evidence import gather_evidence
+from manor.volume_operations.fencing import lifting_fences_on_failure
 from manor.volume_operations.load import LoadRequest, prepare_load, run_load
 from manor.volume_operations.lookup import (
     fetch_inventory,
@@ -129,15 +130,16 @@ class Volumes:
         for warning in warnings:
             self._access.say(f"warning: {warning}")
         refusal = "nothing was loaded; name the right directory, or add --yes to load this one"
-        confirm_and_fence(
-            self._access,
-            {plan.volume.name: plan.node},
-            is_confirmed=getattr(options, "yes", True),
-            asks_anyway=bool(warnings),
-            refusal=refusal if plan.needs_consent else None,
-            source=str(options.file),
-        )
-        run_load(self._access, plan)
+        with lifting_fences_on_failure(self._access):
+            confirm_and_fence(
+                self._access,
+                {plan.volume.name: plan.node},
+                is_confirmed=getattr(options, "yes", True),
+                asks_anyway=bool(warnings),
+                refusal=refusal if plan.needs_consent else None,
+                source=str(options.file),
+            )
+            run_load(self._access, plan)
         print(f"{plan.volume.name} is loaded on {plan.node}")
 
     def _migration_warnings(self, key: str) -> list[str]:
@@ -176,9 +178,10 @@ class Volumes:
         for warning in (risk, *self._migration_warnings(volume.name)):
             print(f"warning: {warning}", file=sys.stderr)
         refusal = "nothing was changed; accept this with --yes"
-        confirm_and_fence(self._access, {volume.name: options.node}, is_confirmed=options.yes, refusal=refusal)
-        with changes.attempt(volume.name, f"the copy of {volume.name} on {options.node} is the live one"):
-            print(self._access.act("promote_volume", volume.name, node=options.node))
+        with lifting_fences_on_failure(self._access):
+            confirm_and_fence(self._access, {volume.name: options.node}, is_confirmed=options.yes, refusal=refusal)
+            with changes.attempt(volume.name, f"the copy of {volume.name} on {options.node} is the live one"):
+                print(self._access.act("promote_volume", volume.name, node=options.node))
         verify_volume(self._access, volume.name)
 
     def remove(self, options: argparse.Namespace) -> None:

@@ -10,6 +10,7 @@ from manor.cli.nodes.drain import rebalancing_notice, wait_for_moves
 from manor.cli.nodes.removal import NodeRemoval, find_host, node_action, require_host
 from manor.cli.runner import Command, Context, Parser
 from manor.client.conditions.nodes import drains_within_s
+from manor.client.killed_servers import warning_of_kills
 from manor.config.errors import ManorError
 from manor.deployment.execute.silent_nodes import describe_silence
 from manor.deployment.nodes.drain import Tie, describe_residents, host_writers, runs_on
@@ -78,15 +79,15 @@ def _drain(context: Context) -> None:
     name = _node_name(context, context.options.node)
     for service in host_writers(context.connection.view(needs_leader=True), name):
         print(f"warning: {service} moves, but what it has written to host paths stays on {name}")
-    node_action(agent, "drain_node", name)
-    if not context.options.no_wait:
-        staying = wait_for_moves(agent, name)
-        stuck = [resident for resident in staying if resident.tie not in (Tie.VOLUME, Tie.GLOBAL)]
-        if stuck:
-            raise ManorError(
-                f"{name} is not drained, and keeps {describe_residents(stuck)}; "
-                f"make room on another node, or end the drain with `manor node activate {name}`"
-            )
+    with warning_of_kills(context.connection, context.warn):
+        node_action(agent, "drain_node", name)
+        staying = [] if context.options.no_wait else wait_for_moves(agent, name)
+    stuck = [resident for resident in staying if resident.tie not in (Tie.VOLUME, Tie.GLOBAL)]
+    if stuck:
+        raise ManorError(
+            f"{name} is not drained, and keeps {describe_residents(stuck)}; "
+            f"make room on another node, or end the drain with `manor node activate {name}`"
+        )
     if volumes := read_view(agent).volumes_on(name):
         print(f"{name} is draining, but the services of {', '.join(volumes)} stay; `manor volumes move` moves them")
     elif context.options.no_wait:

@@ -24,6 +24,7 @@ from manor.cli.nodes.drain import wait_for_moves
 from manor.client import changes
 from manor.client.conditions.nodes import node_drained, node_left
 from manor.client.connection import Connection, act
+from manor.client.killed_servers import warning_of_kills
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Outcome, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
@@ -49,7 +50,7 @@ from manor.provision.storage_nodes import stores_copy
 from manor.shell import shell_script
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.evidence import Contact, gather_evidence, leader_of, probe
-from manor.volume_operations.fencing import try_fence
+from manor.volume_operations.fencing import lifting_fences_on_failure, try_fence
 from manor.volume_operations.move import MoveRequest, move_volume
 from manor.volume_operations.premises import check_nodes_gone, check_nothing_left, local_volumes
 from manor.volume_operations.verify import verify_operation
@@ -136,8 +137,10 @@ class NodeRemoval:
             risks = view.risks_of_forgetting(members)
             running = self._require_gone(agent, view, members)
             self._confirm(risks)
-            self._fence(agent, view, running)
-            forget_nodes(survivors, agent, members, recover=not view.has_majority)
+            access = VolumeAccess(self.cluster, agent, self.display.say)
+            with lifting_fences_on_failure(access):
+                self._fence(access, view, running)
+                forget_nodes(survivors, agent, members, recover=not view.has_majority)
         for name in names:
             self._drop_member(name, survivors, leaving=names)
             self.display.node(name, "forgotten")
@@ -154,9 +157,8 @@ class NodeRemoval:
         report_findings(check_nodes_gone(view, evidence, leaders), to_stderr, SetupFailed)
         return [found.node for found in evidence if found.contact is Contact.ROOT]
 
-    def _fence(self, agent: Client, view: ClusterView, names: Sequence[str]) -> None:
+    def _fence(self, access: VolumeAccess, view: ClusterView, names: Sequence[str]) -> None:
         """Keep running nodes from using a copy that turns up later. A restore then has no login for them."""
-        access = VolumeAccess(self.cluster, agent, self.display.say)
         for name in names:
             if keys := local_volumes(view, name):
                 try_fence(access, name, {key: view.pins[key].generation for key in keys}, has_responded=True)
@@ -189,8 +191,9 @@ class NodeRemoval:
         if staying:
             self.display.say(f"warning: volume {', '.join(staying)} is not moved, and stays on the disk of {name}")
         if is_alive:
-            self._evacuate(host, access, moves)
-            wait_for_moves(agent, name)  # the scheduler's view is ahead of the containers and of replicated volumes
+            with warning_of_kills(Connection(agent), self.display.say):
+                self._evacuate(host, access, moves)
+                wait_for_moves(agent, name)  # the scheduler's view is ahead of the containers and of replicated volumes
             self._wait_for_runs(agent, host)
             if self._leave_while_running(agent, name):
                 return

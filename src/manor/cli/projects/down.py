@@ -15,6 +15,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.client.conditions.services import project_stopped, settles_within_s
 from manor.client.connection import Connection
+from manor.client.killed_servers import warning_of_kills
 from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import to_stderr
 from manor.compose.local.background import BackgroundRun
@@ -174,7 +175,8 @@ def remove_project(
     except DeployFailed:
         if not _is_removed(schedule, role):  # else this is a repetition
             raise
-    connection.wait(partial(project_stopped, role), within_s=settles_within_s(before))
+    with warning_of_kills(connection, partial(print, file=sys.stderr)):
+        connection.wait(partial(project_stopped, role), within_s=settles_within_s(before))
     refuse_cut_off_nodes(agent, role, None, is_running)
     wait_for_withdrawal(agent, _warn)
     print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
