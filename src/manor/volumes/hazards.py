@@ -195,7 +195,10 @@ class _Change(msgspec.Struct, frozen=True):
                 f"`{successor}` would load its database from {new.databases[0]} instead of {_describe(source)},"
                 " which has its current data"
             )
-            remedy = f"keep the settings that select {path}, unless you have moved the data or will load a dump"
+            remedy = (
+                f"keep the settings that select {path}, unless you have moved the data;"
+                f" to load a dump afterwards, add `--allow-empty {successor}`"
+            )
             yield self._hazard(HazardKind.DIFFERENT, service, source.parts[0], consequence, remedy)
 
     def _compare_covers(self, service: str, successor: str) -> Iterator[VolumeHazard]:

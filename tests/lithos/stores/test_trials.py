@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -74,6 +75,7 @@ CONFIGS = {
     "other-volume": redis("save 3600 1", volumes="{ /data: !Volume { name: new } }"),
     "tmpfs": redis("save 3600 1", volumes="{ /data: !Tmpfs { size: 10Mi } }"),
     "slow": redis("appendonly yes", before="until [ -e /data/go ]; do sleep 0.1; done"),
+    "maintenance": config("exec sleep 900"),
     "cache": redis('save ""'),
     "pg": postgres("/data/15"),
     "pg-tuned": postgres("/data/15", before="true"),
@@ -269,6 +271,25 @@ def test_it_holds_after_an_upgrade_a_crash_and_a_restart_of_lithos(node):
     (node.data / "go").touch()
     node.wait_for_refusal()
     node.deploy("snapshot")
+    assert node.redis("get order") == "1"
+
+
+def test_a_container_without_a_server_becomes_ready_and_may_replace_the_files(node):
+    node.machine.stop()
+    impatient = "from manor.lithos.master import store_guard; store_guard.SERVER_WITHIN_S = 10"
+    node.machine.start(
+        program=(sys.executable, "-c", f"{impatient}; from manor.lithos.commands import tree; tree.main()")
+    )
+    wait_until(node.machine.status)
+    node.deploy("snapshot")
+    node.redis("set order 1")
+    node.launch("maintenance")
+    wait_until(lambda: node.status and node.status.state == "ready", node.machine.describe)
+    wait_until(lambda: not list(node.data.glob(".*")), node.machine.describe)
+    node.run("mv /data/dump.rdb /data/new.db")
+    assert "its data is in `new.db`" in node.refuse("log")
+    assert not (node.data / "dump.rdb").exists()
+    node.deploy("renamed")
     assert node.redis("get order") == "1"
 
 

@@ -150,7 +150,7 @@ class StoreGuard:
             if failure is not None:
                 await self._refuse(record, judge.trial, failure)
                 return False
-            if is_overdue and record.awaits_store:
+            if is_overdue and record.awaits_store and not judge.is_loading:
                 self._feed(e.StoreAccepted(record.id))
             if record.ready_at is not None and not is_serverless:
                 is_serverless = True

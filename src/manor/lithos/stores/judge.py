@@ -17,12 +17,18 @@ from manor.volumes.engines import REDIS
 
 @dataclass(slots=True)
 class Judge:
-    """One container's trial in progress. `found` has the engines whose data is accounted for."""
+    """One container's trial in progress.
+
+    Attributes:
+        found: the engines whose data is accounted for.
+        is_loading: when last observed, a server had yet to show what it loads.
+    """
 
     trial: Trial
     reads: redis.SnapshotReads | None
     unused: Collection[str]
     found: set[str] = field(default_factory=set)
+    is_loading: bool = False
 
     @property
     def has_passed(self) -> bool:
@@ -36,12 +42,15 @@ class Judge:
             is_overdue: the old engine is no longer awaited, so a server of another one stands in for it.
         """
         empty = []
+        self.is_loading = False
         for server in one_process_each(servers):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has exited
                 has_loaded = loads_data(self.trial, server, self.reads)
                 if has_loaded:
                     self.found.add(server.engine.name)
-                elif has_loaded is not None:
+                elif has_loaded is None:
+                    self.is_loading = True
+                else:
                     empty.append((server.engine.name, _describe_start(server)))
         for expected in self.trial.expected if is_final else ():
             engine = expected.store.engine
