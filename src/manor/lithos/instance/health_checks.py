@@ -18,6 +18,7 @@ from manor.lithos.events import ProbeDone, RunProbe
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.check_commands import why_not_executed
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
+from manor.lithos.instance.heartbeat_files import HeartbeatFiles
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.plan import environment
 from manor.lithos.instance.secret_arguments import reveal_arguments
@@ -51,6 +52,7 @@ class Prober:
         self._in_thread = in_thread
         self._places: dict[str, asyncio.Semaphore] = {}
         self._running: set[_RunningCommand] = set()
+        self._heartbeats = HeartbeatFiles()
 
     def detach_commands(self) -> None:
         """Let the running commands finish within their timeouts, although this master is about to re-execute.
@@ -109,7 +111,17 @@ class Prober:
     async def _look_at_file(self, request: RunProbe) -> str | None:
         path, within_s = request.probe.probe.file, request.probe.interval_s if request.is_health else None
         assert path is not None
-        return await self._in_thread(lambda: _file_failure(request.record, path, within_s))
+        return await self._in_thread(lambda: self._file_failure(request.record, path, within_s))
+
+    def _file_failure(self, record: Record, path: str, modified_within_s: float | None) -> str | None:
+        try:
+            found = stat_inside(f"/proc/{record.init_pid}/root", path)
+        except OSError as error:
+            return error.strerror
+        if modified_within_s is None:
+            return None
+        age_s = self._heartbeats.age_s(record.name, found.st_mtime, wall=time.time(), now=boottime())
+        return f"not modified for {age_s:.0f} s" if age_s > modified_within_s else None
 
     async def _execute(self, request: RunProbe, hang_up: asyncio.Event) -> str | None:
         """Let the container's init run the command, as the main process's user."""
@@ -168,17 +180,6 @@ def _describe_exit(command: Sequence[str], status: int, output: int, *, with_sec
     if cause is not None:
         raise _NotExecuted(failure)
     return failure
-
-
-def _file_failure(record: Record, path: str, modified_within_s: float | None) -> str | None:
-    try:
-        found = stat_inside(f"/proc/{record.init_pid}/root", path)
-    except OSError as error:
-        return error.strerror
-    age_s = time.time() - found.st_mtime
-    if modified_within_s is not None and age_s > modified_within_s:
-        return f"not modified for {age_s:.0f} s"
-    return None
 
 
 # --- ports ------------------------------------------------------------------------------------------------------------

@@ -127,7 +127,6 @@ class Node:
         self._resign = False
         self._boot = rng.randbytes(8)
         self._seq = 0
-        self._skew_ms = 0  # see `Packet`
         self._window = ReplayWindow()
         self._logged_at: dict[str, float] = {}
         self._unwritten = False  # epoch or vote are not on the disk: no vote leaves
@@ -208,7 +207,6 @@ class Node:
         self._given_up = {name: self._given_up[name] for name in self.given_up if now < self._given_up_until}
         self.membership.learn(answer, now, self.outside.wall_ms(), self.forgotten | self.given_up)
         self.transport.nodes = 1 + len(self.membership.known)
-        self._skew_ms = self.clocks.skew_ms(self.membership.responsive, now, self.outside.wall_ms())
         self.errors.set("cantal", None)
         if self.membership.members_changed:
             self._look_at_names()
@@ -389,6 +387,7 @@ class Node:
     def _packet(self, message: Message) -> bytes:
         self._seq += 1
         pong = isinstance(message, Pong)
+        now, wall_ms = self.outside.now(), self.outside.wall_ms()
         packet = Packet(
             sender=self.identity.id,
             message=message,
@@ -397,8 +396,8 @@ class Node:
             seq=self._seq,
             schedule=self.transport.next_pong_stamp() if pong else self.transport.stamp,
             errors=self.errors_counted() if pong else 0,
-            clock_ms=max(0, self.outside.wall_ms()),
-            skew_ms=self._skew_ms if isinstance(message, Ping) else 0,
+            clock_ms=max(0, wall_ms),
+            skew_ms=self.clocks.skew_ms(self.membership.responsive, now, wall_ms) if isinstance(message, Ping) else 0,
         )
         return encode(packet, self.packet_keys)
 
