@@ -456,3 +456,11 @@ def test_a_service_that_waits_for_its_volumes_node_does_not_ask_for_another(stat
     world.look()
     (problem,) = [one for one in world.problems if one.kind == Kind.UNPLACEABLE]
     assert problem.remedy.startswith(remedy)
+
+
+def test_of_the_only_two_clocks_that_run_either_may_be_wrong():
+    world = World()
+    world.nodes["n3"]["state"] = "dead"
+    world.offsets.update(n2=7_200_000)
+    assert world.look()[0] == "clock_skew"
+    assert world.problems[0].message.startswith("the clock of n2 is 2 hours off, or that of n1 is")

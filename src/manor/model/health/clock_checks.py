@@ -25,7 +25,8 @@ def check_clocks(snapshot: Snapshot) -> Iterator[Problem]:
     worst_ms = max(skews.values(), key=abs)
     hosts = sorted(skews)
     message = f"the clock of {name_nodes(hosts)} is {'up to ' if len(hosts) > 1 else ''}{describe_span(worst_ms)} off"
-    if len(snapshot.nodes) == 2 and (others := sorted(offsets.keys() - skews.keys())):  # no third one decides
+    clock_count = len(offsets) if snapshot.from_leader else snapshot.status.partition.responsive
+    if clock_count == 2 and (others := sorted(offsets.keys() - skews.keys())):  # no third one decides
         message += f", or that of {others[0]} is"
         hosts += others
     is_critical = abs(worst_ms) > CLOCK_CRITICAL_S * 1000
@@ -42,9 +43,11 @@ def _offsets_ms(snapshot: Snapshot) -> dict[str, int]:
     """Return how far each living node's clock is ahead of the leader's. An older node may show it only in metrics."""
     alive = {host: node for host, node in snapshot.nodes.items() if node.state == "alive"}
     known = snapshot.clock_offsets_ms
+    offsets = {host: known[node.id] for host, node in alive.items() if node.id in known}
     if not snapshot.from_leader:
-        return {host: known[node.id] for host, node in alive.items() if node.id in known}
-    offsets = {host: known.get(node.id, 0) for host, node in alive.items()}
+        return offsets
+    if not snapshot.heard_clocks:  # a command judges an older leader, and knows only large offsets
+        offsets = dict.fromkeys(alive, 0) | offsets
     unmeasured = {node.name: host for host, node in alive.items() if node.id not in snapshot.heard_clocks}
     for reading in snapshot.usage.readings.get("clock", []):
         offset_ms = int(1000 * reading.value) - snapshot.usage.at
