@@ -11,6 +11,7 @@ from manor.kernel import cgroups
 from manor.kernel.files import sync_directory
 from tests.chaos.nodes import NotApplicable
 from tests.chaos.observer import read_instances
+from tests.wrong_clock import set_clock
 
 HEADROOM_MIB = 400
 HOG = "import time; kept = [(b'x' * 20_000_000, time.sleep(0.1)) for _ in range(50)]"
@@ -151,6 +152,16 @@ def memory_pressure(run, node, fault):
             time.sleep(fault.seconds)
         finally:
             limit.write_text(unlimited)
+
+
+def clock_jump(run, node, fault):
+    """The node's clock is `target` seconds ahead, and is then corrected. Meanwhile a schedule may reach no node."""
+    with holding(run.bed.wrong_clock), run.condition("clock", node), run.condition("verwalter paused"):
+        set_clock(run.bed.ledger, node.name, fault.target)
+        try:
+            time.sleep(fault.seconds)
+        finally:
+            set_clock(run.bed.ledger, node.name, 0)
 
 
 def _lose(run, fault, links, percent=100):

@@ -17,8 +17,10 @@ DATA = ("/var/lib/guestbook/database/data", "/var/lib/manor/volumes/counter/visi
 TICK_PERIOD_S = 10
 NOTICED_WITHIN_S = 10  # a node that is off
 CLEARED_WITHIN_S = 60
+CLOCK_NAMED_WITHIN_S = 4
 JOURNAL_WITHIN_S = 10  # after a boot
-DELAYING_CONDITIONS = ("daemon", "off", "network", "disk", "upgrade")
+DELAYING_CONDITIONS = ("daemon", "off", "network", "disk", "upgrade", "clock")
+_SILENCING = ("daemon", "off", "network", "disk", "memory", "upgrade")
 # These describe the past, or the host whose CPUs and memory the nodes see.
 LASTING = {"update_rolled_back", "job_failed", "crash_loop", "cpu_high", "memory_low"}
 NEVER_TRUE = {"role_frozen", "release_unusable", "daemon_missing", "node_drained", "version_skew"}
@@ -194,6 +196,7 @@ def reported_problems(run, episode):
             )
             if is_unfounded or one["kind"] in NEVER_TRUE:
                 yield at, f"{asked} reported something false: {one['message']}"
+        yield from _clock_reports(run, at, asked, problems)
         if any(one["kind"] == "no_leader" or one["subject"] == "leader" for one in problems):
             continue  # it says that it does not know
         samples = run.observer.between(at - NOTICED_WITHIN_S, at + WITHIN_S)
@@ -202,6 +205,26 @@ def reported_problems(run, episode):
                 node not in one["nodes"] for one in problems
             ):
                 yield at, f"{asked} did not report that {node} was off"
+
+
+def _clock_reports(run, at, asked, problems):
+    """A node must name its own wrong clock, unless another fault keeps it from the leader. No right one is blamed."""
+    named = [one for one in problems if one["kind"] == "clock_skew"]
+    for one in named:
+        is_possible = any(run.had("clock", node, at - WITHIN_S, at + WITHIN_S) for node in one["nodes"])
+        has_few_clocks = any(
+            run.had(cause, node, at - CLEARED_WITHIN_S, at) for cause in _SILENCING for node in run.bed.nodes
+        )
+        if one["severity"] == "critical" and not is_possible and not has_few_clocks:
+            yield at, f"{asked} reported something false: {one['message']}"
+    start, end = at - CLOCK_NAMED_WITHIN_S, at + 1
+    is_wrong = any(jump.start < start and end < jump.end for jump in run.had("clock", asked, start, end))
+    if is_wrong and not any(
+        run.had(cause, node, start - WITHIN_S, end) for cause in _SILENCING for node in run.bed.nodes
+    ):
+        run.totals["problem lists of a wrong clock"] += 1
+        if not any(asked in one["nodes"] for one in named):
+            yield at, f"{asked} did not report its wrong clock"
 
 
 def remaining_problems(run):
@@ -264,6 +287,15 @@ def _codes(role, samples):
 
 
 # 5. Convergence
+
+
+def silent_jobs(run):
+    """After the last correction of a clock, the scheduled job runs again."""
+    jumps = [jump for node in run.bed.nodes for jump in run.had("clock", node, run.began, time.time())]
+    starts = (line.split() for line in (run.bed.ledger / "starts").read_text().splitlines())
+    last_tick = max((float(at) for at, _, name, *_ in starts if name == "tick"), default=0)
+    if any(last_tick < jump.end + TICK_PERIOD_S for jump in jumps):
+        yield "the scheduled job has not run since a clock was corrected"
 
 
 def divergence(run):

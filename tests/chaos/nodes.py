@@ -12,7 +12,9 @@ from typing import NamedTuple
 from manor.demo.wait import wait_until
 from manor.kernel import cgroups, mounts, namespaces
 from manor.kernel.files import remove_tree
+from tests.wrong_clock import build_library
 
+LEDGER = "/var/lib/ledger"  # one directory of the host in all nodes, so that it survives their faults
 DISK_SIZE = "4G"  # sparse
 EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2  # linux/ext4.h
 DAEMONS = ("cantal", "lithos", "verwalter")
@@ -64,6 +66,8 @@ class Node:
         disk = self.spec.disk
         (disk / "etc/dpkg/dpkg.cfg.d/demo").unlink()  # dpkg must sync here
         (disk / "etc/systemd/journald.conf").write_text("[Journal]\nStorage=volatile\nRateLimitBurst=0\n")
+        build_library(disk / "usr/lib/wrong_clock.so", LEDGER)
+        (disk / "etc/ld.so.preload").write_text("/usr/lib/wrong_clock.so\n")
         options = ["-q", "-m0", "-eremount-ro", "-Elazy_itable_init=0", "-d", disk]
         subprocess.run(["mkfs.ext4", *options, self._image, DISK_SIZE], check=True, stdout=subprocess.DEVNULL)
         remove_tree(disk)

@@ -9,6 +9,7 @@ import msgspec
 from tests.chaos import faults, operators
 from tests.chaos.nodes import DAEMONS
 from tests.chaos.testbed import INSTANCES
+from tests.wrong_clock import MONTH_S
 
 CONFIG_FILES = ("verwalter/scheduler/v1/roles.yaml", "lithos/sandboxes/site.yaml")
 KILLED_SHARE = 0.3
@@ -37,6 +38,7 @@ UNPLANNED = [
     Kind(faults.full_disk, 4, (3, 20)),
     Kind(faults.read_only_disk, 2, (3, 20)),
     Kind(faults.memory_pressure, 2, (5, 8)),
+    Kind(faults.clock_jump, 4, (8, 40), (30, -30, 7200, -7200, MONTH_S, -MONTH_S)),
     Kind(faults.partition, 6, (2, 35)),
     Kind(faults.three_way_partition, 3, (2, 25)),
     Kind(faults.one_way_link, 6, (2, 30), ("first", "second", "mute", "deaf")),

@@ -21,7 +21,12 @@ from tests.chaos.traffic import Traffic
 RECOVER_WITHIN_S = 60
 ATTEMPTS = 2
 NAMES = {1: "availability", 2: "durability", 3: "exclusivity", 4: "truthfulness", 5: "convergence", 6: "no leaks"}
-EVENTUALLY = [(5, invariants.divergence), (4, invariants.remaining_problems), (6, leaks.leaks)]
+EVENTUALLY = [
+    (5, invariants.divergence),
+    (5, invariants.silent_jobs),
+    (4, invariants.remaining_problems),
+    (6, leaks.leaks),
+]
 ALWAYS = [
     (1, invariants.availability),
     (2, invariants.durability),
@@ -100,7 +105,7 @@ class Run:
             found += [
                 Violation(time.time(), number, one) for one in self.wait_for_none(check, time.time() + recover_within_s)
             ]
-            if number == 5:
+            if check is invariants.divergence:
                 self.recoveries_s.append(time.time() - ended)
         for task in self.background:
             assert task.running(), task.result()

@@ -4,6 +4,7 @@ import contextlib
 import os
 import shutil
 import subprocess
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -19,11 +20,11 @@ from manor.kernel.files import remove_tree
 from manor.packaging.deb import build_package
 from manor.packaging.sources import package_version
 from tests.chaos.network import Network
-from tests.chaos.nodes import Node
+from tests.chaos.nodes import LEDGER, Node
 from tests.chaos.timeline import Timeline
+from tests.wrong_clock import set_clock
 
 ADDITIONS = Path(__file__).with_name("site")
-LEDGER = "/var/lib/ledger"  # one directory of the host in all nodes, so that it survives their faults
 INSTANCES = {"database/postgres": 1, "site/web": 3, "balancer/nginx": 3, "counter/web": 2, "counter/store": 1}
 
 
@@ -51,6 +52,7 @@ class Testbed:
         self.cluster, self.cache = cluster, cache
         self.nodes = {name: Node(cluster, name) for name in cluster.names}
         self.network = Network(self.nodes)
+        self.wrong_clock = threading.Lock()  # held by the one fault that sets a clock
         self.timeline = Timeline(cache / "timeline.log")
         self.ledger = cluster.directory / "ledger"
         self.book = GuestBook(cluster, cache / "first", partial(self.timeline.add, "setup"))
@@ -98,6 +100,7 @@ class Testbed:
             (self.ledger / name).touch()
             (self.ledger / name).chmod(0o666)
         for node in self.nodes.values():
+            set_clock(self.ledger, node.name, 0)
             link = Path(node.spec.kept[LEDGER])
             link.parent.mkdir(exist_ok=True)
             link.symlink_to(self.ledger)
