@@ -16,7 +16,8 @@ _SETTLES_WITHIN_S: Final = 86_400.0
 
 
 def _boot_s() -> float:
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    # The client imports this on macOS too, whose monotonic clock also counts sleep.
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def wall_offset_s() -> float:
