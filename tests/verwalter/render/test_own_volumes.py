@@ -1,10 +1,25 @@
-"""lithos learns which servers to spare also while verwalter cannot write to its disk."""
+"""What verwalter tells lithos of the volumes, also while it cannot write to its disk."""
 
 import asyncio
 from types import SimpleNamespace
 
 from manor.lithos.instance.database_stop import MemoryServers
 from manor.verwalter.render.own_volumes import OwnVolumesWriter
+from manor.volumes.presence import read_own_volumes
+
+
+def test_a_node_learns_when_a_volume_has_left_it(tmp_path):
+    async def write():
+        written = asyncio.Event()
+        writer = OwnVolumesWriter(tmp_path, "n1", SimpleNamespace(set=lambda *_: written.set()))
+        pins = {"shop/data": {"host": "n2", "ts": 7, "arrivals": [{"host": "n2", "generation": 7}]}}
+        writer.want(SimpleNamespace(data={"state": {"_cluster": {"volumes": pins}}}))
+        task = asyncio.create_task(writer.run())
+        await asyncio.wait_for(written.wait(), 60)
+        task.cancel()
+
+    asyncio.run(write())
+    assert read_own_volumes(tmp_path / "volumes.json").left_at == {"shop/data": 7}
 
 
 def test_a_lock_reaches_lithos_without_the_disk_and_ends_there_too(tmp_path):

@@ -47,6 +47,8 @@ class OwnVolumesWriter(FileWriter):
             pins = {}
         replicated = {key: pin.host for key, pin in pins.items() if self._is_off_this_disk(pin)}
         departures = {key: left_at(pin, self._hostname) for key, pin in pins.items() if not pin.is_movable}
+        # lithos compares these with file times, and a generation may be ahead of the clock.
+        stale_since = {key: min(left, pins[key].began_at) for key, left in departures.items() if left is not None}
         copied = sorted(key for key, pin in pins.items() if must_save(pin, self._hostname))
         pins = {key: pin for key, pin in pins.items() if pin.host == self._hostname}
         wanted = OwnVolumes(
@@ -55,8 +57,7 @@ class OwnVolumesWriter(FileWriter):
             labels={key: Label(id=pin.id, generation=pin.generation) for key, pin in pins.items()},
             oldest_copies={key: pin.oldest_copy for key, pin in pins.items()},
             replicated=replicated,
-            # lithos compares these with file times, and a generation may be ahead of the clock.
-            left_at={key: min(left, pins[key].began_at) for key, left in departures.items() if left is not None},
+            left_at=stale_since,
             must_save=copied,
             agent=self._agent,
             assignments=[
