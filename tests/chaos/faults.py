@@ -14,6 +14,7 @@ from tests.chaos.observer import read_instances
 from tests.wrong_clock import set_clock
 
 HEADROOM_MIB = 400
+CORRECTION_HEARD_S = 2  # until then, a second wrong clock would seem to be in the majority
 HOG = "import time; kept = [(b'x' * 20_000_000, time.sleep(0.1)) for _ in range(50)]"
 
 
@@ -162,6 +163,7 @@ def clock_jump(run, node, fault):
             time.sleep(fault.seconds)
         finally:
             set_clock(run.bed.ledger, node.name, 0)
+        time.sleep(CORRECTION_HEARD_S)
 
 
 def _lose(run, fault, links, percent=100):

@@ -8,6 +8,7 @@ from collections import Counter
 from manor.demo.load_generator import BALANCER_PORT
 from manor.demo.wait import wait_until
 from manor.http.client import Client
+from tests.chaos.faults import CORRECTION_HEARD_S
 from tests.chaos.observer import SAMPLE_EVERY_S
 from tests.chaos.operators import COMMAND_WITHIN_S
 from tests.chaos.testbed import INSTANCES
@@ -217,7 +218,7 @@ def _clock_reports(run, at, asked, problems):
         )
         if one["severity"] == "critical" and not is_possible and not has_few_clocks:
             yield at, f"{asked} reported something false: {one['message']}"
-    start, end = at - CLOCK_NAMED_WITHIN_S, at + 1
+    start, end = at - CLOCK_NAMED_WITHIN_S, at + 1 + CORRECTION_HEARD_S
     is_wrong = any(jump.start < start and end < jump.end for jump in run.had("clock", asked, start, end))
     if is_wrong and not any(
         run.had(cause, node, start - WITHIN_S, end) for cause in _SILENCING for node in run.bed.nodes
