@@ -17,6 +17,7 @@ class Feature(StrEnum):
     CALLS = "calls"  # `cli/node_calls.py`
     CERTIFICATES = "certificates"
     CONTENT_CHECKS = "content-checks"  # whether services use what was restored or loaded
+    CONTINUOUS_BACKUPS = "continuous-backups"  # and the logins of a restored database
     DELETE_VOLUME = "delete-volume"  # with a token
     EARLIER_CONTENT = "earlier-content"  # it deletes `.replaced/` with a volume
     FENCES = "fences"  # it stops the containers of a volume that another node takes over

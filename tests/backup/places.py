@@ -5,7 +5,7 @@ from pathlib import Path
 from manor.backup.node import Node
 
 ROOT = Path(__file__).parents[2]
-FILES = ("config_file", "status_file", "schedule_file", "directory", "stored", "uploads")
+FILES = ("config_file", "status_file", "schedule_file", "directory", "stored", "uploads", "wal_copies")
 
 
 def node_at(directory, name="a"):

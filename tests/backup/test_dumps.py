@@ -167,7 +167,8 @@ class Database:
         unpacked_packages()
         images = tempfile.TemporaryDirectory(dir=CACHE)
         request.addfinalizer(images.cleanup)
-        ready = "pg_isready" if "psql" in client else "mariadb-admin ping" if client == MYSQL else f"{client} 1"
+        ready = {MYSQL: "mariadb-admin ping", MONGO: f"{client} 1"}.get(client, f"{client} 'select 1'")
+        ready = "pg_isready" if "psql" in client else ready
         text = config(start, ready).replace("SECRET:", f"{variables}, SECRET:")
         text = text.replace("volumes: {", "volumes: { /wal: !Volume { name: wal },")
         programs = next(unpacked_packages().glob("usr/lib/postgresql/*/bin")).relative_to(unpacked_packages())

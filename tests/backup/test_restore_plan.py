@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from manor.backup.history import UnclearChoice, expired
 from manor.backup.model import RECOVERY_WITHIN_MS, STORED, PublishedPoint, Snapshot
+from manor.backup.protocol import Response
 from manor.backup.restore_plan import (
     ClusterFacts,
     NoBackup,
@@ -89,8 +90,8 @@ def test_the_scheduler_says_whether_they_can(has_room, node):
         schedule=lambda: {"state": {"_cluster": {"volumes": pins}}},
         has_room=lambda *_: has_room,
     )
-    listing = SimpleNamespace(id="own", snapshots=[taken(2, pin("dead"), volume=CACHE)], restore_points=[])
-    nodes = SimpleNamespace(transfer=access, list_all=lambda *_, **__: listing)
+    listing = Response(id="own", snapshots=[taken(2, pin("dead"), volume=CACHE)])
+    nodes = SimpleNamespace(transfer=access, list_all=lambda *_, **__: listing, catch_up=lambda *_: [])
     cluster = restore._gather_facts(nodes, RestoreRequest(name=CACHE), stored_only=False)
     assert steps(cluster, CACHE) == {CACHE: ("dead2", node)}
 
@@ -368,7 +369,7 @@ def test_backup_commands_take_short_names_and_follow_a_switched_project(tmp_path
 def test_restore_remove_and_list_take_short_names(tmp_path, monkeypatch, name, live, backed_up, expected):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "compose.yaml").write_text("name: shop\nservices: {db: {image: db}}\n")
-    listing = SimpleNamespace(snapshots=[SimpleNamespace(volume=key) for key in backed_up])
+    listing = Response(snapshots=[SimpleNamespace(volume=key) for key in backed_up])
     nodes = SimpleNamespace(transfer=SimpleNamespace(pins=lambda: live), list_all=lambda *_, **__: listing)
     context = SimpleNamespace(options=SimpleNamespace(name=name), project=ProjectSelection())
     assert backed_up_name(context, nodes) == expected

@@ -11,7 +11,7 @@ from tests.sequences.model import STORE, Invariant, Violation, project_name
 from tests.sequences.run import COMMAND_WITHIN_S, SETTLE_WITHIN_S
 from tests.sequences.testbed import VOLUMES
 
-POLICY = ("--schedule", "every 5m", "--keep", "last=1", "--drill-schedule", "never")
+POLICY = ("--schedule", "every 5m", "--keep", "last=1", "--drill-schedule", "never", "--window", "off")
 
 
 def enable(run, step):

@@ -16,6 +16,7 @@ NEVER: Final = "never"  # in place of a schedule
 STORED_DIRECTORY: Final = "/var/lib/verwalter/backups"
 UPLOADS_DIRECTORY: Final = "/var/lib/manor/backup/uploads"  # stored backups that come from another node
 TRANSFER_WITHIN_S: Final = 20 * 3600.0
+WINDOW_S: Final = 7 * 86_400.0  # of a new `manor backup enable`
 S3_KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 
 
@@ -35,6 +36,11 @@ class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
     schedule: str = "17 2 * * *"
     drill_schedule: str = "47 4 * * 0"
     keep: dict[str, int] = msgspec.field(default_factory=lambda: {"last": 3, "daily": 7, "weekly": 4, "monthly": 6})
+    window_s: float | None = None  # of continuous backups; 0: turned off; None: never turned on
+
+    @property
+    def repository_identity(self) -> str:
+        return self.repository_id or self.repository.location
 
 
 class BackupSettings(msgspec.Struct, frozen=True, kw_only=True):

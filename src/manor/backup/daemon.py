@@ -3,30 +3,32 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from manor.backup import deferred, drill
+from manor.backup import deferred, drill, due, sets
+from manor.backup.continuous import maintenance, service
 from manor.backup.drill_lock import volumes_being_read
+from manor.backup.due import RETRY_AFTER_MS as RETRY_AFTER_MS
+from manor.backup.due import is_due as is_due
+from manor.backup.journal import logging_errors
 from manor.backup.leader_contact import is_cut_off
 from manor.backup.model import BackupFailed, excluded_volumes, failure_of, has_passed, is_future
 from manor.backup.node import Node, now_ms
-from manor.backup.restore import is_being_replaced
+from manor.backup.pending_swap import is_being_replaced
 from manor.backup.restore_points import publish_point
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
 from manor.kernel.forked_call import ForkedCall
-from manor.model.backup_status import LATE_AFTER_MS, BackupFailure, VolumeBackupStatus
+from manor.model.backup_status import LATE_AFTER_MS, BackupFailure
 from manor.model.cron import last_due, next_due
 from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.pin import State, VolumePin, read_pins
 
 TICK_S: Final = 2.0
 _HOUR_MS: Final = 3_600_000
-RETRY_AFTER_MS: Final = 3_600_000
 
 
 def _own_pins(node: Node, schedule: Mapping[str, Any]) -> dict[str, VolumePin]:
@@ -48,7 +50,7 @@ def load_deferred_dumps(node: Node) -> None:
         if status.load_failure is not None and key not in waiting:
             node.update_status(key, load_failure=None)
     for key in waiting:
-        with _logging_errors(key):
+        with logging_errors(key):
             deferred.load_if_deployed(node, key)
 
 
@@ -59,7 +61,7 @@ def publish_restore_points(node: Node) -> None:
         status = node.status(key)
         if pin.restore_point != status.published_point and _is_retry_due(status.publish_retry):
             node.update_status(key, publish_retry=now_ms() + RETRY_AFTER_MS)
-            with _logging_errors(key):
+            with logging_errors(key):
                 publish_point(node, key, pin.restore_point)
                 node.update_status(key, published_point=pin.restore_point, publish_retry=0)
 
@@ -68,27 +70,38 @@ def _is_retry_due(retry_at: int) -> bool:
     return has_passed(RETRY_AFTER_MS, retry_at - RETRY_AFTER_MS, now_ms())
 
 
-def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
-    """Return whether a backup is due. After the clock was set back, one is, and the schedule goes on from it."""
-    previous = status.last_attempt or status.since
-    if is_future(previous, now) or (status.failure is not None and now - previous >= RETRY_AFTER_MS):
-        return True
-    return (last_due(schedule, "UTC", now) or 0) > previous
+def _gather_facts(node: Node) -> due.Facts:
+    schedule = node.schedule()
+    statuses = {key: node.status(key) for key in live_volumes(node)}
+    return due.Facts(
+        schedule=node.config().schedule,
+        now=now_ms(),
+        statuses=statuses,
+        pins=read_pins(schedule),
+        databases=sets.database_volumes(schedule) | {key for key, status in statuses.items() if status.has_database},
+    )
 
 
 def take_due_backups(node: Node) -> None:
-    schedule, expiring = node.config().schedule, []
-    for key in live_volumes(node):
-        with _logging_errors(key):
-            _notice_killed_backup(node, key)
-            status = node.status(key)
-            if is_due(status, schedule, now_ms()) and not is_being_replaced(node, key):
+    expiring = []
+    facts = _gather_facts(node)
+    for key in sorted(facts.statuses, key=lambda key: key not in facts.databases):
+        if (status := facts.statuses.get(key)) is None:  # it has left during an earlier backup
+            continue
+        with logging_errors(key):
+            if status.running_since is not None:
+                _notice_killed_backup(node, key)
+            backup = due.find_due_backup(key, facts)
+            if backup is not None and not is_being_replaced(node, key):
+                node.update_status(key, followed=backup.followed)
                 try:
-                    print(f"{key}: saved as {back_up(node, key).id[:8]}", flush=True)
+                    print(f"{key}: saved as {back_up(node, key, backup.set_id).id[:8]}", flush=True)
                 except BackupFailed as error:
                     if error.cause == "full":  # or a shorter retention could never free space
                         expiring.append(key)
                     raise
+                finally:
+                    facts = _gather_facts(node)
                 expiring.append(key)
             elif status.retention_retry is not None and _is_retry_due(status.retention_retry):
                 expiring.append(key)
@@ -99,7 +112,7 @@ def take_due_backups(node: Node) -> None:
             if node.status(key).retention_retry is None:
                 node.update_status(key, retention_retry=now_ms())
         return
-    with _logging_errors("retention"):
+    with logging_errors("retention"):
         expire_backups(node, expiring)
 
 
@@ -111,7 +124,9 @@ def expire_backups(node: Node, keys: list[str]) -> None:
     failure, retry = None, None
     unfinished = any(node.status(key).retention_retry for key in keys)
     try:
-        if [key for key in keys if apply_retention(node, key)] or unfinished:
+        window_s = node.config().window_s
+        has_forgotten = bool(keys) and window_s == 0 and maintenance.forget_expired(node, now_ms()) > 0
+        if [key for key in keys if apply_retention(node, key)] or unfinished or window_s or has_forgotten:
             node.restic().run_unlocking(["prune", "--quiet"])
     except (ManorError, OSError) as error:
         retry = now_ms() + RETRY_AFTER_MS
@@ -134,25 +149,25 @@ def publish_due_times(node: Node) -> None:
         node.follow_pin(key, pin)
     statuses = {key: node.status(key) for key in live_volumes(node)}
     now = now_ms()
-    due = {}
+    due_times = {}
     for key, status in statuses.items():
         known = [status.last_good] if status.last_good else [status.since, repository.since]
         previous = max((time for time in known if not is_future(time, now)), default=None)
         # With only wrong times known, it is due from the start of this hour. A failure is reported in any case.
-        due[key] = now - now % _HOUR_MS if previous is None else next_due(schedule, "UTC", previous)
+        due_times[key] = now - now % _HOUR_MS if previous is None else next_due(schedule, "UTC", previous)
     expected_since = last_due(schedule, "UTC", now - now % _HOUR_MS - LATE_AFTER_MS) or 0  # each change is reported
     enabled_at = int(node.config_file.stat().st_mtime * 1000)
     is_expected = expected_since > enabled_at or is_future(enabled_at, now)
-    node.publish_due_times(due, expected_since if is_expected else 0)
+    node.publish_due_times(due_times, expected_since if is_expected else 0)
 
 
 def _due_drill(node: Node) -> str | None:
     """Return a volume whose drill is due and can begin."""
     for key in live_volumes(node):
-        with _logging_errors(key):
+        with logging_errors(key):
             drill.remove_leftovers(node, key)
-            is_due = drill.is_due(node.status(key), node.config().drill_schedule, now_ms())
-            if is_due and not volumes_being_read(node) and not is_being_replaced(node, key):
+            is_wanted = drill.is_due(node.status(key), node.config().drill_schedule, now_ms())
+            if is_wanted and not volumes_being_read(node) and not is_being_replaced(node, key):
                 return key
     return None
 
@@ -160,7 +175,7 @@ def _due_drill(node: Node) -> str | None:
 def run_due_drill(node: Node) -> None:
     """Run one drill that is due."""
     if (key := _due_drill(node)) is not None:
-        with _logging_errors(key):
+        with logging_errors(key):
             print(f"{key}: drill: {drill.run_drill(node, key).text}", flush=True)
 
 
@@ -177,6 +192,30 @@ class _Drills:
             self._running = ForkedCall(partial(run_due_drill, node))
 
 
+class _ContinuousBackups:
+    """Keeps their child process running while there is a window."""
+
+    _running: ForkedCall | None = None
+    _is_clean = False
+
+    def supervise(self, node: Node) -> None:
+        if self._running is not None and self._running.output() is not None:
+            self._running.close()
+            self._running = None
+        if self._running is None and node.config().window_s:
+            self._running = ForkedCall(partial(service.run, node))
+            self._is_clean = False
+        elif self._running is None and not self._is_clean:
+            self.stop(node)
+
+    def stop(self, node: Node) -> None:
+        if self._running is not None:
+            self._running.close()
+            self._running = None
+        maintenance.remove_leftovers(node)
+        self._is_clean = True
+
+
 def _notice_killed_backup(node: Node, key: str) -> None:
     with contextlib.suppress(BlockingIOError), node.locked(key, wait=False):
         if node.status(key).running_since is not None:
@@ -184,16 +223,10 @@ def _notice_killed_backup(node: Node, key: str) -> None:
             node.update_status(key, running_since=None, failure=failure)
 
 
-@contextlib.contextmanager
-def _logging_errors(subject: str) -> Iterator[None]:
-    try:
-        yield
-    except (ManorError, OSError) as error:
-        print(f"<3>{subject}: {error}", file=sys.stderr, flush=True)  # priority `err` in the journal
-
-
+_CONTINUOUS: Final = _ContinuousBackups()
 TASKS: Final[tuple[Callable[[Node], None], ...]] = (
     publish_due_times,
+    _CONTINUOUS.supervise,
     load_deferred_dumps,
     publish_restore_points,
     take_due_backups,
@@ -205,10 +238,11 @@ def main() -> None:
     node = Node()
     while node.config_file.exists():
         for task in TASKS:
-            with _logging_errors(task.__name__):
+            with logging_errors(task.__name__):
                 task(node)
         time.sleep(TICK_S)
         node = Node()  # verwalter may only now have written the node's name
+    _CONTINUOUS.stop(node)
     node.publish_due_times({})
 
 

@@ -18,10 +18,11 @@ from manor.backup.model import CLOCK_TOLERANCE_MS, STORED, Snapshot, is_future
 
 def correct_times(snapshots: Sequence[Snapshot], now: int | None) -> list[Snapshot]:
     """Return the backups of one volume name in the same order, with corrected times. `now` may be unknown."""
-    generations: dict[tuple[str, str, int], list[Snapshot]] = defaultdict(list)
+    generations: dict[tuple[str, str, int, bool], list[Snapshot]] = defaultdict(list)
     for snapshot in snapshots:
-        if snapshot.method != STORED:
-            generations[snapshot.cluster, snapshot.volume_id, snapshot.generation].append(snapshot)
+        if snapshot.method != STORED and snapshot.replay is None:
+            generation = snapshot.cluster, snapshot.volume_id, snapshot.generation, snapshot.is_continuous
+            generations[generation].append(snapshot)
     corrected = {}
     for members in generations.values():
         members.sort(key=lambda snapshot: (snapshot.sequence, snapshot.recorded_time))

@@ -18,6 +18,8 @@ import msgspec
 
 from manor.backup import drill_lock, dumps, history, isolated
 from manor.backup.config import NEVER, TRANSFER_WITHIN_S
+from manor.backup.continuous import moments
+from manor.backup.continuous.repository import list_continuous
 from manor.backup.damage import check_repository, recording
 from manor.backup.data_checks import check_server, check_sqlite_files
 from manor.backup.databases import find_servers
@@ -25,6 +27,7 @@ from manor.backup.model import Snapshot, Target, has_passed, is_future
 from manor.backup.node import Node, now_ms
 from manor.backup.redis_stores import find_stores, require_read
 from manor.backup.restore import fetch
+from manor.backup.staged_server import prepare_database
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.forked_call import ForkedCall
@@ -99,12 +102,26 @@ def _give_way(node: Node, key: str, purpose: str) -> Drill:
 
 def _attempt(node: Node, key: str, directory: Path) -> Drill:
     try:
-        newest = history.newest_own(node.restic().snapshots(key), node.config().cluster, node.pin(key))
-        if newest is None:
+        cluster = node.config().cluster
+        pin = node.pin(key)
+        target = node.target(key)
+        newest = history.newest_own(node.restic().snapshots(key), cluster, pin)
+        streams = (
+            moments.candidates(list_continuous(node.restic()).of_volume(key), None) if node.config().window_s else []
+        )
+        latest = history.newest_own([snapshot for snapshot in streams if snapshot.replay is not None], cluster, pin)
+        if newest is None and latest is None:
             raise ManorError("the repository has no backup of it; run `manor backup now`")
-        node.update_status(key, drilled=newest.id)
-        drill = Drill(time=now_ms(), text=_restore_and_start(node, node.target(key), newest, directory))
-        node.update_status(key, verified=newest.id)
+        results = []
+        node.update_status(key, drilled=newest and newest.id)
+        if newest is not None:
+            results.append(_restore_and_start(node, target, newest, directory))
+            node.update_status(key, verified=newest.id, drilled=None)
+        if latest is not None:
+            _clean_up(target, directory)
+            results.append(_restore_and_start(node, target, latest, directory))
+        node.update_status(key, drilled=newest and newest.id)
+        drill = Drill(time=now_ms(), text="; ".join(results))
     except (ManorError, OSError) as error:
         return Drill(time=now_ms(), failed=True, text=str(error))
     return drill
@@ -131,9 +148,15 @@ def _restore_and_start(node: Node, target: Target, snapshot: Snapshot, directory
         fetched = fetch(without_cache, snapshot, scratch / "snapshot")
     if fetched.dump is not None:
         dumps.feed(target, fetched)
+    prepare_database(target, snapshot, fetched, sets_logins=False)
     volume = fetched.data.rename(scratch / "restored" / target.name)
     require_read(target, find_stores(volume))
-    results = [f"restored {snapshot.id[:8]}", *check_sqlite_files(volume)]
+    done = (
+        f"restored {snapshot.id[:8]}"
+        if snapshot.replay is None
+        else f"replayed the WAL to {history.format_time(snapshot.time)}"
+    )
+    results = [done, *check_sqlite_files(volume)]
     results += _start_service(target, snapshot, scratch, directory / "drill.log")
     if (damage := check_repository(node, key)) is not None:
         results.append(f"but {damage.text}")

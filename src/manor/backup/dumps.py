@@ -116,8 +116,7 @@ def feed(target: Target, restored: Restored) -> None:
         outside_logs.extend(logs)
 
     if (failure := isolated.try_service(target, service, volumes, log, load)) is not None:
-        lines = log.read_text(errors="replace").strip().splitlines() if log.exists() else []
-        output = f" (its last line: {lines[-1][:200]})" if lines else ""
+        output = isolated.quote_last_line(log)
         raise BackupFailed("method", f"cannot load the dump into {service.name.process}: {failure}{output}")
     for outside_log in outside_logs:  # only this volume is kept
         if not move_log_inside(outside_log, volume, volumes):

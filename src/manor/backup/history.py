@@ -137,7 +137,9 @@ def _refuse_unordered(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int)
         return
     dated = [other for other in snapshots if other.generation == chosen.generation and not is_future(other.time, now)]
     rival = max(dated, key=_age_order, default=None)
-    if rival is not None and (not chosen.sequence or rival.method == STORED):
+    if rival is not None and (
+        not chosen.sequence or rival.method == STORED or rival.is_continuous != chosen.is_continuous
+    ):
         raise UnclearChoice(
             f"{_describe_date(chosen)}, and {short_id(rival)} of {format_time(rival.time)} may be newer;"
             " choose one with --snapshot"
@@ -260,6 +262,25 @@ def expired(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, 
     kept |= {earlier.id for later, earlier in pairwise(own) if earlier.spare and later.id in kept}
     kept |= {newest.id for newest in own[:1]}  # a spare whose backup is unfinished
     return {snapshot.id for snapshot in own} - kept
+
+
+def expired_in_sets(
+    snapshots: Sequence[Snapshot], key: str, cluster: str, pins: Mapping[str, VolumePin], keep: Mapping[str, int]
+) -> set[str]:
+    """Return the ids of a volume's expired backups, except those whose set another volume of the project keeps."""
+    by_volume: dict[str, list[Snapshot]] = {key: []}
+    for snapshot in snapshots:
+        is_sibling = snapshot.volume in pins and snapshot.volume.partition("/")[0] == key.partition("/")[0]
+        if snapshot.volume == key or is_sibling:
+            by_volume.setdefault(snapshot.volume, []).append(snapshot)
+    unwanted = {volume: expired(own, cluster, pins.get(volume), keep) for volume, own in by_volume.items()}
+    kept_sets = {
+        snapshot.set_id
+        for volume in by_volume.keys() - {key}
+        for snapshot in _own(by_volume[volume], cluster, pins[volume])
+        if snapshot.set_id and not snapshot.stale and snapshot.id not in unwanted[volume]
+    }
+    return unwanted[key] - {snapshot.id for snapshot in by_volume[key] if snapshot.set_id in kept_sets}
 
 
 def _kept_by_policy(newest_first: Sequence[Snapshot], keep: Mapping[str, int]) -> set[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import select
+import socket
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -56,6 +57,11 @@ def containers_using(target: Target) -> list[Record]:
     return [record for record in own if record.init_pid is not None and volume.is_mounted_by(record.init_pid)]
 
 
+def start(target: Target, container: Record, words: Sequence[str], stdio: Sequence[int]) -> socket.socket:
+    """Start a program. The connection receives its exit status, and ending that kills it. Raises OSError."""
+    return request_exec(_places(target).files_of(container.id), words, [MAIN_ENVIRON], stdio)
+
+
 def run(
     target: Target,
     container: Record,
@@ -93,8 +99,7 @@ def run(
                 os.fchmod(writer, 0o666)  # so that any user can open /dev/stdout
                 readers[reader] = consume
                 stdio.append(writer)
-            files = _places(target).files_of(container.id)
-            connection = opened.enter_context(request_exec(files, words, [MAIN_ENVIRON], stdio))
+            connection = opened.enter_context(start(target, container, words, stdio))
         while time.monotonic() < deadline:
             if time.monotonic() - output_at > silence_max_s:
                 raise BackupFailed("method", f"`{words[0]}` wrote nothing for {silence_max_s:.0f} s")

@@ -103,6 +103,21 @@ def standalone_service(target: Target) -> Instance | None:
     return min(servers or found, key=lambda instance: not (instance.readiness or instance.health), default=None)
 
 
+def database_service(target: Target) -> Instance | None:
+    """Return the writer of the volume that is most likely to run its database."""
+    services = services_writing(target)
+    if len(services) > 1:
+        observed = [instance for instance in services if instance.name.process in target.database_daemons()]
+        services = observed or [instance for instance in services if database_directories(target, instance)] or services
+    return next(iter(services), None)
+
+
+def quote_last_line(log: Path) -> str:
+    """Return a copy's last output, to end an error message with."""
+    lines = log.read_text(errors="replace").strip().splitlines() if log.exists() else []
+    return f" (its last line: {lines[-1][:200]})" if lines else ""
+
+
 def try_service(
     target: Target,
     service: Instance,

@@ -27,10 +27,10 @@ def captures(target: Target, work: Path) -> Iterator[Capture]:
     """
     declared = dumps.by_declared_command(target)
     if declared is None:
-        yield _by_content(target, work)
+        yield capture_files(target, work)
     elif has_more_than_a_database(target):
         yield replace(declared, spare=True)
-        yield _by_content(target, work)
+        yield capture_files(target, work)
     else:
         yield from _spare_files(target, work)
         yield declared
@@ -39,7 +39,7 @@ def captures(target: Target, work: Path) -> Iterator[Capture]:
 def _spare_files(target: Target, work: Path) -> list[Capture]:
     """Return a copy of the files, unless none can be made: a `command` is the remedy for just that."""
     try:
-        files = _by_content(target, work)
+        files = capture_files(target, work)
     except BackupFailed:
         return []
     return [replace(files, spare=True)] if files.stream is None else []
@@ -47,10 +47,10 @@ def _spare_files(target: Target, work: Path) -> list[Capture]:
 
 def capture(target: Target, work: Path) -> Capture:
     """Return the capture by the declared `command`, or else by manor's own method."""
-    return dumps.by_declared_command(target) or _by_content(target, work)
+    return dumps.by_declared_command(target) or capture_files(target, work)
 
 
-def _by_content(target: Target, work: Path) -> Capture:
+def capture_files(target: Target, work: Path) -> Capture:
     """Return the capture that suits the volume's content. Consistent copies of single files go to `work / "copies"`."""
     pid = redis.find_server(target)
     has_append_only_file = pid is not None and redis.has_append_only_file(pid)

@@ -19,6 +19,7 @@ from manor.volumes.pin import RestorePoint
 from manor.volumes.pin import excluded_volumes as excluded_volumes
 
 STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
+OFF_SITE: Final = "off-site"  # the place of a repository, unless it is a directory on a node's own disk
 RECOVERY_WITHIN_MS: Final = 30 * 86_400_000  # a volume that was never restored for longer has a history of its own
 CLOCK_TOLERANCE_MS: Final = 60_000  # by which clocks may differ without being wrong
 
@@ -51,6 +52,31 @@ class DumpDeferred(Exception):
     """Nothing was staged: the node keeps the dump, and loads it when its service is deployed."""
 
 
+class Replay(msgspec.Struct, frozen=True, kw_only=True):
+    """The WAL that completes a base; see `continuous/`."""
+
+    stream: str
+    redo: int  # the position at which it begins
+    consistent: int  # it cannot end before this position
+    base_time: int = 0
+    moment: int | None = None  # it has the commits up to this time; None: all
+
+
+class LaterFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """The files of a volume's next backup that were written up to a moment."""
+
+    snapshot: str
+    moment: int
+
+
+class StagedNotes(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node has done to a staged database."""
+
+    logins: str = ""  # the names of those that have got the deployed passwords
+    login_failure: str = ""  # why none could
+    has_other_logins: bool = False  # for certain
+
+
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """One backup of one volume. Times are ms since 1970."""
 
@@ -76,6 +102,17 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         0  # rises with each off-site backup of the volume, whatever the clock says; older releases have none
     )
     dated: int = 0  # what its node's clock said, if `history.trace` has corrected `time`
+    set_id: str = ""  # shared by the backups of a project that were taken together; older releases have none
+    logins: str = ""  # a digest of its service's login variables; empty if unknown
+    login: str = ""  # the PostgreSQL user among them
+    is_continuous: bool = False  # it is a base or an increment
+    replay: Replay | None = None  # this and the next are set by a restore's plan
+    later_files: LaterFiles | None = None
+
+    @property
+    def needs_continuous_backups(self) -> bool:
+        """Whether only a node that knows them can restore it."""
+        return self.replay is not None or self.later_files is not None
 
     @property
     def recorded_time(self) -> int:
@@ -157,6 +194,14 @@ class Capture:
     spare: bool = False  # see Snapshot
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recovery:
+    """What PostgreSQL has yet to replay in a downloaded base."""
+
+    directory: str
+    position: int  # that it must reach
+
+
 @dataclass(frozen=True, slots=True)
 class Restored:
     """A snapshot in a scratch directory. With a `dump`, `data` is empty."""
@@ -167,6 +212,7 @@ class Restored:
     service: str
     time: int = 0  # of the backup, in ms
     has_tables: bool | None = None  # see Snapshot
+    recovery: Recovery | None = None
 
 
 def choose_snapshot(snapshots: Sequence[Snapshot], cluster: str, at: int, now: int) -> Snapshot | None:

@@ -18,8 +18,10 @@ from manor.backup.restic import Restic
 from manor.config.errors import ManorError
 from manor.kernel.files import locked_directory, write_whole
 from manor.kernel.locks import named_lock
+from manor.kernel.mounts import read_mounts
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, is_plain_name
 from manor.model.backup_status import NodeBackups, RepositoryInUse, VolumeBackupStatus
+from manor.model.wal_copies import DIRECTORY as WAL_COPIES_DIRECTORY
 from manor.trust.node_name import node_name
 from manor.verwalter.backup_files import STATUS_FILE, read_backup_status
 from manor.verwalter.volume_files import find_current_local_volume, find_volume
@@ -27,6 +29,7 @@ from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
 
 _STORAGE: Final = Path("/var/lib/verwalter")
+_NETWORK_FILE_SYSTEMS: Final = ("nfs", "cifs", "smb", "ceph", "fuse.", "9p", "virtiofs", "glusterfs", "lustre", "afs")
 
 
 def now_ms() -> int:
@@ -49,6 +52,7 @@ class Node:
     directory: Path = Path("/var/lib/manor/backup")
     stored: Path = Path(STORED_DIRECTORY)
     uploads: Path = Path(UPLOADS_DIRECTORY)
+    wal_copies: Path = _STORAGE / WAL_COPIES_DIRECTORY
     master: Path = DEFAULT_MASTER_CONFIG
 
     def config(self) -> BackupConfig:
@@ -61,6 +65,15 @@ class Node:
 
     def restic(self, repository: Repository | None = None) -> Restic:
         return Restic(repository or self.config().repository, self._private())
+
+    def has_local_repository(self) -> bool:
+        """Return whether the repository is a directory on a disk of this node, and so is lost with it."""
+        location = self.config().repository.location
+        if not location.startswith("/"):
+            return False
+        above = [mount for mount in read_mounts() if Path(location).resolve().is_relative_to(mount.target)]
+        mount = max(reversed(above), key=lambda mount: len(mount.target), default=None)
+        return mount is None or not mount.fstype.startswith(_NETWORK_FILE_SYSTEMS)
 
     def schedule(self) -> dict[str, Any]:
         try:
@@ -98,6 +111,9 @@ class Node:
     def status(self, key: str) -> VolumeBackupStatus:
         return read_backup_status(self.status_file).volumes.get(key) or self.update_status(key)
 
+    def statuses(self) -> dict[str, VolumeBackupStatus]:
+        return read_backup_status(self.status_file).volumes
+
     def update_status(self, key: str, **fields: object) -> VolumeBackupStatus:
         with locked_directory(self._private()):
             backups = read_backup_status(self.status_file)
@@ -114,7 +130,9 @@ class Node:
         """Stop reporting backups and drills once another repository has replaced theirs."""
         with locked_directory(self._private()):
             config, backups = self.config(), read_backup_status(self.status_file)
-            current = RepositoryInUse(location=config.repository.location, id=config.repository_id)
+            current = RepositoryInUse(
+                location=config.repository.location, id=config.repository_id, is_local=self.has_local_repository()
+            )
             known = backups.repository or current
             is_same = known.id == current.id if known.id and current.id else known.location == current.location
             if config.is_recreated and not (backups.repository and backups.repository.id):

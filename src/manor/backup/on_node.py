@@ -6,13 +6,16 @@ import contextlib
 import sys
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.backup import content_check, drill, dumps, methods, restore, stored, take
-from manor.backup.model import STORED, BackupFailed, DumpDeferred, Snapshot, failure_of
+from manor.backup.continuous import maintenance
+from manor.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
+from manor.backup.model import OFF_SITE, STORED, BackupFailed, DumpDeferred, Snapshot, failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
-from manor.backup.restic import Restic
-from manor.backup.restore_points import list_points
+from manor.backup.restic import BACKUP_TAG, Restic, backups_among
+from manor.backup.restore_points import POINT_TAG, points_among
 from manor.config.errors import ManorError
 from manor.kernel.files import is_output_closed
 from manor.model.backup_status import UNSAFE
@@ -26,18 +29,20 @@ def perform(node: Node, request: Request) -> Response:
         case "init":
             node.restic(request.repository).run(["init"])
         case "check":
-            return _check(node.restic(request.repository))
+            return replace(_check(node.restic(request.repository)), is_continuous=True)
         case "list-stored":
             return Response(snapshots=stored.list_stored(node))
         case "list" if node.config_file.exists():
-            return Response(
-                id=node.config().cluster, snapshots=node.restic().snapshots(), restore_points=list_points(node)
-            )
+            return _list(node)
+        case "catch-up":
+            return Response(current=maintenance.catch_up(node, request.volume))
+        case "notes":
+            return Response(notes=restore.read_notes(node.target(request.volume)))
         case "status":
             cluster = node.config().cluster if node.config_file.exists() else ""
             return Response(id=cluster, status=read_backup_status(node.status_file))
         case "back-up" if not methods.is_excluded(node.target(request.volume)):
-            snapshot = take.back_up(node, request.volume)
+            snapshot = take.back_up(node, request.volume, request.set_id)
             doubt = dumps.describe_unloadable(node.target(request.volume)) if snapshot.is_dump else ""
             if snapshot.method == UNSAFE:
                 doubt = methods.describe_unsafe(node.target(request.volume))
@@ -63,6 +68,18 @@ def perform(node: Node, request: Request) -> Response:
             node.follow_pin(request.volume, node.pin(request.volume))
             node.update_status(request.volume, restored=True)
     return Response()
+
+
+def _list(node: Node) -> Response:
+    """List the repository once, because each run of restic derives its key."""
+    listed = node.restic().tagged(BACKUP_TAG, POINT_TAG, *CONTINUOUS_TAGS)
+    return Response(
+        id=node.config().cluster,
+        snapshots=backups_among(listed),
+        restore_points=points_among(listed),
+        continuous=continuous_among(listed),
+        place=f"{node.name}'s disk" if node.has_local_repository() else OFF_SITE,
+    )
 
 
 def _check_used(node: Node, key: str) -> str:

@@ -46,6 +46,7 @@ class CannotCopy(BackupFailed):
 
     def __init__(self, cause: FailureCause, text: str) -> None:
         super().__init__(cause, f"{text}; give the volume a dump `command` in `x-manor.backup`")
+        self.reason = text
 
 
 def copy_server(target: Target, work: Path) -> Capture:

@@ -7,7 +7,8 @@ from typing import Literal
 import msgspec
 
 from manor.backup.config import Repository
-from manor.backup.model import PublishedPoint, Snapshot
+from manor.backup.continuous.model import Listing
+from manor.backup.model import OFF_SITE, PublishedPoint, Snapshot, StagedNotes
 from manor.model.backup_status import BackupFailure, NodeBackups
 from manor.volumes.space import Space
 
@@ -27,9 +28,12 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
         "remove",
         "check-upload",
         "check-used",
+        "catch-up",
+        "notes",
     ]
     repository: Repository | None = None  # of `init` and `check`
-    volume: str = ""
+    volume: str = ""  # of `catch-up`: a project
+    set_id: str = ""  # of `back-up`
     snapshot: Snapshot | None = None
     transfer: str = ""
     may_defer: bool = False  # of `stage`: a dump may wait for its service to be deployed
@@ -39,9 +43,14 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     failure: BackupFailure | None = None
     unwritable: BackupFailure | None = None  # after `check`: why the repository can only be read for now
     id: str = ""  # of the repository after `check`, of the cluster after `list` and `status`, if backups are enabled
+    is_continuous: bool = False  # after `check`: the node can take continuous backups
     deferred: bool = False  # after `stage`
     space: Space = Space()  # after `measure`: what the snapshot needs, and what the volume has available
     snapshots: list[Snapshot] = []
     restore_points: list[PublishedPoint] = []  # after `list`
+    continuous: Listing = msgspec.field(default_factory=Listing)  # likewise
+    place: str = OFF_SITE  # likewise: where the repository is
+    current: list[str] = []  # after `catch-up`: the volumes that have not changed since their last increment
+    notes: StagedNotes = StagedNotes()
     doubt: str = ""  # after `back-up`, `check-upload` and `check-used`
     status: NodeBackups = NodeBackups()

@@ -43,12 +43,14 @@ def has_append_only_file(pid: int) -> bool:
     return any(path.endswith(".aof") for path in _open_files(pid))
 
 
-def save(target: Target, pid: int) -> None:
+def save(target: Target, pid: int, *, only_changes: bool = False) -> None:
     """Have the server write its RDB file, which it replaces atomically. Raises BackupFailed."""
     deadline = time.monotonic() + SAVE_WITHIN_S
     try:
         with _logged_in(target, pid) as server:
             _wait_for_save(server, deadline)  # one that is running lacks the latest writes
+            if only_changes and "rdb_changes_since_last_save:0\r" in _call(server, "INFO", "persistence"):
+                return
             if not (reply := _call(server, "BGSAVE")).startswith("+") and not _is_saving(server):
                 raise ManorError(reply[:200])
             _wait_for_save(server, deadline)

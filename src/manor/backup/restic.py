@@ -29,6 +29,7 @@ from manor.kernel.process import set_parent_death_signal
 from manor.model.backup_status import FailureCause
 from manor.volumes.pin import VolumePin
 
+BACKUP_TAG: Final = "manor"
 QUERY_WITHIN_S: Final = 120.0
 LOCK_WITHIN_S: Final = 120.0
 SOME_FILES_UNREAD: Final = 3
@@ -80,11 +81,16 @@ class RepositoryDamaged(BackupFailed):
         super().__init__("other", f"the repository is damaged (restic: {finding.strip()[:200]}); {remedy}")
 
 
-class _Listed(msgspec.Struct):
+class Listed(msgspec.Struct):
+    """A snapshot as restic lists it."""
+
     id: str
     time: datetime
     hostname: str = ""
     tags: list[str] | None = None
+
+    def tag_values(self) -> dict[str, str]:
+        return {name: value for name, _, value in (tag.partition("=") for tag in self.tags or ())}
 
 
 class _JsonMessage(msgspec.Struct):
@@ -159,9 +165,9 @@ def literal_pattern(path: str) -> str:
     return re.sub(r"[\\*?\[]", r"\\\g<0>", path)
 
 
-def tags_of(snapshot: Snapshot) -> list[str]:
+def tags_of(snapshot: Snapshot, kind: str = BACKUP_TAG) -> list[str]:
     uid, gid, mode = snapshot.owner
-    tags = [*_volume_tags(snapshot.volume), f"cluster={snapshot.cluster}", f"method={snapshot.method}"]
+    tags = [*volume_tags(snapshot.volume, kind), f"cluster={snapshot.cluster}", f"method={snapshot.method}"]
     tags += [f"service={snapshot.service}", f"owner={uid}:{gid}:{mode:o}", f"since={snapshot.since}"]
     tags += [f"volume-id={snapshot.volume_id}", f"generation={snapshot.generation}"]
     tags.append(f"sequence={snapshot.sequence}")
@@ -169,8 +175,8 @@ def tags_of(snapshot: Snapshot) -> list[str]:
         tags.append(f"size={snapshot.size}")
     if snapshot.mount is not None:
         tags.append(f"mount={quote(msgspec.json.encode(snapshot.mount))}")  # a comma would separate tags
-    if snapshot.release:
-        tags.append(f"release={quote(snapshot.release)}")
+    texts = {"release": snapshot.release, "set": snapshot.set_id, "logins": snapshot.logins, "login": snapshot.login}
+    tags += [f"{name}={quote(text)}" for name, text in texts.items() if text]
     if snapshot.has_tables is not None:
         tags.append(f"tables={'yes' if snapshot.has_tables else 'no'}")
     if snapshot.spare:
@@ -178,14 +184,14 @@ def tags_of(snapshot: Snapshot) -> list[str]:
     return [*tags, "restored"] if snapshot.restored else tags
 
 
-def _volume_tags(key: str) -> list[str]:
+def volume_tags(key: str, kind: str = BACKUP_TAG) -> list[str]:
     project, _, name = key.partition("/")
-    return ["manor", f"project={project}", f"volume={name}"]
+    return [kind, f"project={project}", f"volume={name}"]
 
 
-def _snapshot_of(listed: _Listed) -> Snapshot:
+def snapshot_of(listed: Listed) -> Snapshot:
     """Return the snapshot that these tags describe. Raises KeyError or ValueError if manor did not make it."""
-    tags = {name: value for name, _, value in (tag.partition("=") for tag in listed.tags or ())}
+    tags = listed.tag_values()
     uid, gid, mode = tags["owner"].split(":")
     return Snapshot(
         id=listed.id,
@@ -205,8 +211,20 @@ def _snapshot_of(listed: _Listed) -> Snapshot:
         size=int(tags["size"]) if "size" in tags else None,
         mount=_mount_of(tags.get("mount", "")),
         release=unquote(tags.get("release", "")),
+        set_id=unquote(tags.get("set", "")),
+        logins=tags.get("logins", ""),
+        login=unquote(tags.get("login", "")),
         has_tables=tags["tables"] == "yes" if "tables" in tags else None,
     )
+
+
+def backups_among(snapshots: Sequence[Listed]) -> list[Snapshot]:
+    found = []
+    for listed in snapshots:
+        if BACKUP_TAG in (listed.tags or ()):
+            with contextlib.suppress(KeyError, ValueError):
+                found.append(snapshot_of(listed))
+    return sorted(found, key=lambda snapshot: snapshot.time)
 
 
 def _mount_of(tag: str) -> MountRecord | None:
@@ -226,15 +244,14 @@ class Restic:
     def repository_id(self) -> str:
         return str(msgspec.json.decode(self.run(["cat", "config", "--no-lock"]))["id"])
 
+    def tagged(self, *alternatives: str) -> list[Listed]:
+        """Return the snapshots that have all the comma-separated tags of any alternative."""
+        output = self.run(["snapshots", "--json", "--no-lock", *(f"--tag={tags}" for tags in alternatives)])
+        return msgspec.json.decode(output, type=list[Listed] | None) or []
+
     def snapshots(self, key: str | None = None) -> list[Snapshot]:
-        """Return the snapshots of one volume, or of all, oldest first."""
-        tags = ",".join(_volume_tags(key)) if key else "manor"
-        output = self.run(["snapshots", "--json", "--no-lock", f"--tag={tags}"])
-        found = []
-        for listed in msgspec.json.decode(output, type=list[_Listed] | None) or ():
-            with contextlib.suppress(KeyError, ValueError):
-                found.append(_snapshot_of(listed))
-        return sorted(found, key=lambda snapshot: snapshot.time)
+        """Return the scheduled and manual backups of one volume, or of all, by their recorded times."""
+        return backups_among(self.tagged(",".join(volume_tags(key)) if key else BACKUP_TAG))
 
     def expired(self, key: str, cluster: str, keep: dict[str, int], pin: VolumePin | None = None) -> set[str]:
         """Return the snapshots of a volume that the policy does not keep; see `history.py`."""

@@ -7,34 +7,49 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from manor.backup import damage, deferred, dumps, isolated, stored
+import msgspec
+from msgspec.structs import replace
+
+from manor.backup import damage, deferred, dumps, isolated, logins, stored
 from manor.backup.content_check import check_staged
+from manor.backup.continuous.later_files import add_later_files
+from manor.backup.continuous.replay import fetch_wal, install_wal, wal_bytes
 from manor.backup.drill_lock import end_drills, without_drill
-from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot, Target, has_passed
-from manor.backup.node import Node, now_ms
+from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot, StagedNotes, Target
+from manor.backup.node import Node
+from manor.backup.pending_swap import SWAP_WITHIN_S as SWAP_WITHIN_S
+from manor.backup.pending_swap import is_being_replaced as is_being_replaced
 from manor.backup.sparse_files import download, plan_download
-from manor.config.errors import ManorError
-from manor.kernel.files import remove_tree
+from manor.backup.staged_server import prepare_database
+from manor.kernel.files import remove_tree, write_whole
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.volumes.attached import RUNTIME_DIRECTORY
 from manor.volumes.disk.volume import Volume
 from manor.volumes.space import Space, available_bytes
 
-SWAP_WITHIN_S: Final = 3600.0  # then staged content counts as abandoned
+_NOTES_FILE: Final = "notes.json"  # beside the staged content
 
 
 def fetch(node: Node, snapshot: Snapshot, scratch: Path) -> Restored:
     """Replace the directory `scratch` with a snapshot. Without a lock, this works on a full repository too."""
     remove_tree(scratch)
     scratch.mkdir(mode=0o700)
-    download(node.restic(), snapshot, scratch)
+    restic = node.restic()
+    # First, because a gap in it would make the download useless.
+    wal = None if snapshot.replay is None else fetch_wal(restic, snapshot.replay, scratch)
+    download(restic, snapshot, scratch)
     data, dump = scratch / "files", scratch / "dump"
     if dump.exists():
         data.mkdir()
     _move_copies(scratch / "copies", data)
+    if wal is not None:
+        install_wal(wal, data)
+    if snapshot.later_files is not None:
+        add_later_files(restic, snapshot.later_files, data, scratch / "later")
     snapshot.apply_owner(data)
     found = dump if dump.exists() else None
-    return Restored(data, found, snapshot.method, snapshot.service, snapshot.time, snapshot.has_tables)
+    recovery = None if wal is None else wal.recovery
+    return Restored(data, found, snapshot.method, snapshot.service, snapshot.time, snapshot.has_tables, recovery)
 
 
 def _move_copies(copies: Path, data: Path) -> None:
@@ -67,6 +82,8 @@ def _needed_bytes(node: Node, snapshot: Snapshot) -> int:
     else:
         size = plan_download(node.restic(), snapshot).needed_bytes
         loaded = snapshot.size or size
+    if snapshot.replay is not None:
+        size += 2 * wal_bytes(node.restic(), snapshot.replay)  # the tables grow by about as much
     return size + loaded if snapshot.is_dump else size
 
 
@@ -82,17 +99,25 @@ def _loads_on_disk(node: Node, snapshot: Snapshot, target: Target, directory: Pa
     return most <= available_bytes(disk.free, disk.total)
 
 
-def is_being_replaced(node: Node, key: str) -> bool:
-    """Return whether a restore may be under way. A backup would delay its swap."""
+def _prepare_database(node: Node, target: Target, snapshot: Snapshot, restored: Restored) -> StagedNotes:
+    config = node.config() if node.config_file.exists() else None
+    deployed = logins.deployed_logins(target, config.repository.key if config else "")
+    is_own_cluster = snapshot.method == STORED or (config is not None and snapshot.cluster == config.cluster)
+    is_own = is_own_cluster and snapshot.volume == f"{target.sandbox}/{target.name}"
+    notes = prepare_database(
+        target, snapshot, restored, sets_logins=logins.may_differ(snapshot, deployed, is_own=is_own)
+    )
+    return replace(notes, has_other_logins=snapshot.logins not in ("", deployed.digest))
+
+
+def read_notes(target: Target) -> StagedNotes:
+    """Return what the last restore has done to the volume's database."""
     try:
-        with node.locked(key, wait=False), Volume(node.target(key).path).locked(wait=False):
-            staging = Volume(node.target(key).path).hidden(".incoming")
-            staged_at = int((staging / "complete").stat().st_mtime * 1000)
-            return (staging / "data").exists() and not has_passed(int(SWAP_WITHIN_S * 1000), staged_at, now_ms())
-    except BlockingIOError:
-        return True
-    except (ManorError, OSError):  # nothing is staged, or the backup will report the error
-        return False
+        return msgspec.json.decode(
+            (Volume(target.path).hidden(".incoming") / _NOTES_FILE).read_bytes(), type=StagedNotes
+        )
+    except (FileNotFoundError, msgspec.MsgspecError):
+        return StagedNotes()
 
 
 def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer: bool = False) -> None:
@@ -108,6 +133,7 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer:
     ):
         beside, on_disk = data.with_name("snapshot"), directory / "restore"
         remove_tree(data)  # an earlier attempt would take space
+        data.with_name(_NOTES_FILE).unlink(missing_ok=True)
         for leftover in filter(Path.exists, (beside, on_disk)):  # of a restore that was killed
             isolated.remove_containers(target)
             remove_tree(leftover)
@@ -124,6 +150,8 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer:
                     node.update_status(key, load_failure=None)
                     raise DumpDeferred
                 dumps.feed(target, restored)
+            notes = _prepare_database(node, target, snapshot, restored)
+            write_whole(data.with_name(_NOTES_FILE), msgspec.json.encode(notes))
             if scratch == on_disk:
                 data.mkdir()
                 Volume(restored.data).copy_to(data, final=True)

@@ -7,13 +7,17 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
-from manor.backup import history
+from manor.backup import history, sets
+from manor.backup.continuous import moments
+from manor.backup.continuous import plan as continuous_plan
+from manor.backup.continuous.model import Listing
 from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time, short_id
-from manor.backup.model import STORED, PublishedPoint, Snapshot
+from manor.backup.model import OFF_SITE, STORED, PublishedPoint, Snapshot
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
 from manor.client.tables import span_ms
 from manor.config.errors import ManorError
 from manor.delivery.project_section import MountRecord
+from manor.model.views.events import Period
 from manor.model.views.volumes import Inventory
 from manor.volumes.pin import RestorePoint, State, VolumePin
 from manor.volumes.space import Space, format_size
@@ -54,6 +58,10 @@ class ClusterFacts:
     move_sources: Mapping[str, str] = field(default_factory=dict)  # volume -> the source of its unfinished move
     mounts: Sequence[MountRecord] = ()  # of the running release of the project that is restored into
     restore_points: Sequence[PublishedPoint] = ()
+    continuous: Listing = field(default_factory=Listing)
+    place: str = OFF_SITE  # of the repository
+    current: Collection[str] = ()  # the volumes that have not changed since their last increment
+    periods: Mapping[str, Sequence[Period]] = field(default_factory=dict)  # of the backed-up project's releases
     unsuitable: Mapping[str, Collection[str]] = field(
         default_factory=dict
     )  # lost volume -> nodes its services rule out
@@ -114,7 +122,7 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
     live_nodes = facts.inventory.live_nodes
     if request.node is not None and request.node not in live_nodes:
         raise ManorError(f"`{request.node}` is not a live node; choose one of {', '.join(sorted(live_nodes))}")
-    request, facts = _with_present_names(request, facts)
+    request, facts = _with_present_names(request, _with_continuous_backups(request, facts))
     snapshots = _matching_snapshots(request, facts)
     sources = {snapshot.volume for snapshot in snapshots}
     if request.snapshot is None:
@@ -136,7 +144,13 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
         excluded = sorted({snapshot.volume for snapshot in snapshots}.intersection(facts.excluded) - {request.name})
         if excluded:
             raise NoBackup(f"{excluded[0]} is no longer backed up; name that volume to restore an old backup")
+        if request.at is None and any(is_selected(key, request.name) for key in facts.continuous.volumes()):
+            raise UnclearChoice(
+                f"`{request.name}` has only continuous backups as yet; name a moment with --at or --before"
+            )
         raise NoBackup(f"no backup of `{request.name}` matches")
+    if request.at is not None:
+        chosen |= _complete(chosen, snapshots, request.at, facts)
     for key, node in sorted(_place(chosen, request, facts).items()):
         snapshot = chosen[key]
         if snapshot is not None:
@@ -144,10 +158,73 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
         plan.steps.append(RestoreStep(volume=key, node=node, snapshot=snapshot, replaces=facts.condition(key)))
         if snapshot is not None and snapshot.volume != key and snapshot.method not in _WITHOUT_ACCOUNTS:
             source = snapshot.volume.partition("/")[0]
-            plan.warnings.append(f"database users in the backup come into {key} with the passwords of {source}")
-    if request.at is not None and (warning := _split_run(list(filter(None, chosen.values())), snapshots)):
-        plan.warnings.append(warning)
+            plan.warnings.append(
+                f"database users in the backup come into {key} with the passwords of {source},"
+                " except those that the variables of a deployed service name"
+            )
+    plan.warnings += _compare_volumes(list(filter(None, chosen.values())), snapshots, request, facts)
     return plan
+
+
+def _with_continuous_backups(request: RestoreRequest, facts: ClusterFacts) -> ClusterFacts:
+    """Add the continuous backups that the request may use.
+
+    Without a time, restoring a live volume undoes a mistake. Its continuous backup has that too, and so is left out.
+    """
+    if request.snapshot is not None:
+        return facts
+    is_copy = request.target_of(request.name) != request.name
+    is_anything_lost = any(facts.condition(key) == "lost" for key in facts.pins if is_selected(key, request.name))
+    backed_up = {snapshot.volume for snapshot in facts.snapshots}
+
+    def is_usable(snapshot: Snapshot) -> bool:
+        if request.at is not None or is_anything_lost or (is_copy and snapshot.volume not in backed_up):
+            return True
+        return snapshot.cluster != facts.id or facts.condition(snapshot.volume) != "live"
+
+    usable = filter(is_usable, moments.candidates(facts.continuous, request.at))
+    return replace(facts, snapshots=[*facts.snapshots, *usable])
+
+
+def _complete(
+    chosen: Mapping[str, Snapshot | None], snapshots: Sequence[Snapshot], at: int, facts: ClusterFacts
+) -> dict[str, Snapshot]:
+    """Give the volumes of files what the databases' rows name at the requested time, from their later backups."""
+    found = {key: snapshot for key, snapshot in chosen.items() if snapshot is not None}
+    later = {key: _later_backups(snapshot, snapshots, at, facts) for key, snapshot in found.items()}
+    completed = {key: continuous_plan.with_later_files(snapshot, later[key], at) for key, snapshot in found.items()}
+    return sets.complete_sets(completed, {key: later[key] for key in found if completed[key].later_files is None})
+
+
+def _later_backups(chosen: Snapshot, snapshots: Sequence[Snapshot], at: int, facts: ClusterFacts) -> list[Snapshot]:
+    own = [other for other in snapshots if (other.volume, other.cluster) == (chosen.volume, chosen.cluster)]
+    traced = history.trace(own, facts.id, facts.pins.get(chosen.volume), facts.now)
+    later = [other for other in traced if other.time > at and other.volume_id == chosen.volume_id]
+    usable = (other for other in later if not other.stale and not other.spare)
+    return sorted(usable, key=lambda other: (other.time, other.sequence))
+
+
+def _compare_volumes(
+    chosen: Sequence[Snapshot], snapshots: Sequence[Snapshot], request: RestoreRequest, facts: ClusterFacts
+) -> list[str]:
+    """Return a warning for each way in which the chosen backups do not belong to one moment."""
+    wanted = None if request.at is None else min(request.at, facts.now)
+    unchanged = [snapshot.id for snapshot in chosen if _is_unchanged_since(snapshot, facts)]
+    warnings = list(continuous_plan.describe_shortfalls(chosen, facts.continuous, wanted, unchanged))
+    if any(snapshot.set_id for snapshot in chosen):
+        mix = sets.describe_mix(chosen)
+    else:
+        is_by_time = request.at is not None and not any(snapshot.is_continuous for snapshot in chosen)
+        mix = _split_run(chosen, [other for other in snapshots if not other.is_continuous]) if is_by_time else None
+    return warnings if mix is None else [*warnings, mix]
+
+
+def _is_unchanged_since(snapshot: Snapshot, facts: ClusterFacts) -> bool:
+    """Return whether a volume's node has just found it as in this backup."""
+    if snapshot.volume not in facts.current or snapshot.generation != facts.pins[snapshot.volume].generation:
+        return False
+    increments = facts.continuous.of_volume(snapshot.volume).increments
+    return all(increment.time <= snapshot.time for increment in increments if increment.cluster == facts.id)
 
 
 def _with_present_names(request: RestoreRequest, facts: ClusterFacts) -> tuple[RestoreRequest, ClusterFacts]:
@@ -192,7 +269,7 @@ def restored_releases(plan: RestorePlan, facts: ClusterFacts) -> dict[str, str]:
     for step in plan.steps:
         snapshot = step.snapshot
         if snapshot is not None and (snapshot.volume, snapshot.cluster) == (step.volume, facts.id):
-            releases[step.volume] = snapshot.release
+            releases[step.volume] = continuous_plan.release_of(snapshot, facts.periods)
         else:
             releases[step.volume] = ""
     return releases
@@ -286,7 +363,9 @@ def _choose(
     published = facts.published_point(source, choice.snapshot)
     if published is None or (request.at is not None and request.at < published.point.generation):
         return choice.snapshot
-    traced = history.trace(snapshots, facts.id, facts.pins.get(source), facts.now)
+    at_point = moments.candidates(facts.continuous.of_volume(source), published.point.backup_ts)
+    replays = [snapshot for snapshot in at_point if snapshot.replay is not None]
+    traced = history.trace([*snapshots, *replays], facts.id, facts.pins.get(source), facts.now)
     choice = history.avoid_rejected(choice.snapshot, traced, published.point, published.cluster)
     plan.warnings += choice.warnings
     return choice.snapshot
@@ -302,7 +381,7 @@ def _compare_with_files(chosen: Snapshot, snapshots: Sequence[Snapshot]) -> list
         return snapshot.time, snapshot.sequence
 
     earlier = [other for other in snapshots if other.cluster == chosen.cluster and order(other) <= order(chosen)]
-    off_site = [other for other in earlier if other.method != STORED and not other.stale]
+    off_site = [other for other in earlier if other.method != STORED and not other.stale and not other.is_continuous]
     last_two = sorted(off_site, key=order)[-2:]
     if not chosen.is_dump or [other.spare for other in last_two] != [True, False]:
         return []
@@ -387,12 +466,19 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     if snapshot is None:
         cause = "is excluded from backups" if step.volume in facts.excluded else "has no backup"
         return f"{step.volume} on {step.node}\n  starts empty: it is lost, and {cause}"
-    place = f"stored on {snapshot.node}" if snapshot.method == STORED else "off-site"
+    place = f"stored on {snapshot.node}" if snapshot.method == STORED else facts.place
     if snapshot.cluster != facts.id:
         place += f", cluster {snapshot.cluster[:8]}"
-    age = "" if snapshot.is_misdated(facts.now) else f", over {span_ms(max(0, facts.now - snapshot.time))} ago,"
+    moment = continuous_plan.moment_of(snapshot)
+    is_continuous = snapshot.is_continuous or snapshot.later_files is not None
+    age = "" if snapshot.is_misdated(facts.now) else f", over {span_ms(max(0, facts.now - moment))} ago,"
     is_own = snapshot.volume == step.volume and snapshot.cluster == facts.id
-    loss = f"all writes since the backup{age} are given up" if is_own else "all of its content is given up"
+    since = "then" if is_continuous else "the backup"
+    loss = f"all writes since {since}{age} are given up" if is_own else "all of its content is given up"
+    source = f"{short_id(snapshot)} of {snapshot.volume}, {format_time(snapshot.time)} ({place})"
+    if is_continuous:
+        reach = ", since when it has not changed" if _is_unchanged_since(snapshot, facts) else ""
+        source = f"the continuous backup of {snapshot.volume} ({place})\n  reaches:  {format_time(moment)}{reach}"
     if step.replaces == "new":
         replaces = "nothing that a service has written"
     else:
@@ -401,9 +487,4 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     is_declared_dump = snapshot.method == "command" or (snapshot.method == STORED and snapshot.id.endswith(".dump"))
     if is_declared_dump and step.replaces != "new":
         replaces += ",\n            and so is all that the backup command leaves out: files, tables, roles or settings"
-    return (
-        f"{step.volume} on {step.node}\n"
-        f"  from:     {short_id(snapshot)} of {snapshot.volume}, {format_time(snapshot.time)} ({place})\n"
-        f"  replaces: {replaces}\n"
-        f"  space:    {fit}"
-    )
+    return f"{step.volume} on {step.node}\n  from:     {source}\n  replaces: {replaces}\n  space:    {fit}"

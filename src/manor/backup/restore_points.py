@@ -6,24 +6,26 @@ Each is the tags of a tiny snapshot. It lacks the tag `manor`, so no release tak
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from typing import IO, Final
-
-import msgspec
 
 from manor.backup.model import PublishedPoint
 from manor.backup.node import Node
+from manor.backup.restic import Listed
 from manor.volumes.pin import RestorePoint
 
-_TAG: Final = "manor-restore-point"
-
-
-class _Listed(msgspec.Struct):
-    tags: list[str] = []
+POINT_TAG: Final = "manor-restore-point"
 
 
 def publish_point(node: Node, key: str, point: RestorePoint) -> None:
     """Store a volume's restore point. Raises ManorError, OSError."""
-    tags = [_TAG, f"of={key}", f"in={node.config().cluster}", f"backup={point.backup_ts}", f"at={point.generation}"]
+    tags = [
+        POINT_TAG,
+        f"of={key}",
+        f"in={node.config().cluster}",
+        f"backup={point.backup_ts}",
+        f"at={point.generation}",
+    ]
     if point.is_replaced:
         tags.append("replaced")
 
@@ -36,10 +38,13 @@ def publish_point(node: Node, key: str, point: RestorePoint) -> None:
 
 def list_points(node: Node) -> list[PublishedPoint]:
     """Return the restore points of all volumes and clusters. Raises ManorError."""
-    output = node.restic().run(["snapshots", "--json", "--no-lock", f"--tag={_TAG}"])
+    return points_among(node.restic().tagged(POINT_TAG))
+
+
+def points_among(snapshots: Sequence[Listed]) -> list[PublishedPoint]:
     found = []
-    for listed in msgspec.json.decode(output, type=list[_Listed] | None) or ():
-        tags = {name: value for name, _, value in (tag.partition("=") for tag in listed.tags)}
+    for listed in snapshots:
+        tags = listed.tag_values()
         with contextlib.suppress(KeyError, ValueError):
             point = RestorePoint(
                 backup_ts=int(tags["backup"]), generation=int(tags["at"]), is_replaced="replaced" in tags

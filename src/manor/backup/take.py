@@ -10,17 +10,18 @@ import json
 import os
 import shutil
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
-from manor.backup import damage, methods, paused_copy
+from manor.backup import damage, history, logins, methods, paused_copy
 from manor.backup.drill_lock import end_drills
 from manor.backup.dump_coverage import has_tables
 from manor.backup.model import BackupFailed, Capture, Snapshot, Target, failure_of
 from manor.backup.node import Node, now_ms
-from manor.backup.restic import Restic, literal_pattern, tags_of
+from manor.backup.restic import BACKUP_TAG, Restic, literal_pattern, tags_of
 from manor.backup.volume_mount import mount_privately
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
@@ -31,35 +32,56 @@ from manor.volumes.pin import read_pins
 from manor.volumes.presence import require_current
 
 
-def back_up(node: Node, key: str) -> Snapshot:
+def back_up(node: Node, key: str, set_id: str = "") -> Snapshot:
     """Take a snapshot, and record the result in the node's status. Raises ManorError, OSError."""
     node.config()  # an attempt before `enable` must not become a problem after it
     with node.locked(key) as directory:
         node.follow_repository()
         node.follow_pin(key, node.pin(key))
         node.update_status(key, last_attempt=now_ms(), running_since=now_ms())
-        work = directory / "work"
         try:
-            remove_tree(work)
-            work.mkdir()
-            with Volume(node.target(key).path).locked(purpose="the backup"):
-                snapshot = _take(node, key, work)
+            with _work_directory(node, key, directory, wait=True) as work:
+                snapshot = _take(node, key, work, set_id)
         except (ManorError, OSError) as error:
             node.update_status(key, running_since=None, failure=failure_of(error))
             raise
-        finally:
-            remove_tree(work)
         node.update_status(
-            key, running_since=None, failure=None, last_good=snapshot.time, snapshot=snapshot.id, method=snapshot.method
+            key,
+            running_since=None,
+            failure=None,
+            last_good=snapshot.time,
+            snapshot=snapshot.id,
+            method=snapshot.method,
+            generation=snapshot.generation,
+            set_id=set_id,
         )
     return snapshot
 
 
-def _take(node: Node, key: str, work: Path) -> Snapshot:
-    """Store each of the volume's captures, and return the snapshot that a restore uses."""
+@contextlib.contextmanager
+def working_on(node: Node, key: str, *, wait: bool) -> Iterator[Path]:
+    """Lock a volume for a continuous backup, and yield an empty directory. Raises BlockingIOError unless `wait`."""
+    with node.locked(key, wait=wait) as directory, _work_directory(node, key, directory, wait=wait) as work:
+        yield work
+
+
+@contextlib.contextmanager
+def _work_directory(node: Node, key: str, directory: Path, *, wait: bool) -> Iterator[Path]:
+    work = directory / "work"
+    try:
+        remove_tree(work)
+        work.mkdir()
+        with Volume(node.target(key).path).locked(wait=wait, purpose="the backup"):
+            yield work
+    finally:
+        remove_tree(work)
+
+
+def describe(node: Node, key: str) -> Snapshot:
+    """Return what any snapshot of a volume records about it. Raises ManorError, OSError."""
     target = node.target(key)
     status = node.status(key)
-    restic = node.restic()
+    config = node.config()
     pin = read_pins(target.schedule).get(key)
     if pin is not None:
         require_current(target.path, pin.oldest_copy)
@@ -67,39 +89,50 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
         remedy = "start a service that mounts it, or see `manor volumes`"
         raise BackupFailed("other", f"the volume has no directory on its node; {remedy}")
     top = target.path.stat()
-    place = target.path.resolve()
-    is_repository_damaged = damage.prepare_backup(node, key)
-    snapshot = Snapshot(
+    deployed = logins.deployed_logins(target, config.repository.key)
+    return Snapshot(
         id="",
         time=0,
         volume=key,
         node=node.name,
-        cluster=node.config().cluster,
+        cluster=config.cluster,
         method="",
         owner=(top.st_uid, top.st_gid, stat.S_IMODE(top.st_mode)),
         since=status.since,
         restored=status.restored or (pin is not None and pin.restored),
         volume_id="" if pin is None else pin.id,
         generation=0 if pin is None else pin.generation,
-        sequence=max((earlier.sequence for earlier in restic.snapshots(key)), default=0),
         mount=None if pin is None else pin.mount,
         size=Volume(target.path).size(),
         release=release_of_data(target.schedule, key),
+        logins=deployed.digest,
+        login=deployed.postgres_user,
     )
+
+
+def _take(node: Node, key: str, work: Path, set_id: str) -> Snapshot:
+    """Store each of the volume's captures, and return the snapshot that a restore uses."""
+    target = node.target(key)
+    restic = node.restic()
+    snapshot = replace(describe(node, key), set_id=set_id)
+    place = target.path.resolve()
+    is_repository_damaged = damage.prepare_backup(node, key)
+    sequence = max((earlier.sequence for earlier in restic.snapshots(key)), default=0)
     if shutil.disk_usage(work).free < (snapshot.size or 0) + paused_copy.FREE_BYTES_MIN:
         end_drills(node, f"the backup of {key}")
     with contextlib.ExitStack() as undo:
         for capture in methods.captures(target, work):
+            sequence += 1
             snapshot = replace(
                 snapshot,
                 time=now_ms(),
-                sequence=snapshot.sequence + 1,
+                sequence=sequence,
                 method=capture.method,
                 service=capture.service,
                 spare=capture.spare,
                 has_tables=None if capture.stream is None else has_tables(target, target.path),
             )
-            snapshot_id = _store(restic, target, snapshot, capture, work, place, reads_all=is_repository_damaged)
+            snapshot_id = store(node, target, snapshot, capture, work, place=place, reads_all=is_repository_damaged)
             snapshot = replace(snapshot, id=snapshot_id)
             if snapshot.spare:
                 undo.callback(_forget_spare, restic, snapshot_id)
@@ -115,11 +148,21 @@ def _forget_spare(restic: Restic, snapshot_id: str) -> None:
         restic.run_unlocking(["forget", snapshot_id])
 
 
-def _store(
-    restic: Restic, target: Target, snapshot: Snapshot, capture: Capture, work: Path, place: Path, *, reads_all: bool
+def store(
+    node: Node,
+    target: Target,
+    snapshot: Snapshot,
+    capture: Capture,
+    work: Path,
+    *,
+    tag: str = BACKUP_TAG,
+    place: Path | None = None,
+    reads_all: bool = False,
 ) -> str:
     """Upload a capture, and return its id. `place` is where the volume's path led when the backup began."""
-    words = ["backup", "--json", "--quiet", f"--host={snapshot.node}", f"--tag={','.join(tags_of(snapshot))}"]
+    restic = node.restic()
+    place = place or target.path.resolve()
+    words = ["backup", "--json", "--quiet", f"--host={snapshot.node}", f"--tag={','.join(tags_of(snapshot, tag))}"]
     if reads_all:
         words.append("--force")  # read unchanged files too
     if capture.stream is not None:
@@ -164,9 +207,11 @@ def _is_unreadable(volume: Path, work: Path, item: str) -> bool:
 
 def apply_retention(node: Node, key: str) -> bool:
     """Forget a volume's expired snapshots, and return whether there were any. Raises ManorError."""
-    config, restic, status = node.config(), node.restic(), node.status(key)
+    config = node.config()
+    restic = node.restic()
+    status = node.status(key)
     protected = tuple(filter(None, (status.snapshot, status.verified)))  # restic 0.14 reports abbreviated ids
-    unwanted = restic.expired(key, config.cluster, config.keep, node.pin(key))
+    unwanted = history.expired_in_sets(restic.snapshots(), key, config.cluster, read_pins(node.schedule()), config.keep)
     expired = sorted(id for id in unwanted if not id.startswith(protected))
     if expired:
         restic.run_unlocking(["forget", *expired])

@@ -116,6 +116,19 @@ def bind_descriptors(source: int, target: int, *, read_only: bool = False, id_ma
         os.close(tree)
 
 
+def detached_clone(directory: Path) -> int:
+    """Return the descriptor of a mount of a directory that is attached nowhere, so that `..` cannot leave it."""
+    attributes = _MountAttributes(attr_set=_MOUNT_ATTR_NOSUID_NODEV)
+    tree = syscalls.syscall(syscalls.OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
+    try:
+        arguments = (tree, b"", _AT_EMPTY_PATH, ctypes.byref(attributes), ctypes.sizeof(attributes))
+        syscalls.syscall(syscalls.MOUNT_SETATTR, *arguments)
+    except OSError:
+        os.close(tree)
+        raise
+    return tree
+
+
 def overlay(
     target: str | Path,
     *,

@@ -10,6 +10,7 @@ import msgspec
 from manor.volumes.pin import OffSiteBackup, RestorePoint
 
 LATE_AFTER_MS: Final = 6 * 3_600_000
+_MISSED_TURNS: Final = 3
 UNSAFE: Final = "unsafe"  # the method of a backup that has read the files of a database while they could change
 
 FailureCause = Literal[
@@ -41,6 +42,21 @@ class LoadFailure(msgspec.Struct, frozen=True, kw_only=True):
     text: str
 
 
+class Continuity(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a volume's continuous backup."""
+
+    is_wal: bool = False  # its PostgreSQL is streamed; otherwise it gets increments
+    protected_until: int | None = None  # the repository has all writes up to this time; None: it has none yet
+    every_s: int = 60  # how often the repository is brought up to date
+    second_node: str = ""  # that gets the WAL within seconds
+    failure: BackupFailure | None = None  # why there is a gap
+    obstacle: str = ""  # why its database is not streamed, or gets no increments; with the remedy
+
+    def is_behind(self, now: int) -> bool:
+        """Return whether the repository has missed several turns. A stream's first base may take any time."""
+        return self.protected_until is not None and now - self.protected_until > _MISSED_TURNS * 1000 * self.every_s
+
+
 class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     since: int  # when this node first saw the volume
     restored: bool = False  # its content came from a backup
@@ -61,12 +77,21 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     published_point: RestorePoint | None = None  # the last one that was copied into the repository
     publish_retry: int = 0  # not before this time
     volume_id: str = ""  # of the volume that all this is about
+    generation: int = 0  # this and the next are those of the last good backup
+    set_id: str = ""
+    followed: list[int] = []  # the times of the databases' backups that had ended before the last scheduled attempt
+    continuity: Continuity | None = None
+
+    @property
+    def has_database(self) -> bool:
+        return self.method not in (None, "live")
 
 
 class RepositoryInUse(msgspec.Struct, frozen=True, kw_only=True):
     location: str
     id: str = ""  # empty: unknown
     since: int = 0  # when it replaced another one
+    is_local: bool = False  # it is on this node's own disk
 
 
 class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,6 +116,9 @@ def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupRepo
         key: OffSiteBackup(
             ts=status.last_good,
             volume_id=status.volume_id,
+            generation=status.generation,
+            set_id=status.set_id,
+            has_database=status.has_database,
             drill_passed=None if status.drill is None else not status.drill.failed,
         )
         for key, status in backups.volumes.items()

@@ -9,3 +9,12 @@ setting() {  # the first of these variables that is set, or the content of its N
     done
 }
 unavailable() { exit 69; }
+escape() {  # a text, for an SQL string in which a backslash escapes
+    rest=$1
+    while [ -n "$rest" ]; do
+        character=${rest%"${rest#?}"}
+        case $character in \\ | \') printf %s "$character" ;; esac
+        printf %s "$character"
+        rest=${rest#?}
+    done
+}

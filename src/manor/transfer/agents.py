@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import socket
-import ssl
 import time
 from dataclasses import dataclass
-from functools import cache, partial
 from pathlib import Path
 from typing import IO
 
+from manor.backup.agent_client import agent_at
 from manor.backup.model import Snapshot
-from manor.http.client import CONNECT_WITHIN_S, Client, NoConnection
-from manor.ports import with_port
+from manor.http.client import Client, NoConnection
 from manor.transfer.order import Order
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
@@ -65,22 +62,4 @@ class Agents:
             address = read_own_volumes(self.own_volumes).agent
         except OSError as error:
             raise NoConnection(f"cannot read verwalter's address: {error}") from error
-        if peer is own and address.host is None:
-            return Client("127.0.0.1", signer=signer, default_port=address.port)
-        url = with_port(address.host, address.port) if peer is own and address.host else peer.address
-        dial = partial(_dial_tls, address.ca) if address.tls else None
-        return Client(url, signer=signer, default_port=address.port, dial=dial)
-
-
-def _dial_tls(ca: str | None, host: str, port: int) -> socket.socket:
-    with socket.create_connection((host, port), CONNECT_WITHIN_S) as connection:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return _tls_context(ca).wrap_socket(connection)
-
-
-@cache
-def _tls_context(ca: str | None) -> ssl.SSLContext:
-    """Return a TLS context that checks the issuer but not the name, as verwalter does for its peers."""
-    context = ssl.create_default_context(cafile=ca)
-    context.check_hostname = False
-    return context
+        return agent_at(address, signer, None if peer is own else peer.address)

@@ -29,6 +29,7 @@ from manor.kernel.sd_notify import notify
 from manor.model.ingress.routes import served_domains
 from manor.model.limits import INCOMING_CONNECTIONS_MAX, OPEN_FILES
 from manor.model.schedule import Envelope
+from manor.model.wal_copies import DIRECTORY as WAL_COPIES_DIRECTORY
 from manor.trust.keys import REMOVED_FILE
 from manor.trust.requests import RequestVerifier
 from manor.verwalter import service_manager
@@ -68,6 +69,7 @@ from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.settings import Options, Secrets, StartupError, read_secrets, read_settings
 from manor.verwalter.storage import Storage, StorageError
 from manor.verwalter.volume_workers import VolumeWorkers
+from manor.verwalter.wal_copies import WalCopies
 
 log = logging.getLogger(__name__)
 
@@ -221,6 +223,7 @@ class Daemon:
         if not options.dry_run:
             self.deployer.on_progress = self.applied_schedule.note_progress
             self.network.on_change.append(self.applied_schedule.note_members)
+        self.wal_copies = WalCopies(options.storage_dir / WAL_COPIES_DIRECTORY, self.node, peers)
         self.backups = self.deployer.backups = BackupStore(options.storage_dir / "backups", self.node, peers)
         self.node.errors_counted = lambda: len(errors) + len(self.deployer.failed)
         history = History(options.storage_dir / "history", settings.history)
@@ -289,6 +292,7 @@ class Daemon:
             session=session,
             cantal_url=self.options.cantal_url,
         )
+        service.add(*self.wal_copies.routes())
         service.add(self.backups.route(), *self.volume_workers.routes())
         service.add(
             *routes(parts, self.health, self._certificate_handlers),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import shlex
 import subprocess
+from collections.abc import Collection
 from typing import Final
 
 from msgspec.structs import replace
@@ -25,7 +26,8 @@ from manor.model.role_state import cluster_state
 from manor.model.stored_backups import corrected_times
 from manor.model.views.volumes import Inventory, take_inventory
 from manor.provision.calls import Call
-from manor.provision.remote import Remote, RemoteFailed
+from manor.provision.joining import in_parallel
+from manor.provision.remote import NodeTooOld, Remote, RemoteFailed
 from manor.shell import shell_script
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.node_streams import run_on
@@ -43,13 +45,22 @@ _LATER_OPERATIONS: Final = {
     "remove": Feature.BACKUP_TOOLS,
     "check-upload": Feature.CONTENT_CHECKS,
     "check-used": Feature.CONTENT_CHECKS,
+    "catch-up": Feature.CONTINUOUS_BACKUPS,
+    "notes": Feature.CONTINUOUS_BACKUPS,
 }
-_SLOW_OPERATIONS: Final = {"back-up": "the backup", "drill": "the drill", "stage": "the restore"}
+_SLOW_OPERATIONS: Final = {
+    "back-up": "the backup",
+    "drill": "the drill",
+    "stage": "the restore",
+    "catch-up": "the latest writes",
+}
 
 
 def call(remote: Remote, request: Request) -> Response:
     """Send a request to a node, and return its response. Raises BackupFailed, RemoteFailed."""
     send = dataclasses.replace(_BACKUP, needs=_LATER_OPERATIONS.get(request.operation, _BACKUP.needs))
+    if request.snapshot is not None and request.snapshot.needs_continuous_backups:
+        send = dataclasses.replace(send, needs=Feature.CONTINUOUS_BACKUPS)
     task = _SLOW_OPERATIONS.get(request.operation)
     awaited = f"{task} of {request.volume}" if task else "the backups"
     with announce_if_slow(Waiting(awaited, [remote.login])):
@@ -125,6 +136,20 @@ class BackupNodes:
                 snapshots.append(replace(file, cluster=listing.id, restored=file.volume_id in restored))
         return replace(listing, snapshots=snapshots)
 
+    def catch_up(self, project: str, nodes: Collection[str]) -> list[str]:
+        """Have nodes upload a project's latest writes. Return the volumes that are as in their last increment."""
+
+        def catch_up_on(node: str) -> list[str]:
+            try:
+                return self.call(node, Request(operation="catch-up", volume=project)).current
+            except NodeTooOld:
+                return []
+            except ManorError as error:
+                self.transfer.say(f"warning: {node} may have later writes than the repository: {error}")
+                return []
+
+        return [key for current in in_parallel(catch_up_on, sorted(nodes)) for key in current]
+
     def measure(self, snapshot: Snapshot, key: str, node: str) -> Space | None:
         """Return what a restore needs on `node`, and what it has. None if a node is too old to tell."""
         try:
@@ -133,6 +158,8 @@ class BackupNodes:
             needed = self.call(snapshot.node, Request(operation="measure", snapshot=snapshot)).space.needed
             space = self.call(node, Request(operation="measure", volume=key)).space
         except RemoteFailed:
+            if snapshot.needs_continuous_backups:  # an older node would restore it without its WAL
+                raise
             return None
         return replace(space, needed=needed + (snapshot.size or 0))
 
@@ -156,11 +183,11 @@ class BackupNodes:
         if reader.returncode != 0:
             raise ManorError(f"cannot read {snapshot.id} on {snapshot.node}")
 
-    def back_up(self, key: str) -> Snapshot | None:
+    def back_up(self, key: str, set_id: str = "") -> Snapshot | None:
         """Take a backup of a volume and return it, or None if the volume is excluded."""
         if (pin := self.transfer.pins().get(key)) is None:
             raise ManorError("it was deleted meanwhile")
-        response = self.call(pin.host, Request(operation="back-up", volume=key))
+        response = self.call(pin.host, Request(operation="back-up", volume=key, set_id=set_id))
         if response.doubt:
             self.transfer.say(f"warning: {key}: {response.doubt}")
         return next(iter(response.snapshots), None)

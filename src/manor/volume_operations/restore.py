@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -26,12 +25,15 @@ from manor.backup.restore_plan import (
     restored_releases,
 )
 from manor.config.errors import ManorError
+from manor.http.agent_clock import cluster_time
 from manor.model.responses import NodeInfo
 from manor.model.views.migrations import migration_warnings
-from manor.model.views.volumes import take_inventory
+from manor.model.views.volumes import Inventory, take_inventory
 from manor.transfer.order import Content
 from manor.volume_operations import legacy
 from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.release_times import fetch_periods
+from manor.volume_operations.restored_logins import reporting_logins
 from manor.volume_operations.verify import verify_operation
 from manor.volumes.operation import Operation, Step
 from manor.volumes.path_volumes import deployed_mounts
@@ -55,7 +57,7 @@ class Restore:
         """Follow and verify the same request of an interrupted command, if that is still running."""
         operation = self.nodes.transfer.operations.resume(self._digest)
         if operation is not None:
-            verify_operation(self.nodes.transfer, operation)
+            self._verify(operation)
         return operation
 
     def plan(self) -> CheckedPlan:
@@ -86,6 +88,9 @@ class Restore:
         facts = _pin_shipped_directories(self.nodes, plan, checked.facts)
         steps = [_operation_step(step, facts) for step in plan.steps]
         chosen = chosen_backups(plan, self.request, facts)
+        # A node that was only cut off has taken writes until its fence. A replay to the end gets them too.
+        if any(step.snapshot and step.snapshot.replay and step.snapshot.replay.moment is None for step in plan.steps):
+            self.nodes.catch_up(self.request.name.partition("/")[0], access.set_fences)
         mounts = {step.volume: step.snapshot.mount for step in plan.steps if step.snapshot and step.snapshot.mount}
         operation = Operation(
             reason="a restore",
@@ -102,8 +107,12 @@ class Restore:
             operation = access.operations.run(operation, contents)
         else:
             operation = replace(operation, deferred=legacy.restore(self.nodes, plan, facts))
-        verify_operation(access, operation)
+        self._verify(operation)
         return operation
+
+    def _verify(self, operation: Operation) -> None:
+        with reporting_logins(self.nodes, operation):
+            verify_operation(self.nodes.transfer, operation)
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,19 +163,26 @@ def _operation_step(step: RestoreStep, facts: ClusterFacts) -> Step:
 
 def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: bool) -> ClusterFacts:
     project = request.name.partition("/")[0]  # a volume may have been backed up under another name
-    listing = nodes.list_all(project, stored_only=stored_only)
     members = nodes.transfer.agent.get("/v1/nodes", dict[str, NodeInfo])
     schedule = nodes.transfer.schedule()
     pins = read_pins(schedule)
     inventory = take_inventory(schedule, members)
+    now = int(cluster_time() * 1000)
+    current = [] if stored_only else nodes.catch_up(project, _nodes_with_later_writes(request, inventory))
+    listing = nodes.list_all(project, stored_only=stored_only)
+    has_streams = any(is_selected(piece.stream.volume, project) for piece in listing.continuous.pieces)
     move_sources = {
         key: pin.move_source for key, pin in pins.items() if pin.move_source in inventory.volumes[key].copies
     }
     facts = ClusterFacts(
         id=listing.id,
-        now=int(time.time() * 1000),
+        now=now,
         snapshots=listing.snapshots,
         restore_points=listing.restore_points,
+        continuous=listing.continuous,
+        current=current,
+        place=listing.place,
+        periods=fetch_periods(nodes.transfer.agent, project) if has_streams else {},
         pins=pins,
         inventory=inventory,
         move_sources=move_sources,
@@ -181,6 +197,16 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
     lost = (key for key in pins if is_selected(key, target) and facts.condition(key) == "lost")
     unsuitable = {key: [host for host in homes if not nodes.transfer.has_room(key, host)] for key in lost}
     return dataclasses.replace(facts, unsuitable=unsuitable)
+
+
+def _nodes_with_later_writes(request: RestoreRequest, inventory: Inventory) -> set[str]:
+    """Return the nodes that may have writes which the request wants, and the repository lacks as yet."""
+    volumes = [volume for key, volume in inventory.volumes.items() if is_selected(key, request.name)]
+    if request.snapshot is None and any(volume.lost for volume in volumes):  # any node may have the second copy
+        return inventory.live_nodes
+    if request.at is not None:
+        return inventory.live_nodes.intersection(volume.node for volume in volumes)
+    return set()
 
 
 def _check_nodes(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> None:

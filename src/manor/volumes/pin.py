@@ -49,6 +49,9 @@ class OffSiteBackup(_Record, frozen=True, kw_only=True):
     ts: int
     volume_id: str = ""
     drill_passed: bool | None = None  # the volume's last drill, which may have used an earlier backup
+    generation: int = 0  # older releases have none of these three
+    set_id: str = ""
+    has_database: bool = False
 
 
 class SavedCopy(_Record, frozen=True, kw_only=True):

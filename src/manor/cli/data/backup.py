@@ -19,6 +19,7 @@ from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.config.errors import ManorError, NotFound
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes, is_selected
+from manor.volume_operations.backup_sets import back_up_together
 
 
 def _nodes(context: Context) -> BackupNodes:
@@ -37,17 +38,17 @@ def _now(context: Context) -> int:
     taken = {}
     for key in keys:
         changes.pending(key, f"{key} was not backed up; it is safe to repeat the command")
-    for key in keys:
-        try:
-            snapshot = nodes.back_up(key)
-        except ManorError as error:
-            context.warn(f"{key}: {error}")
+    for attempt in back_up_together(nodes, keys):
+        key = attempt.volume
+        if attempt.error is not None:
+            context.warn(f"{key}: {attempt.error}")
             status = FAILED
-        else:
-            print(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})" if snapshot else f"{key}: excluded")
-            changes.forget(key)  # that line says it
-            if snapshot is not None:
-                taken[key] = snapshot.time
+            continue
+        snapshot = attempt.snapshot
+        print(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})" if snapshot else f"{key}: excluded")
+        changes.forget(key)  # that line says it
+        if snapshot is not None:
+            taken[key] = snapshot.time
     listed = partial(backups_listed, taken)  # by `manor volumes`
     nodes.transfer.connection.wait(listed, within_s=math.inf, quiet_s=REPORT_ARRIVES_WITHIN_S, needs_leader=False)
     return status
@@ -122,8 +123,9 @@ def _remove_arguments(parser: Parser) -> None:
 def _restore_arguments(parser: Parser) -> None:
     parser.add_argument("name", metavar="NAME", help="PROJECT or [PROJECT/]VOLUME, as `manor backup list` shows it")
     which = parser.add_mutually_exclusive_group()
-    text = "use the newest backup up to this time: `yesterday`, `3h ago`, `2026-12-24 18:00`"
+    text = "go back to this moment, or the last backup before it: `16:02:30`, `yesterday`, `3h ago`, `2026-12-24 18:00`"
     which.add_argument("--at", metavar="TIME", type=parse_time, help=text)
+    which.add_argument("--before", metavar="RELEASE", help="go back to just before the update to this release began")
     which.add_argument("--snapshot", metavar="ID", help="use this snapshot")
     parser.add_argument("--from-cluster", metavar="ID", help="use only this CLUSTER of `manor backup list`")
     parser.add_argument("--node", help="the node for lost and new volumes; implies --lost")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import hashlib
 import os
 import re
@@ -13,12 +14,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.backup.config import NEVER, S3_KEYS, BackupConfig, BackupSettings, Repository, sftp_destination
+from manor.backup.config import NEVER, S3_KEYS, WINDOW_S, BackupConfig, BackupSettings, Repository, sftp_destination
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request
 from manor.cli.runner import Context, Parser
 from manor.client import changes
+from manor.client.tables import span_ms
 from manor.config.errors import ManorError
+from manor.config.units import parse_duration
 from manor.kernel.files import write_whole
 from manor.model.cron import schedule_problem
 from manor.provision.credentials import require_current_release
@@ -30,6 +33,8 @@ from manor.provision.survey import Survey, publish, survey_cluster
 from manor.volume_operations.backup_nodes import call
 
 _SUBJECT: Final = "backups"
+_WINDOW_MIN_S: Final = 3600.0
+_WINDOW_MAX_S: Final = 365 * 86_400.0
 
 
 def enable_arguments(parser: Parser) -> None:
@@ -38,6 +43,8 @@ def enable_arguments(parser: Parser) -> None:
     add("--schedule", type=_schedule, help="a cron expression in UTC, or `every 6h` (default: 17 2 * * *)")
     add("--drill-schedule", type=_drill_schedule, help="the same for restore drills, or `never` (default: 47 4 * * 0)")
     add("--keep", type=_retention, help="the retention (default: last=3,daily=7,weekly=4,monthly=6)")
+    text = "how long any moment can be restored, or `off` (default: 7d, or off if an older manor has enabled backups)"
+    add("--window", type=_window, help=text)
     add("--key-file", metavar="FILE", type=Path, help="the recovery key of an existing repository")
     add("--ssh-key", metavar="FILE", type=Path, help="for SFTP: a private key without a passphrase")
     add("--known-hosts", metavar="FILE", type=Path, help="for SFTP: the server's host key, from `ssh-keyscan`")
@@ -51,6 +58,14 @@ def _schedule(text: str) -> str:
 
 def _drill_schedule(text: str) -> str:
     return text if text == NEVER else _schedule(text)
+
+
+def _window(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        seconds = 0.0 if text == "off" else parse_duration(text)
+        if text == "off" or _WINDOW_MIN_S <= seconds <= _WINDOW_MAX_S:
+            return seconds
+    raise argparse.ArgumentTypeError("write a duration from 1h to 365d, such as `7d`, or `off`")
 
 
 def _retention(text: str) -> dict[str, int]:
@@ -117,7 +132,7 @@ def enable(context: Context) -> None:
     survey = survey_cluster(SshNodes(cluster), cluster.file)
     record = require_current_release(survey)
     known = Repository(location=options.repository, key="")
-    before = record.backups.config or BackupConfig(repository=known, cluster=record.id)
+    before = record.backups.config or BackupConfig(repository=known, cluster=record.id, window_s=WINDOW_S)
     repository = _repository(options, before.repository if before.repository.location == known.location else known)
     remotes = [cluster.remote(survey.logins[name]) for name in survey.configured]
     in_parallel(lambda remote: install_restic(remote, context.display), remotes)
@@ -131,8 +146,14 @@ def enable(context: Context) -> None:
     if unwritable := next((response.unwritable for response in found if response.unwritable), None):
         context.warn(f"you can restore, but not back up yet: {unwritable.text}")
     schedule, keep = options.schedule or before.schedule, options.keep or before.keep
+    window_s = before.window_s if getattr(options, "window", None) is None else options.window
     config = BackupConfig(
-        repository=repository, cluster=record.id, repository_id=found[0].id, schedule=schedule, keep=keep
+        repository=repository,
+        cluster=record.id,
+        repository_id=found[0].id,
+        schedule=schedule,
+        keep=keep,
+        window_s=window_s,
     )
     is_same_location = before.repository.location == repository.location
     was_unidentified = record.backups.config is not None and not before.repository_id
@@ -151,6 +172,14 @@ def enable(context: Context) -> None:
     if repository.key == before.repository.key and options.key_file is None:
         print(f"the recovery key is unchanged, and saved in {_save_key(key_directory, repository.key)}")
     print(f"every volume is backed up at `{schedule}` (UTC); `manor backup now` takes a backup at once")
+    if not window_s:
+        print("only those backups can be restored; with `--window 7d`, any moment of the last week can")
+    elif older := [remote.login for remote, response in zip(remotes, found, strict=True) if not response.is_continuous]:
+        context.warn(
+            f"continuous backups need a newer manor on {', '.join(older)}; run `manor setup`, then repeat this"
+        )
+    else:
+        print(f"continuous backups begin now, and keep {span_ms(1000 * window_s)}; `manor backup list` shows them")
 
 
 def _save_key(directory: Path, key: str) -> Path:

@@ -9,6 +9,7 @@ from manor.config.errors import ManorError
 from manor.model.schedule_parts import role_part
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.backup_sets import back_up_together
 from manor.volumes.pin import excluded_volumes
 
 
@@ -22,11 +23,11 @@ def require_backups(transfer: VolumeAccess, roles: Iterable[str]) -> None:
 
 def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
     """Back up the roles' volumes. Raises ManorError at the first backup that fails."""
-    for key in _volumes(transfer, roles):
-        try:
-            snapshot = BackupNodes(transfer).back_up(key)
-        except ManorError as error:
-            raise ManorError(f"nothing was deployed, because the backup of {key} failed: {error}") from error
+    for attempt in back_up_together(BackupNodes(transfer), _volumes(transfer, roles)):
+        key = attempt.volume
+        if attempt.error is not None:
+            raise ManorError(f"nothing was deployed, because the backup of {key} failed: {attempt.error}")
+        snapshot = attempt.snapshot
         if snapshot is None:
             transfer.say(f"{key}: excluded")
         else:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import time
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import groupby
 
 import msgspec
@@ -11,16 +12,20 @@ from msgspec.structs import replace
 
 from manor.backup import history
 from manor.backup.config import NOT_ENABLED
+from manor.backup.continuous import moments
 from manor.backup.history import THIS_CLUSTER, format_time, short_id
 from manor.backup.model import STORED, Snapshot
 from manor.backup.protocol import Request
 from manor.backup.restore_plan import is_selected
 from manor.cli.confirmation import confirm
+from manor.cli.data.backup_spans import describe_spans, span_document
 from manor.cli.runner import Context
 from manor.client import changes
 from manor.config.errors import ManorError
+from manor.http.agent_clock import cluster_time
 from manor.model.backup_status import VolumeBackupStatus
 from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.release_times import fetch_periods
 from manor.volumes.pin import VolumePin
 from manor.volumes.space import format_size
 
@@ -48,7 +53,8 @@ def backed_up_name(context: Context, nodes: BackupNodes, *, stored_only: bool = 
         return name
     volumes = set(nodes.transfer.pins())
     if not any(is_selected(key, name) for key in volumes):
-        volumes.update(snapshot.volume for snapshot in nodes.list_all(None, stored_only=stored_only).snapshots)
+        listing = nodes.list_all(None, stored_only=stored_only)
+        volumes.update(listing.continuous.volumes(), (snapshot.volume for snapshot in listing.snapshots))
     return selected_name(context, volumes) or name
 
 
@@ -61,13 +67,14 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
     if not (listing.id or listing.snapshots or saved or options.stored):
         raise ManorError(NOT_ENABLED)
     statuses = _fetch_statuses(context, nodes, name)
+    shared_sets = _sets_of_several_volumes(listing.snapshots)
     documents, rows = [], []
-    now = int(time.time() * 1000)
+    now = int(cluster_time() * 1000)
     for copies in _traced(listing.snapshots, listing.id, pins, now):
         snapshot = copies[0]
         is_own = snapshot.cluster == listing.id
         is_stored = snapshot.method == STORED
-        place = ",".join(sorted(copy.node for copy in copies)) if is_stored else "off-site"
+        place = ",".join(sorted(copy.node for copy in copies)) if is_stored else listing.place
         drill = _drill_result(snapshot, statuses.get(snapshot.volume))
         document = msgspec.to_builtins(replace(snapshot, cluster="") if is_stored else snapshot)
         if options.all or (is_stored == options.stored and not snapshot.spare):  # programs expect the ids of one kind
@@ -75,13 +82,19 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
         rows.append([
             snapshot.volume, format_time(snapshot.time), snapshot.method, short_id(snapshot),
             THIS_CLUSTER if is_own else snapshot.cluster[:8], format_size(snapshot.size), place, drill or "-",
-            _note(snapshot, pins.get(snapshot.volume), now, is_own=is_own),
+            _note(snapshot, pins.get(snapshot.volume), now, shared_sets, is_own=is_own),
         ])  # fmt: skip
     for key, file in saved.items():
         rows.append(
             [key, format_time(file.ts), "saved", "-", THIS_CLUSTER, format_size(file.size), file.place, "-", ""]
         )
+    spans = [span for span in moments.spans(listing.continuous) if is_selected(span.volume, name)]
+    if options.all:
+        documents += [span_document(span, listing.place) for span in spans]
     context.print_listing(documents, _HEADER, rows)
+    if not options.json:
+        for line in describe_spans(spans, listing.id, statuses, partial(fetch_periods, nodes.transfer.agent)):
+            print(line)
     if not (listing.id or options.stored):
         context.warn(f"off-site {NOT_ENABLED}")
     for key, status in statuses.items():
@@ -101,13 +114,21 @@ def _traced(
     return [copies[identity] for identity in sorted(copies)]
 
 
-def _note(snapshot: Snapshot, pin: VolumePin | None, now: int, *, is_own: bool) -> str:
+def _sets_of_several_volumes(snapshots: Sequence[Snapshot]) -> set[str]:
+    members = {(snapshot.set_id, snapshot.volume) for snapshot in snapshots if snapshot.set_id}
+    counts = Counter((set_id, key.partition("/")[0]) for set_id, key in members)
+    return {set_id for (set_id, _), count in counts.items() if count > 1}
+
+
+def _note(snapshot: Snapshot, pin: VolumePin | None, now: int, shared_sets: Collection[str], *, is_own: bool) -> str:
     if snapshot.stale:
         return f"stale copy on {snapshot.node}"
     is_deleted = is_own and (pin is None or pin.id not in ("", snapshot.volume_id))
     if is_deleted:
         return "deleted volume"
     notes = ["spare"] if snapshot.spare else []
+    if snapshot.set_id in shared_sets:
+        notes.append(f"set {snapshot.set_id}")
     if snapshot.is_misdated(now):
         notes.append(f"wrong clock: dated {format_time(snapshot.recorded_time)}")
     return ", ".join(notes)
@@ -138,6 +159,8 @@ def _fetch_statuses(context: Context, nodes: BackupNodes, name: str | None) -> d
 def _failures(key: str, status: VolumeBackupStatus) -> Iterator[str]:
     if status.failure:
         yield f"the last backup of {key} failed: {status.failure.text}"
+    if status.continuity and status.continuity.failure:
+        yield f"the continuous backup of {key} has a gap: {status.continuity.failure.text}"
     if status.drill and status.drill.failed:
         yield f"the last drill of {key} failed: {status.drill.text}"
     if status.damage:

@@ -16,6 +16,7 @@ from manor.config.units import parse_duration
 from manor.deployment.plan.requests import describe_restore
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.fencing import lifting_fences_on_failure
+from manor.volume_operations.release_times import fetch_periods, moment_before
 from manor.volume_operations.restore import Restore
 
 _END_OF_TIME_MS: Final = 2**62
@@ -30,17 +31,27 @@ def parse_time(text: str, now: datetime | None = None) -> int:
     try:
         if text.endswith(" ago"):
             return int((now.timestamp() - parse_duration(text.removesuffix(" ago"))) * 1000)
+        if re.fullmatch("[0-9]{1,2}(:[0-9]{2}){1,2}", text):  # the last time that a clock has shown this
+            today = datetime.fromisoformat(f"{now.date()} {text.zfill(len(text) + (text[1] == ':'))}")
+            text = str(today if today <= now else today - timedelta(days=1))
         length = timedelta(days=1) if re.fullmatch("[0-9-]+", text) else timedelta(seconds=1)
         return int((datetime.fromisoformat(text) + length).timestamp() * 1000) - 1
     except (ValueError, OverflowError):
-        raise argparse.ArgumentTypeError("write `yesterday`, `3h ago`, `2026-12-24` or `2026-12-24 18:00`") from None
+        raise argparse.ArgumentTypeError(
+            "write `16:02:30`, `yesterday`, `3h ago`, `2026-12-24` or `2026-12-24 18:00`"
+        ) from None
+
+
+def _moment_before(nodes: BackupNodes, name: str, version: str) -> int:
+    project = name.partition("/")[0]
+    return moment_before(version, project, fetch_periods(nodes.transfer.agent, project))
 
 
 def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
     request = RestoreRequest(
         name=name,
         into=options.project_name,
-        at=options.at,
+        at=options.at if getattr(options, "before", None) is None else _moment_before(nodes, name, options.before),
         snapshot=options.snapshot,
         from_cluster=options.from_cluster,
         node=options.node,

@@ -11,7 +11,7 @@ import time
 from typing import Final
 
 from manor.model.backup_status import LATE_AFTER_MS as LATE_AFTER_MS
-from manor.model.backup_status import UNSAFE, FailureCause, NodeBackups
+from manor.model.backup_status import UNSAFE, Continuity, FailureCause, NodeBackups
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.errors import Errors
 
@@ -40,6 +40,8 @@ def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
             found.append(f"the backup of {key} failed: {CAUSES[status.failure.cause]}")
         elif due is not None and now > due + LATE_AFTER_MS:
             found.append(f"the backup of {key} is late")
+        if status is not None and status.continuity is not None:
+            found += _describe_gap(key, status.continuity, now)
         if status is not None and status.method == UNSAFE:
             found.append(f"the backup of {key} may not restore, because its database could not be paused for a copy")
         if status is not None and status.retention_failure is not None:
@@ -50,6 +52,13 @@ def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
         if status.load_failure is not None:
             found.append(f"the dump of {key} cannot be loaded; `manor backup list` shows why")
     return "; ".join(found) or None
+
+
+def _describe_gap(key: str, continuity: Continuity, now: int) -> list[str]:
+    if continuity.failure is None and not continuity.is_behind(now):
+        return []
+    cause = "`manor backup list` shows more" if continuity.failure is None else CAUSES[continuity.failure.cause]
+    return [f"the continuous backup of {key} has a gap: {cause}"]
 
 
 async def watch_backups(errors: Errors) -> None:

@@ -150,4 +150,6 @@ def _with_reported_backup(key: str, pin: VolumePin, nodes: Mapping[str, NodeFact
     backup = msgspec.convert(node.off_site_backups[key], OffSiteBackup)
     is_of_earlier_volume = pin.id not in ("", backup.volume_id)
     is_of_earlier_stay = pin.off_site is not None and backup.ts < min(pin.off_site.ts, pin.began_at)
+    if pin.off_site is not None and backup.generation and pin.off_site.generation:
+        is_of_earlier_stay = backup.generation < pin.off_site.generation
     return pin if is_of_earlier_volume or is_of_earlier_stay else replace(pin, off_site=backup)

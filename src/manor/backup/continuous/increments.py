@@ -1,0 +1,105 @@
+"""Back up a volume that has no stream, if it has changed."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import time
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.backup import methods, redis, take
+from manor.backup.continuous.repository import INCREMENT_TAG
+from manor.backup.databases import POSTGRES, find_servers
+from manor.backup.model import Target
+from manor.backup.node import Node, now_ms
+from manor.backup.paused_copy import CannotCopy
+from manor.kernel.files import write_whole
+from manor.model.backup_status import UNSAFE
+
+EVERY_S: Final = 240.0  # with the time of a backup, that is at least every five minutes
+_REST_FACTOR: Final = 20  # a volume rests this many times as long as its backup has taken
+_UNSUITABLE_REST_S: Final = 6 * 3600.0
+_COARSE_NS: Final = 1_000_000_000
+_STATE_FILE: Final = "increment.json"
+
+
+class Increment(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of looking at a volume."""
+
+    protected_until: int | None = None  # None: it gets no increments
+    rest_s: float = EVERY_S
+    obstacle: str = ""
+
+
+class _State(msgspec.Struct, frozen=True, kw_only=True):
+    fingerprint: str = ""
+    sequence: int = 0
+
+
+def back_up_changes(node: Node, key: str, *, is_streamable: bool) -> Increment:
+    """Take an increment unless the last one is still current. `is_streamable`: leave PostgreSQL to its stream.
+
+    Raises ManorError, OSError, and BlockingIOError if a backup or restore of the volume is running.
+    """
+    began_at = time.monotonic()
+    now = now_ms()
+    file = node.directory_of(key) / _STATE_FILE
+    with take.working_on(node, key, wait=False) as work:
+        target = node.target(key)
+        if is_streamable and POSTGRES in find_servers(target.path).values():
+            return Increment()
+        state = _read_state(file)
+        if (pid := redis.find_server(target)) is not None and not redis.has_append_only_file(pid):
+            redis.save(target, pid, only_changes=True)
+        fingerprint = _fingerprint(node, target)
+        if fingerprint != state.fingerprint or not fingerprint:
+            # The number survives the loss of the state, and a clock that is set back.
+            state = _State(fingerprint=fingerprint, sequence=max(state.sequence + 1, now))
+            try:
+                _store(node, target, state.sequence, work)
+            except CannotCopy as error:
+                return Increment(rest_s=_UNSUITABLE_REST_S, obstacle=error.reason)
+            write_whole(file, msgspec.json.encode(state))
+    return Increment(protected_until=now, rest_s=max(EVERY_S, _REST_FACTOR * (time.monotonic() - began_at)))
+
+
+def _store(node: Node, target: Target, sequence: int, work: Path) -> None:
+    snapshot = take.describe(node, f"{target.sandbox}/{target.name}")
+    capture = methods.capture_files(target, work)
+    if capture.stream is not None or capture.method == UNSAFE:
+        raise CannotCopy("method", "its database is too large or too busy for a short pause")
+    snapshot = replace(snapshot, method=capture.method, sequence=sequence)
+    take.store(node, target, snapshot, capture, work, tag=INCREMENT_TAG)
+
+
+def _read_state(file: Path) -> _State:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=_State)
+    except (FileNotFoundError, msgspec.MsgspecError):
+        return _State()
+
+
+def _fingerprint(node: Node, target: Target) -> str:
+    """Return a digest that changes with any file, the generation or the repository.
+
+    It is empty if a file has just changed, because another change might leave its time as it is.
+    """
+    config = node.config()
+    pin = node.pin(f"{target.sandbox}/{target.name}")
+    digest = hashlib.blake2b(repr((config.repository_identity, config.cluster, pin and pin.generation)).encode())
+    now_ns = time.time_ns()
+    for directory, subdirectories, names, descriptor in os.fwalk(target.path):
+        subdirectories.sort()
+        # SQLite's readers write to the index of its WAL.
+        for name in sorted(name for name in (*subdirectories, *names) if not name.endswith("-shm")):
+            with contextlib.suppress(FileNotFoundError):
+                status = os.lstat(name, dir_fd=descriptor)
+                if abs(now_ns - status.st_ctime_ns) < _COARSE_NS:
+                    return ""
+                digest.update(os.fsencode(f"{directory}/{name}\0{status.st_size} {status.st_ctime_ns}\0"))
+    return digest.hexdigest()

@@ -1,0 +1,92 @@
+"""Which moments the continuous backups can restore. No I/O.
+
+A restore's plan chooses among backups. So each stream is turned into one: its base, with the WAL to replay, dated at
+the moment that it reaches. The rules on stale copies, clusters and generations then apply as to any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from manor.backup.continuous.model import Base, Listing, Piece, unbroken_run
+from manor.backup.model import Replay, Snapshot
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Span:
+    """A time in which a volume can be restored to any moment, or to within minutes."""
+
+    volume: str
+    cluster: str
+    since: int
+    until: int
+    is_wal: bool
+    id: str  # of its stream, or of its first increment
+    snapshot_ids: Sequence[str]
+
+
+def candidates(listing: Listing, at: int | None) -> list[Snapshot]:
+    """Return the increments, and each stream as a backup at the time `at`, or as near before it as the stream gets."""
+    found = list(listing.increments)
+    for pieces in listing.streams().values():
+        usable = [one for one in _usable_bases(listing, pieces) if at is None or one[0].time <= at]
+        if usable:
+            base, snapshot, until = max(usable, key=lambda one: (one[2] if at is None else min(one[2], at), one[0].end))
+            moment = at if at is not None and at < until else None
+            replay = Replay(
+                stream=pieces[0].stream.id, redo=base.redo, consistent=base.end, base_time=snapshot.time, moment=moment
+            )
+            found.append(replace(snapshot, time=until if moment is None else moment, replay=replay))
+    return found
+
+
+def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[tuple[Base, Snapshot, int]]:
+    """Yield the bases that the stream makes consistent, each with the time that it reaches from there."""
+    for base, snapshot in listing.bases_of(pieces):
+        run = unbroken_run(pieces, base.redo)
+        if run and run[-1].end >= base.end:
+            yield base, snapshot, max(run[-1].until, base.time)
+
+
+def spans(listing: Listing) -> list[Span]:
+    """Return the spans of all volumes, oldest first. What lies between two of a volume is a gap."""
+    found = []
+    for pieces in listing.streams().values():
+        stream = pieces[0].stream
+        ids = [piece.id for piece in pieces] + [snapshot.id for _, snapshot in listing.bases_of(pieces)]
+        beginnings: dict[int, int] = {}
+        for base, _, until in _usable_bases(listing, pieces):
+            beginnings.setdefault(until, base.time)
+        found += [
+            Span(
+                volume=stream.volume,
+                cluster=stream.cluster,
+                since=since,
+                until=until,
+                is_wal=True,
+                id=stream.id[:8],
+                snapshot_ids=ids,
+            )
+            for until, since in beginnings.items()
+        ]
+    increments: dict[tuple[str, str, str], list[Snapshot]] = {}
+    for snapshot in sorted(listing.increments, key=lambda snapshot: (snapshot.generation, snapshot.sequence)):
+        increments.setdefault((snapshot.volume, snapshot.cluster, snapshot.volume_id), []).append(snapshot)
+    for (volume, cluster, _), own in increments.items():
+        ids = [snapshot.id for snapshot in own]
+        first, last = own[0], own[-1]
+        found.append(
+            Span(
+                volume=volume,
+                cluster=cluster,
+                since=first.time,
+                until=last.time,
+                is_wal=False,
+                id=first.id[:8],
+                snapshot_ids=ids,
+            )
+        )
+    return sorted(found, key=lambda span: (span.since, span.volume))

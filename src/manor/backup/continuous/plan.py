@@ -1,0 +1,71 @@
+"""Bring the continuous backups into the plan of a restore. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.backup.continuous.model import Listing
+from manor.backup.history import format_time
+from manor.backup.model import LaterFiles, Snapshot
+from manor.backup.sets import FILES
+from manor.model.views.events import Period
+
+_NEGLIGIBLE_MS: Final = 2000
+
+
+def with_later_files(chosen: Snapshot, later: Sequence[Snapshot], at: int) -> Snapshot:
+    """Return a backup of files, completed up to `at` from the next one if increments cover that time."""
+    following = next((snapshot for snapshot in later if snapshot.generation == chosen.generation), None)
+    if following is None or (chosen.method, following.method) != (FILES, FILES):
+        return chosen
+    if not (chosen.is_continuous or following.is_continuous):
+        return chosen
+    return replace(chosen, later_files=LaterFiles(snapshot=following.id, moment=at))
+
+
+def moment_of(snapshot: Snapshot) -> int:
+    """Return the moment that a restore of it reaches."""
+    return snapshot.time if snapshot.later_files is None else snapshot.later_files.moment
+
+
+def describe_shortfalls(
+    chosen: Sequence[Snapshot], listing: Listing, wanted: int | None, unchanged: Collection[str]
+) -> Iterator[str]:
+    """Yield a warning for each volume that falls short of the wanted time, or of a database whose rows may name it.
+
+    `unchanged` has the ids of the backups that are known to be current.
+    """
+    databases = [snapshot for snapshot in chosen if snapshot.is_continuous and snapshot.method != FILES]
+    rows_until = max(map(moment_of, databases), default=0)
+    streamed = {piece.stream.volume for piece in listing.pieces}
+    for snapshot in chosen:
+        moment = moment_of(snapshot)
+        if snapshot.id in unchanged:
+            continue
+        if snapshot.method == FILES and moment < rows_until:
+            yield (
+                f"{snapshot.volume} was last backed up at {format_time(moment)}, and the database reaches"
+                f" {format_time(rows_until)}; rows name missing files if any were written in between"
+            )
+        elif wanted is not None and snapshot.volume in streamed and moment < wanted - _NEGLIGIBLE_MS:
+            yield (
+                f"the continuous backup of {snapshot.volume} does not cover {format_time(wanted)}, so the writes after"
+                f" {format_time(moment)} are missing; `manor backup list` shows what it covers"
+            )
+
+
+def release_of(snapshot: Snapshot, periods: Mapping[str, Sequence[Period]]) -> str:
+    """Return the release whose migrations a replay's data has seen; nothing if an update was under way."""
+    running = [
+        (version, period)
+        for version, own in periods.items()
+        for period in own
+        if period.since <= snapshot.time and (period.until is None or snapshot.time < period.until)
+    ]
+    if snapshot.replay is None or len(running) != 1:
+        return snapshot.release if snapshot.replay is None else ""
+    [(version, period)] = running
+    return snapshot.release if period.since <= snapshot.replay.base_time else version

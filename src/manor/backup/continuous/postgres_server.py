@@ -1,0 +1,63 @@
+"""Find the PostgreSQL that runs on a volume, and say why it cannot be streamed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from manor.backup import dumps
+from manor.backup.continuous import wal_files
+from manor.backup.databases import POSTGRES
+from manor.backup.inside import containers_using
+from manor.backup.model import Target
+from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
+from manor.backup.split_databases import outside_parts
+from manor.lithos.databases.running import running_servers
+from manor.lithos.formats.state import Record
+
+
+class CannotStream(Exception):
+    """The message has the cause and the remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class PostgresServer:
+    container: Record
+    directory: str  # relative to the volume
+    control: wal_files.Control
+
+
+def find_server(target: Target) -> PostgresServer | None:
+    """Return the server that takes writes on a volume, if there is one. Raises OSError."""
+    for container in containers_using(target):
+        if container.scratch:
+            continue
+        for process in running_servers(container):
+            directory = process.directory_below(target.path) if process.engine.name == POSTGRES.name else None
+            if directory is not None and (control := wal_files.read_control(target.path, directory)).is_in_production:
+                return PostgresServer(container, directory, control)
+    return None
+
+
+def inspect(target: Target, server: PostgresServer) -> tuple[int, int]:
+    """Return the bytes of a segment and of a page, if a base and its WAL would restore the whole volume.
+
+    Raises CannotStream, OSError.
+    """
+    if not server.control.is_supported:
+        raise CannotStream("PostgreSQL is older than version 11; upgrade it")
+    if not server.control.has_full_page_writes:
+        raise CannotStream("`full_page_writes` is off; turn it on")
+    if parts := outside_parts(target.path, {server.directory: POSTGRES}, [server.container]):
+        raise CannotStream(f"the database keeps {parts[0]} outside this volume; move it inside")
+    if (other := dumps.file_beside(target.path, server.directory)) is not None:
+        raise CannotStream(f"the volume also has {other!r}; give the database a volume of its own")
+    if (sizes := wal_files.read_sizes(target.path, server.directory, server.control)) is None:
+        raise CannotStream("manor cannot read the WAL of this version of PostgreSQL; upgrade manor")
+    return sizes
+
+
+def describe_refusal(status: int, errors: str) -> str:
+    if status in (UNAVAILABLE, NO_SHELL):
+        return "the image lacks `pg_receivewal` or a shell; add them, as the official images do"
+    remedy = "it needs `wal_level` above minimal, a free WAL sender, and `local replication` in pg_hba.conf"
+    return f"PostgreSQL refuses `pg_receivewal` ({errors}); {remedy}"

@@ -1,0 +1,106 @@
+"""Complete a downloaded base with the WAL up to a moment."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from manor.backup.config import TRANSFER_WITHIN_S
+from manor.backup.continuous import wal_files
+from manor.backup.continuous.model import Piece, Stream, unbroken_run
+from manor.backup.continuous.repository import WAL_DIRECTORY, list_continuous
+from manor.backup.continuous.wal_records import find_cut
+from manor.backup.model import BackupFailed, Recovery, Replay
+from manor.backup.restic import Restic
+from manor.kernel.files import remove_tree
+from manor.kernel.rooted_paths import open_beneath_no_symlinks
+
+_REMEDY: Final = "choose an earlier moment with --at, or a scheduled backup with --snapshot"
+
+
+@dataclass(frozen=True, slots=True)
+class FetchedWal:
+    """Segments that end where the replay is to end."""
+
+    directory: Path
+    stream: Stream
+    recovery: Recovery
+
+
+def _needed_pieces(restic: Restic, replay: Replay) -> list[Piece]:
+    """Return the pieces to download. They are listed anew, because a later one may have superseded the plan's."""
+    run = unbroken_run(list_continuous(restic).streams().get(replay.stream, ()), replay.redo)
+    if not run:
+        raise BackupFailed("method", f"the WAL of this base is no longer in the repository; {_REMEDY}")
+    if replay.moment is not None:
+        enough = (
+            index for index, piece in enumerate(run) if piece.until > replay.moment and piece.end >= replay.consistent
+        )
+        return run[: next(enough, len(run)) + 1]
+    return run
+
+
+def wal_bytes(restic: Restic, replay: Replay) -> int:
+    """Return the most disk space that a replay's WAL takes."""
+    pieces = _needed_pieces(restic, replay)
+    return pieces[-1].end - pieces[0].start + 2 * pieces[0].stream.segment_bytes
+
+
+def fetch_wal(restic: Restic, replay: Replay, scratch: Path) -> FetchedWal:
+    """Download a replay's WAL, check that it is unbroken, and cut it. Raises BackupFailed, OSError."""
+    pieces = _needed_pieces(restic, replay)
+    stream = pieces[0].stream
+    directory = scratch / WAL_DIRECTORY
+    directory.mkdir()
+    for piece in pieces:
+        _add_piece(restic, piece, directory, scratch / "piece")
+    last = pieces[-1]
+    cut = find_cut(
+        directory, stream, redo=replay.redo, consistent=replay.consistent, moment=replay.moment, latest=last.until
+    )
+    if not cut.is_at_moment and cut.unbroken_until < max(last.end, replay.consistent):
+        place = stream.segment_name(cut.unbroken_until)
+        raise BackupFailed("method", f"the WAL has a gap in the segment {place}; {_REMEDY}")
+    for segment in directory.iterdir():
+        start = stream.position_of(segment.name)
+        if stream.segment_start(replay.redo) <= start < cut.position:
+            os.truncate(segment, min(cut.position - start, segment.stat().st_size))
+            os.truncate(segment, stream.segment_bytes)
+        else:
+            segment.unlink()
+    # The stream's very last record may have been read in the middle of a write.
+    position = cut.position if cut.is_at_moment else cut.last_record
+    return FetchedWal(directory, stream, Recovery(directory=stream.directory, position=position))
+
+
+def _add_piece(restic: Restic, piece: Piece, directory: Path, scratch: Path) -> None:
+    """Download a piece. Of two copies of a segment, the longer one contains the other."""
+    restic.run(["restore", "--no-lock", f"--target={scratch}", "--", piece.id], within_s=TRANSFER_WITHIN_S)
+    for segment in (scratch / WAL_DIRECTORY).iterdir():
+        status = segment.lstat()
+        known = directory / segment.name
+        is_segment = wal_files.SEGMENT_NAME.fullmatch(segment.name) and stat.S_ISREG(status.st_mode)
+        if is_segment and (not known.exists() or known.stat().st_size < status.st_size):
+            segment.rename(known)
+    remove_tree(scratch)
+
+
+def install_wal(wal: FetchedWal, data: Path) -> None:
+    """Make the segments the `pg_wal` of a downloaded base."""
+    with contextlib.ExitStack() as opened:
+        top = open_beneath_no_symlinks(data, wal.stream.directory, os.O_RDONLY | os.O_DIRECTORY)
+        opened.callback(os.close, top)
+        with wal_files.opened(data, f"{wal.stream.directory}/global/pg_control") as control:
+            status = os.fstat(control)
+        # The server decides by these modes whether its group may read the files.
+        file_mode = status.st_mode & 0o660
+        for segment in wal.directory.iterdir():
+            os.chown(segment, status.st_uid, status.st_gid)
+            segment.chmod(file_mode)
+        os.chown(wal.directory, status.st_uid, status.st_gid)
+        wal.directory.chmod(file_mode | (file_mode & 0o440) >> 2)
+        os.rename(wal.directory, "pg_wal", dst_dir_fd=top)

@@ -1,0 +1,47 @@
+"""Store and list the snapshots of continuous backups. Functions raise BackupFailed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+from urllib.parse import quote, unquote
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.backup.continuous.model import Listing, Piece
+from manor.backup.restic import Listed, Restic, snapshot_of, volume_tags
+
+PIECE_TAG: Final = "manor-wal"
+BASE_TAG: Final = "manor-base"
+INCREMENT_TAG: Final = "manor-increment"
+CONTINUOUS_TAGS: Final = (PIECE_TAG, BASE_TAG, INCREMENT_TAG)
+WAL_DIRECTORY: Final = "wal"  # in a piece, a spool, and a second node's copy
+
+
+def list_continuous(restic: Restic) -> Listing:
+    return continuous_among(restic.tagged(*CONTINUOUS_TAGS))
+
+
+def continuous_among(snapshots: Sequence[Listed]) -> Listing:
+    listing = Listing()
+    for listed in snapshots:
+        tags = listed.tag_values()
+        with contextlib.suppress(KeyError, ValueError, msgspec.DecodeError):  # manor has not made it
+            if PIECE_TAG in tags:
+                listing.pieces.append(replace(msgspec.json.decode(unquote(tags["piece"]), type=Piece), id=listed.id))
+            elif BASE_TAG in tags or INCREMENT_TAG in tags:
+                found = listing.bases if BASE_TAG in tags else listing.increments
+                found.append(replace(snapshot_of(listed), is_continuous=True))
+    return listing
+
+
+def store_piece(restic: Restic, piece: Piece, parent: int) -> None:
+    """Upload the segments in the directory `wal` of the directory with the descriptor `parent`."""
+    stream = piece.stream
+    tags = [*volume_tags(stream.volume, PIECE_TAG), f"stream={stream.id}", f"piece={quote(msgspec.json.encode(piece))}"]
+    words = ["backup", "--quiet", f"--host={stream.node}", f"--tag={','.join(tags)}", WAL_DIRECTORY]
+    restic.run_unlocking(words, prepare=partial(os.fchdir, parent))

@@ -1,0 +1,208 @@
+"""The continuous backups of a node: one child of `manor-backup.service`, which runs while there is a window.
+
+Its loop never waits for the repository. Each volume has a `Streamer`, which takes it over if PostgreSQL runs on it.
+The others get increments, one volume at a time. An hourly job deletes what has expired.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.backup.continuous import increments, maintenance, second_copy
+from manor.backup.continuous.increments import Increment
+from manor.backup.continuous.jobs import Job, Outcome
+from manor.backup.continuous.streamer import SPOOLS, Streamer
+from manor.backup.journal import logging_errors
+from manor.backup.model import Target, excluded_volumes, failure_of
+from manor.backup.node import Node, now_ms
+from manor.backup.pending_swap import is_being_replaced
+from manor.config.errors import ManorError
+from manor.model.backup_status import BackupFailure, Continuity
+from manor.volumes.pin import State, VolumePin, read_pins
+
+TICK_S: Final = 1.0
+FIRST_INCREMENT_AFTER_S: Final = 30.0  # a new volume's database is set up first
+_REFRESH_EVERY_S: Final = 60.0
+_PUBLISH_EVERY_S: Final = 30.0
+_RETRY_AFTER_S: Final = 60.0
+_BUSY_RETRY_AFTER_S: Final = 10.0
+_MAINTAIN_EVERY_S: Final = 3600.0
+
+
+@dataclass(slots=True)
+class _Volume:
+    streamer: Streamer
+    pin: VolumePin | None = None  # None: it is no longer this node's to back up
+    target: Target | None = None
+    job: Job[Increment] = field(default_factory=lambda: Job(Outcome[Increment]))
+    increment: Increment = field(default_factory=Increment)
+    increment_failure: BackupFailure | None = None
+    error: BackupFailure | None = None
+    published: Continuity | None = None
+    published_at: float = 0.0
+
+
+class Service:
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._volumes: dict[str, _Volume] = {}
+        self._read_stamps: tuple[int, ...] = ()
+        self._refresh_at = 0.0
+        self._copies = Job(Outcome[bool])
+        self._maintenance = Job(Outcome[int])
+        self._maintenance.wait_for(_MAINTAIN_EVERY_S / 4)
+        self._maintained_at: int | None = None
+        self._repository = node.config().repository_identity
+
+    def tick(self) -> bool:
+        """Do what is due. Return False if the settings have changed so that it must start again, or not at all."""
+        if not self._refresh():
+            return False
+        for key, volume in list(self._volumes.items()):
+            try:
+                volume.streamer.tick(volume.target, volume.pin)
+                volume.error = None
+            except (ManorError, OSError) as error:
+                volume.error = failure_of(error)
+            with logging_errors(key):
+                self._follow_files(key, volume)
+                self._publish(key, volume)
+            if volume.pin is None and volume.streamer.is_idle:
+                volume.job.cancel()
+                del self._volumes[key]
+        with logging_errors("continuous backups"):
+            self._upload_silent_copies()
+            self._maintain()
+        return True
+
+    def close(self) -> None:
+        for volume in self._volumes.values():
+            volume.streamer.close()
+
+    def _refresh(self) -> bool:
+        """Read the settings and the schedule again if they have changed."""
+        files = (self._node.config_file, self._node.schedule_file)
+        stamps = tuple(file.stat().st_mtime_ns if file.exists() else 0 for file in files)
+        if stamps == self._read_stamps and time.monotonic() < self._refresh_at:
+            return True
+        if not stamps[0] or not self._node.config().window_s:
+            return False
+        if self._node.config().repository_identity != self._repository:
+            return False
+        self._read_stamps = stamps
+        self._refresh_at = time.monotonic() + _REFRESH_EVERY_S
+        schedule = self._node.schedule()
+        excluded = excluded_volumes(schedule)
+        pins = {key: pin for key, pin in read_pins(schedule).items() if pin.host == self._node.name}
+        pins = {key: pin for key, pin in pins.items() if pin.state is State.PRESENT and key not in excluded}
+        spooled = ["/".join(spool.parts[-4:-2]) for spool in self._node.directory.glob(f"volumes/*/*/{SPOOLS}/*")]
+        for key in {*pins, *spooled, *self._volumes}:
+            with logging_errors(key):
+                self._follow_pin(key, pins.get(key))
+        return True
+
+    def _follow_pin(self, key: str, pin: VolumePin | None) -> None:
+        volume = self._volumes.get(key)
+        if volume is None:
+            volume = self._volumes[key] = _Volume(Streamer(self._node, key))
+            volume.job.wait_for(FIRST_INCREMENT_AFTER_S)
+        elif pin is not None and volume.pin is not None and pin.generation != volume.pin.generation:
+            volume.job.wait_for(FIRST_INCREMENT_AFTER_S)
+        previous = volume.target
+        volume.pin = pin
+        volume.target = None
+        if pin is not None:
+            self._node.follow_pin(key, pin)
+            volume.target = self._node.target(key)
+        if previous is None or volume.target is None or previous.daemons() != volume.target.daemons():
+            volume.streamer.look_again()
+
+    def _follow_files(self, key: str, volume: _Volume) -> None:
+        if (outcome := volume.job.collect()) is not None:
+            if outcome.result is not None:
+                volume.increment = outcome.result
+                volume.increment_failure = None
+                volume.job.wait_for(outcome.result.rest_s)
+            elif outcome.failure is not None:
+                volume.increment_failure = outcome.failure
+                volume.job.wait_for(_RETRY_AFTER_S)
+        is_wanted = volume.pin is not None and volume.pin.lock is None and not volume.streamer.is_streaming
+        if is_wanted and volume.job.is_due and not any(other.job.is_running for other in self._volumes.values()):
+            volume.job.wait_for(_BUSY_RETRY_AFTER_S)
+            if not is_being_replaced(self._node, key):
+                is_streamable = not volume.streamer.obstacle
+                volume.job.start(partial(increments.back_up_changes, self._node, key, is_streamable=is_streamable))
+
+    def _publish(self, key: str, volume: _Volume) -> None:
+        continuity = None if volume.pin is None else _describe(volume)
+        timeless = [
+            one and replace(one, protected_until=one.protected_until and 1) for one in (continuity, volume.published)
+        ]
+        has_changed = timeless[0] != timeless[1]
+        is_due = continuity != volume.published and time.monotonic() - volume.published_at > _PUBLISH_EVERY_S
+        if not (has_changed or is_due):
+            return
+        if continuity is not None:
+            _log_changes(key, volume.published, continuity)
+        self._node.update_status(key, continuity=continuity)
+        volume.published = continuity
+        volume.published_at = time.monotonic()
+
+    def _upload_silent_copies(self) -> None:
+        if (outcome := self._copies.collect()) is not None and outcome.failure is not None:
+            print(f"<3>another node's WAL: {outcome.failure.text}", file=sys.stderr, flush=True)
+        if self._copies.is_due:
+            self._copies.wait_for(_RETRY_AFTER_S)
+            if any(map(second_copy.is_silent, second_copy.find_copies(self._node))):
+                self._copies.start(partial(maintenance.upload_silent_copies, self._node))
+
+    def _maintain(self) -> None:
+        if (outcome := self._maintenance.collect()) is not None and outcome.failure is not None:
+            print(f"<3>expired continuous backups stay: {outcome.failure.text}", file=sys.stderr, flush=True)
+        if self._maintenance.is_due:
+            self._maintenance.wait_for(_MAINTAIN_EVERY_S)
+            # Two readings of the clock must agree that something is old.
+            now = now_ms()
+            if self._maintained_at is not None:
+                agreed = min(now, self._maintained_at + int(1000 * _MAINTAIN_EVERY_S))
+                self._maintenance.start(partial(maintenance.forget_expired, self._node, agreed))
+            else:
+                self._maintenance.wait_for(_MAINTAIN_EVERY_S / 4)
+            self._maintained_at = now
+
+
+def _describe(volume: _Volume) -> Continuity:
+    streamer = volume.streamer
+    if not streamer.obstacle and (streamer.is_streaming or streamer.failure or streamer.protected_until):
+        return Continuity(
+            is_wal=True,
+            protected_until=streamer.protected_until,
+            second_node=streamer.second_node,
+            failure=volume.error or streamer.failure,
+        )
+    return Continuity(
+        protected_until=volume.increment.protected_until,
+        every_s=60 * round(volume.increment.rest_s / 60 + 1),
+        failure=volume.increment_failure,
+        obstacle="; ".join(filter(None, (streamer.obstacle, volume.increment.obstacle))),
+    )
+
+
+def _log_changes(key: str, before: Continuity | None, after: Continuity) -> None:
+    if after.obstacle and (before is None or before.obstacle != after.obstacle):
+        print(f"<4>{key} is not backed up as it is written: {after.obstacle}", file=sys.stderr, flush=True)
+    if after.failure is not None and (before is None or before.failure != after.failure):
+        print(f"<3>{key}: the continuous backup has a gap: {after.failure.text}", file=sys.stderr, flush=True)
+
+
+def run(node: Node) -> None:
+    with contextlib.closing(Service(node)) as service:
+        while service.tick():
+            time.sleep(TICK_S)

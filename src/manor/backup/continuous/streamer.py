@@ -1,0 +1,321 @@
+"""Keep one volume's PostgreSQL streaming: its receiver, spool, second copy, uploads and bases.
+
+Nothing here can hold the database up. Whatever breaks the stream only ends it: what it has is still uploaded, and a new
+stream begins with a new base. How far the stream is complete is observed in the server's own `pg_wal`.
+"""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+import time
+from collections import deque
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.backup.continuous import wal_files
+from manor.backup.continuous.base import take_base
+from manor.backup.continuous.jobs import Job, Outcome
+from manor.backup.continuous.model import Base, Stream
+from manor.backup.continuous.postgres_server import CannotStream, PostgresServer, describe_refusal, find_server, inspect
+from manor.backup.continuous.receiver import Receiver
+from manor.backup.continuous.second_copy import Sender
+from manor.backup.continuous.spool import Diverged, Spool
+from manor.backup.continuous.uploader import Uploader
+from manor.backup.drill_lock import find_request
+from manor.backup.model import Target, has_passed
+from manor.backup.node import Node, now_ms
+from manor.backup.pending_swap import is_being_replaced
+from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
+from manor.model.backup_status import BackupFailure
+from manor.volumes.pin import VolumePin
+
+SPOOLS: Final = "streams"  # in a volume's private directory
+CATCH_UP_FILE: Final = "catch-up"  # likewise: a restore waits until the repository is up to date, and this is gone
+BASE_EVERY_MS: Final = 86_400_000
+FREE_BYTES_MIN: Final = 512 << 20
+_DAY_MS: Final = 86_400_000
+_LOOK_EVERY_MAX_S: Final = 30.0
+_RETRY_AFTER_S: Final = 60.0
+_REFUSALS_MAX: Final = 3  # of a stream that has never worked
+_REFUSED_MAX_S: Final = 30.0
+_STALLED_AFTER_S: Final = 30.0
+_CAUGHT_UP_WITHIN_S: Final = 5.0
+
+
+class Streamer:
+    """Methods raise ManorError and OSError.
+
+    Attributes:
+        obstacle: why the database cannot be streamed, with the remedy.
+        protected_until: the repository has all writes up to this time.
+    """
+
+    def __init__(self, node: Node, key: str) -> None:
+        self.obstacle = ""
+        self.protected_until: int | None = None
+        self._node = node
+        self._key = key
+        self._directory = node.directory_of(key)
+        spools = map(Spool.reopen, sorted(self._directory.glob(f"{SPOOLS}/*"), key=_modified_at))
+        self._ended = [Uploader(node, spool) for spool in spools if spool is not None]
+        self._uploader: Uploader | None = None
+        self._sender: Sender | None = None
+        self._receiver: Receiver | None = None
+        self._base_job = Job(Outcome[Base])
+        self._failure: BackupFailure | None = None
+        self._server_ends: deque[tuple[int, int]] = deque(maxlen=600)  # times and positions not yet received
+        self._look_at = 0.0
+        self._look_every_s = 1.0
+        self._refusals: list[float] = []
+        self._catch_up: tuple[int, float] | None = None
+        if self._ended and self._ended[-1].spool.stream.repository == node.config().repository_identity:
+            self._adopt(self._ended.pop())
+
+    @property
+    def is_streaming(self) -> bool:
+        return self._uploader is not None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has no stream, and nothing left to upload."""
+        return self._uploader is None and not self._ended
+
+    @property
+    def failure(self) -> BackupFailure | None:
+        return self._failure or (None if self._uploader is None else self._uploader.failure)
+
+    @property
+    def second_node(self) -> str:
+        return "" if self._sender is None else self._sender.holder
+
+    def look_again(self) -> None:
+        """Look for the server soon, because a service may have changed."""
+        self._look_at = 0.0
+        self._look_every_s = 1.0
+
+    def tick(self, target: Target | None, pin: VolumePin | None) -> None:
+        """Do what is due. Without a target, the volume is no longer this node's to back up."""
+        self._free_space()
+        self._upload_ended_streams()
+        if self._uploader is not None:
+            self._receive(self._uploader.spool, target, pin)
+        if self._receiver is None and target is not None and pin is not None and time.monotonic() >= self._look_at:
+            self._look_at = time.monotonic() + self._look_every_s
+            self._look_every_s = min(2 * self._look_every_s, _LOOK_EVERY_MAX_S if self.is_idle else 2.0)
+            self._connect(target, pin)
+        if self._uploader is not None and self._sender is not None:
+            self._sender.tick(0 if self._uploader.uploaded is None else self._uploader.uploaded.end)
+            self._take_bases(self._uploader)
+            self._upload(self._uploader)
+        elif self.is_idle:
+            (self._directory / CATCH_UP_FILE).unlink(missing_ok=True)
+
+    def _adopt(self, uploader: Uploader) -> None:
+        self._uploader = uploader
+        self._sender = Sender(self._node, uploader.spool)
+
+    def _end_stream(self, cause: str = "") -> None:
+        """End the stream. With a cause, the writes until the next base are a gap."""
+        self._disconnect()
+        self._base_job.cancel()
+        self._base_job.wait_for(0)
+        self._server_ends.clear()
+        if self._uploader is not None:
+            self._uploader.hurry()
+            self._ended.append(self._uploader)
+        self._uploader = self._sender = None
+        if cause:
+            self._failure = BackupFailure(cause="method", text=cause)
+        self.look_again()
+
+    def _disconnect(self) -> None:
+        if self._receiver is not None:
+            self._receiver.close()
+            self._receiver = None
+
+    def _upload_ended_streams(self) -> None:
+        for uploader in list(self._ended):
+            uploader.collect()
+            uploader.start_if_due()
+            if uploader.is_complete:
+                uploader.delete()
+                self._ended.remove(uploader)
+
+    def _free_space(self) -> None:
+        """Delete the spools once they would take half of the disk's free space, because the database may need it."""
+        uploaders = list(filter(None, (*self._ended, self._uploader)))
+        spooled = sum(uploader.spool.size() for uploader in uploaders)
+        if uploaders and shutil.disk_usage(self._directory).free < FREE_BYTES_MIN + spooled:
+            self._end_stream()
+            while self._ended:
+                self._ended.pop().delete()
+            self._lack_space()
+
+    def _lack_space(self) -> None:
+        self._failure = BackupFailure(cause="full", text=f"{self._directory} has no space left for the WAL")
+        self._look_at = time.monotonic() + _RETRY_AFTER_S
+
+    # The receiver.
+
+    def _receive(self, spool: Spool, target: Target | None, pin: VolumePin | None) -> None:
+        is_current = target is not None and pin is not None and _is_of_copy(spool, target, pin)
+        # While an operation has stopped the services, the volume may pass to its next generation at any moment.
+        if is_current and target is not None and pin is not None and not (pin.lock and pin.lock.stopped):
+            self._server_ends.append((now_ms(), wal_files.server_end(target.path, spool.stream, spool.piece.end)))
+        ending = None if self._receiver is None else self._receiver.ending()
+        try:
+            if self._receiver is not None:
+                self._receiver.collect()
+        except Diverged:
+            return self._end_stream("the database has continued from an earlier state")
+        while self._server_ends and self._server_ends[0][1] <= spool.piece.end:
+            spool.piece = replace(spool.piece, until=self._server_ends.popleft()[0])
+        if not is_current:
+            return self._end_stream()
+        if self._receiver is not None and self._receiver.has_received:
+            self._refusals.clear()
+            self.obstacle = ""
+        if ending is not None:
+            self._disconnect()
+            self.look_again()
+            self._note_ending(spool, ending.status, ending.errors)
+        elif self._receiver is not None and self._receiver.is_stalled(bool(self._server_ends), _STALLED_AFTER_S):
+            self._disconnect()
+        return None
+
+    def _note_ending(self, spool: Spool, status: int, errors: str) -> None:
+        """Give up on a server that goes on refusing the receiver."""
+        if status <= 0:
+            return
+        self._refusals.append(time.monotonic())
+        has_worked = spool.piece.end > spool.piece.start
+        is_lasting = self._refusals[-1] - self._refusals[0] > _REFUSED_MAX_S or not has_worked
+        if status in (UNAVAILABLE, NO_SHELL) or (len(self._refusals) >= _REFUSALS_MAX and is_lasting):
+            self._give_up(describe_refusal(status, errors))
+
+    def _give_up(self, obstacle: str) -> None:
+        self._end_stream()
+        self._refusals.clear()
+        self._failure = None
+        self.obstacle = obstacle
+        self._look_at = time.monotonic() + 10 * _RETRY_AFTER_S
+
+    def _connect(self, target: Target, pin: VolumePin) -> None:
+        if (server := find_server(target)) is None:
+            self._refusals.clear()
+            return
+        try:
+            if self._uploader is not None:
+                self._require_continuity(self._uploader.spool, target, server)
+            if self._uploader is None and pin.lock is None:
+                self._begin_stream(target, pin, server)
+        except CannotStream as error:
+            self._give_up(str(error))
+        if self._uploader is not None:
+            self._receiver = Receiver(target, server.container, self._uploader.spool)
+
+    def _require_continuity(self, spool: Spool, target: Target, server: PostgresServer) -> None:
+        stream = spool.stream
+        control = server.control
+        if (stream.directory, stream.system_id, stream.timeline) != (
+            server.directory,
+            str(control.system_id),
+            control.timeline,
+        ):
+            self._end_stream()
+        elif control.redo > spool.piece.end and not wal_files.has_segment(target.path, stream, spool.piece.end):
+            self._end_stream("PostgreSQL has deleted WAL before it was received")
+
+    def _begin_stream(self, target: Target, pin: VolumePin, server: PostgresServer) -> None:
+        if shutil.disk_usage(self._directory).free < 2 * FREE_BYTES_MIN:
+            return self._lack_space()
+        segment_bytes, page_bytes = inspect(target, server)
+        stream = Stream(
+            id=secrets.token_hex(8),
+            volume=self._key,
+            cluster=self._node.config().cluster,
+            volume_id=pin.id,
+            generation=pin.generation,
+            node=self._node.name,
+            repository=self._node.config().repository_identity,
+            directory=server.directory,
+            system_id=str(server.control.system_id),
+            timeline=server.control.timeline,
+            segment_bytes=segment_bytes,
+            page_bytes=page_bytes,
+        )
+        start = stream.segment_start(server.control.redo)
+        spool = Spool.create(self._directory / SPOOLS, stream, start, target.path.stat().st_ino)
+        return self._adopt(Uploader(self._node, spool))
+
+    # The repository.
+
+    def _take_bases(self, uploader: Uploader) -> None:
+        spool = uploader.spool
+        if (outcome := self._base_job.collect()) is not None:
+            self._base_job.wait_for(2.0 if outcome.failure is None else _RETRY_AFTER_S)
+            self._failure = outcome.failure or self._failure
+            if outcome.result is not None:
+                self._failure = None
+                oldest = outcome.result.time - int(1000 * (self._node.config().window_s or 0)) - 2 * _DAY_MS
+                recent = [base for base in spool.piece.bases if base.time > oldest] or list(spool.piece.bases[-1:])
+                spool.piece = replace(spool.piece, bases=(*recent, outcome.result))
+        if self._base_job.is_running and find_request(self._node, self._key) is not None:  # a restore waits
+            self._base_job.cancel()
+        last = spool.piece.bases[-1] if spool.piece.bases else None
+        is_due = last is None or (has_passed(BASE_EVERY_MS, last.time, now_ms()) and spool.piece.end > last.end)
+        is_receiving = self._receiver is not None and self._receiver.has_received
+        if is_due and is_receiving and self._base_job.is_due:
+            self._base_job.wait_for(2.0)
+            if not is_being_replaced(self._node, self._key):
+                self._base_job.start(partial(take_base, self._node, spool.stream))
+
+    def _upload(self, uploader: Uploader) -> None:
+        piece = uploader.spool.piece
+        uploader.collect()
+        uploader.start_if_due(is_forced=self._is_catching_up(uploader))
+        uploaded = uploader.uploaded
+        if uploaded is not None and uploaded.bases and uploaded.end >= uploaded.bases[0].end:
+            self.protected_until = piece.until if uploader.is_complete else uploaded.until
+
+    def _is_catching_up(self, uploader: Uploader) -> bool:
+        """Return whether a restore waits for an upload of the stream as it is now, and end its request after that."""
+        request = self._directory / CATCH_UP_FILE
+        if self._catch_up is None:
+            if not request.exists():
+                return False
+            self._catch_up = now_ms(), time.monotonic()
+        piece = uploader.spool.piece
+        wanted, since = self._catch_up
+        if piece.until < wanted and time.monotonic() - since > _CAUGHT_UP_WITHIN_S:  # it receives no more
+            wanted = piece.until
+            self._catch_up = wanted, since
+        is_done = not piece.bases or (uploader.uploaded is not None and uploader.uploaded.until >= wanted)
+        if uploader.failure is not None or (is_done and not self._ended):
+            self._catch_up = None
+            request.unlink(missing_ok=True)
+            return False
+        return not is_done and piece.until >= wanted
+
+    def close(self) -> None:
+        self._disconnect()
+
+
+def _is_of_copy(spool: Spool, target: Target, pin: VolumePin) -> bool:
+    """Return whether the volume still has the content that a spool's WAL belongs to."""
+    stream = spool.stream
+    try:
+        control = wal_files.read_control(target.path, stream.directory)
+        inode = target.path.stat().st_ino
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    found = pin.id, pin.generation, inode, str(control.system_id)
+    return found == (stream.volume_id, stream.generation, spool.inode, stream.system_id)
+
+
+def _modified_at(directory: Path) -> float:
+    return directory.stat().st_mtime

@@ -1,0 +1,89 @@
+"""Upload a spool to the repository, and delete what is there.
+
+Each piece has all segments in the spool, so it supersedes the one before, and restic sends only what is new. Segments
+are deleted about once an hour, which leaves about one lasting piece for each hour.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from functools import partial
+from typing import Final
+
+from manor.backup.continuous.jobs import Job, Outcome
+from manor.backup.continuous.model import Piece
+from manor.backup.continuous.repository import store_piece
+from manor.backup.continuous.spool import Spool
+from manor.backup.node import Node
+from manor.model.backup_status import BackupFailure
+
+UPLOAD_EVERY_S: Final = 45.0  # with the time of an upload, that is at least once a minute
+_KEPT_S: Final = 3600.0
+_KEPT_BYTES: Final = 256 << 20
+
+
+class Uploader:
+    """Uploads one spool.
+
+    Attributes:
+        uploaded: the last piece that this process has stored.
+        failure: that of the last attempt.
+    """
+
+    def __init__(self, node: Node, spool: Spool) -> None:
+        self.spool = spool
+        self.uploaded: Piece | None = None
+        self.failure: BackupFailure | None = None
+        self._node = node
+        self._job = Job(Outcome[Piece])
+        self._dropped_at = time.monotonic()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the repository has all of the spool that is of use. Without a base, none is."""
+        piece = self.spool.piece
+        uploaded = self.uploaded
+        return not piece.bases or (uploaded is not None and (uploaded.end, uploaded.bases) == (piece.end, piece.bases))
+
+    def hurry(self) -> None:
+        if self.failure is None:
+            self._job.wait_for(0)
+
+    def collect(self) -> None:
+        if (outcome := self._job.collect()) is not None:
+            self.failure = outcome.failure
+            if outcome.result is not None:
+                self.uploaded = outcome.result
+                self._drop_uploaded(outcome.result)
+
+    def start_if_due(self, *, is_forced: bool = False) -> None:
+        """Start an upload. `is_forced`: at once, and also without new WAL, to record the time."""
+        piece = self.spool.piece
+        has_new_base = bool(piece.bases) and (self.uploaded is None or self.uploaded.bases != piece.bases)
+        if not self._job.is_running and (is_forced or (has_new_base and piece.end >= piece.bases[-1].end)):
+            self.hurry()
+        # WAL also goes up during a first base, or that of a large database could fill the spool.
+        is_large = piece.end - piece.start > _KEPT_BYTES + piece.stream.segment_bytes
+        if self._job.is_due and (is_forced or is_large or not self.is_complete):
+            self._job.wait_for(UPLOAD_EVERY_S)
+            self._job.start(partial(_upload, self._node, self.spool, piece))
+
+    def _drop_uploaded(self, uploaded: Piece) -> None:
+        if uploaded.end - uploaded.start > _KEPT_BYTES or time.monotonic() - self._dropped_at > _KEPT_S:
+            self.spool.drop_before(uploaded.end)
+            self._dropped_at = time.monotonic()
+
+    def delete(self) -> None:
+        self._job.cancel()
+        self.spool.delete()
+
+
+def _upload(node: Node, spool: Spool, piece: Piece) -> Piece:
+    spool.flush(piece)
+    with contextlib.ExitStack() as opened:
+        directory = os.open(spool.directory, os.O_RDONLY | os.O_DIRECTORY)
+        opened.callback(os.close, directory)
+        store_piece(node.restic(), piece, directory)
+    return piece

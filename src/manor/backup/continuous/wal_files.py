@@ -1,0 +1,131 @@
+"""Read `pg_control` and WAL segments of PostgreSQL 11 or later, on a little-endian machine.
+
+A container can change these files at any moment, so no symlink is followed and nothing read is trusted.
+The layouts are those of `pg_control.h` and `xlog_internal.h`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import stat
+import struct
+from bisect import bisect_left
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from manor.backup.continuous.model import Stream
+from manor.kernel.rooted_paths import open_beneath_no_symlinks
+
+SEGMENT_NAME: Final = re.compile("[0-9A-F]{24}")
+PAGE_HEADER: Final = struct.Struct("<2xH4xQ8x")  # flags, and the page's own position
+LONG_PAGE_HEADER_BYTES: Final = 40  # of a segment's first page
+_SEGMENT_HEADER: Final = struct.Struct("<24xQII")  # system id, and the sizes of a segment and a page
+_CONTROL: Final = struct.Struct("<QI4xi12xQQI4x?")
+_CONTROL_BYTES: Final = 8192
+_OLDEST_CONTROL_VERSION: Final = 1100
+_IN_PRODUCTION: Final = 6
+
+
+@dataclass(frozen=True, slots=True)
+class Control:
+    system_id: int
+    version: int
+    state: int
+    checkpoint: int
+    redo: int
+    timeline: int
+    has_full_page_writes: bool
+    content: bytes
+
+    @property
+    def is_in_production(self) -> bool:
+        """Whether the server takes writes, or did until it crashed."""
+        return self.state == _IN_PRODUCTION
+
+    @property
+    def is_supported(self) -> bool:
+        return self.version >= _OLDEST_CONTROL_VERSION
+
+
+@contextlib.contextmanager
+def opened(top: Path, path: str) -> Iterator[int]:
+    """Yield the descriptor of a regular file. Raises OSError."""
+    descriptor = open_beneath_no_symlinks(top, path, os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+            raise FileNotFoundError(f"{path} is no regular file")
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def read_control(volume: Path, directory: str) -> Control:
+    """Read a data directory's `pg_control`. Raises OSError."""
+    with opened(volume, f"{directory}/global/pg_control") as file:
+        content = os.pread(file, _CONTROL_BYTES, 0)
+        # The server may be writing it.
+        while (again := os.pread(file, _CONTROL_BYTES, 0)) != content:
+            content = again
+    fields = _CONTROL.unpack_from(content.ljust(_CONTROL.size, b"\0"))
+    system_id, version, state, checkpoint, redo, timeline, has_full_page_writes = fields
+    return Control(system_id, version, state, checkpoint, redo, timeline, has_full_page_writes, content)
+
+
+def read_sizes(volume: Path, directory: str, control: Control) -> tuple[int, int] | None:
+    """Return the bytes of a segment and of a page, or None if `pg_wal` has no segment of this database."""
+    descriptor = open_beneath_no_symlinks(volume, f"{directory}/pg_wal", os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        names = sorted(filter(SEGMENT_NAME.fullmatch, os.listdir(descriptor)))
+    finally:
+        os.close(descriptor)
+    for name in names:
+        with contextlib.suppress(OSError, struct.error), opened(volume, f"{directory}/pg_wal/{name}") as file:
+            system_id, segment_bytes, page_bytes = _SEGMENT_HEADER.unpack(os.pread(file, _SEGMENT_HEADER.size, 0))
+            is_plausible = 1 << 20 <= segment_bytes <= 1 << 30 and 1 << 10 <= page_bytes <= 1 << 16
+            if system_id == control.system_id and is_plausible:
+                return segment_bytes, page_bytes
+    return None
+
+
+def written_bytes(file: int, stream: Stream, start: int) -> int:
+    """Return how much of the segment that begins at `start` is written, without the zeros at its end.
+
+    Pages are written in order, and each names its position. So neither padding nor a recycled file's old pages count.
+    """
+
+    def is_unwritten(page: int) -> bool:
+        offset = page * stream.page_bytes
+        header = os.pread(file, PAGE_HEADER.size, offset)
+        return len(header) < PAGE_HEADER.size or PAGE_HEADER.unpack(header)[1] != start + offset
+
+    pages = bisect_left(range(stream.segment_bytes // stream.page_bytes), True, key=is_unwritten)
+    if not pages:
+        return 0
+    last_offset = (pages - 1) * stream.page_bytes
+    return last_offset + len(os.pread(file, stream.page_bytes, last_offset).rstrip(b"\0"))
+
+
+def has_segment(volume: Path, stream: Stream, position: int) -> bool:
+    return _written_in_server(volume, stream, stream.segment_start(position)) > 0
+
+
+def server_end(volume: Path, stream: Stream, position: int) -> int:
+    """Return how far the server has written its WAL, looking from a position that it has reached. Raises OSError."""
+    end = read_control(volume, stream.directory).checkpoint
+    start = stream.segment_start(max(position, end))
+    while written := _written_in_server(volume, stream, start):
+        end = max(end, start + written)
+        start += stream.segment_bytes
+    return end
+
+
+def _written_in_server(volume: Path, stream: Stream, start: int) -> int:
+    try:
+        with opened(volume, f"{stream.directory}/pg_wal/{stream.segment_name(start)}") as file:
+            return written_bytes(file, stream, start)
+    except FileNotFoundError:
+        return 0

@@ -1,0 +1,33 @@
+"""When a project's releases ran, for a restore to the moment before one."""
+
+from __future__ import annotations
+
+from manor.config.errors import ManorError, NotFound
+from manor.http.client import Client, Refused
+from manor.model.views.events import Period
+from manor.model.views.releases import ReleaseInfo
+
+
+def fetch_periods(agent: Client, project: str) -> dict[str, list[Period]]:
+    """Return when each release ran; nothing if the cluster does not know. Raises ManorError."""
+    try:
+        releases: list[ReleaseInfo] = agent.get(f"/v1/releases/{project}/history", list[ReleaseInfo])
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return {}
+    return {release.version: release.periods for release in releases if release.periods}
+
+
+def moment_before(version: str, project: str, periods: dict[str, list[Period]]) -> int:
+    """Return the last millisecond before the first update to a release, and so before its migrations."""
+    if version not in periods:
+        raise NotFound(
+            f"this cluster does not know when {version} of {project} began; see `manor releases`, or use --at"
+        )
+    began = periods[version][0].since
+    others = (period for other, own in periods.items() if other != version for period in own)
+    # Two periods overlap during an update. Otherwise only its end is known, or it was the first deployment.
+    if not any(period.since < began and (period.until is None or began < period.until) for period in others):
+        raise ManorError(f"no release of {project} is known to have run when the update to {version} began; use --at")
+    return began - 1

@@ -1,0 +1,48 @@
+"""Say what a restore has done to the passwords of its databases; see `backup/logins.py`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from manor.backup.protocol import Request
+from manor.config.errors import ManorError
+from manor.provision.remote import NodeTooOld
+from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volumes.operation import Operation
+
+
+@contextlib.contextmanager
+def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]:
+    """Name the logins that were set. Where that was impossible, name the password as the cause of the block's failure.
+
+    Raises ManorError at once if a database certainly rejects the deployed password.
+    """
+    doubts = []
+    for step in operation.steps:
+        if step.empty or step.volume in operation.deferred:
+            continue
+        try:
+            notes = nodes.call(step.target, Request(operation="notes", volume=step.volume)).notes
+        except NodeTooOld:
+            continue
+        except ManorError as error:
+            nodes.transfer.say(f"warning: the passwords in {step.volume} are unchecked: {error}")
+            continue
+        if notes.logins:
+            nodes.transfer.say(f"{step.volume}: the database's logins now have the deployed passwords: {notes.logins}")
+        if notes.login_failure:
+            doubt = (
+                f"the database in {step.volume} has the backup's passwords, which manor could not replace"
+                f" ({notes.login_failure}); deploy those, or change them in the database"
+            )
+            if notes.has_other_logins:
+                raise ManorError(f"the data is in place, but its service is deployed with another password: {doubt}")
+            nodes.transfer.say(f"warning: {doubt}")
+            doubts.append(doubt)
+    try:
+        yield
+    except ManorError as error:
+        if doubts:
+            raise ManorError(f"{error}; {doubts[0]}") from error
+        raise

@@ -1,0 +1,111 @@
+"""A real PostgreSQL in a lithos container, with a node's continuous backups running beside it."""
+
+import subprocess
+import sys
+import time
+
+import msgspec
+
+from manor.backup import restore
+from manor.backup.continuous import maintenance, moments
+from manor.backup.continuous.repository import list_continuous
+from manor.backup.node import now_ms
+from manor.demo.wait import wait_until
+from manor.volumes.disk.volume import Volume
+from tests.backup.places import ROOT
+from tests.backup.test_dumps import POSTGRES, PSQL, Database, declare
+from tests.backup.test_node import KEY
+
+SERVICE = """
+import sys
+from pathlib import Path
+from manor.backup.continuous import service, streamer
+from tests.backup.places import node_at
+service.TICK_S = 0.2
+service.FIRST_INCREMENT_AFTER_S = 0
+streamer._RETRY_AFTER_S = 1
+exec(sys.argv[2])
+service.run(node_at(Path(sys.argv[1])))
+"""
+
+
+def turn_on(node, window_s=86_400):
+    config = msgspec.structs.replace(node.config(), window_s=window_s)
+    node.config_file.write_bytes(msgspec.json.encode(config))
+
+
+def pin_volume(node, generation=1):
+    """Add the volume's pin to the schedule."""
+    schedule = node.schedule()
+    pins = {KEY: {"host": node.name, "ts": generation, "exists": True, "id": "first"}}
+    schedule.setdefault("state", {})["_cluster"] = {"volumes": pins}
+    written = node.schedule_file.with_suffix(".new")
+    written.write_bytes(msgspec.json.encode({"data": schedule}))
+    written.rename(node.schedule_file)
+
+
+class Streamed(Database):
+    """The table `t` has the row 0 at first."""
+
+    def __init__(self, machine, node, request, start=None, settings="", **options):
+        start = start or POSTGRES.format(options="--wal-segsize=1")
+        super().__init__(machine, node, request, f"{start.rstrip()} {settings}", PSQL, **options)
+        self.generation = 1
+        self.service = None
+        turn_on(node)
+        pin_volume(node)
+        request.addfinalizer(self.kill_service)
+
+    def start_service(self, patch=""):
+        words = [sys.executable, "-c", SERVICE, self.node.master.parent, patch]
+        self.service = subprocess.Popen(words, cwd=ROOT)
+
+    def kill_service(self):
+        if self.service is not None:
+            self.service.kill()
+            self.service.wait()
+
+    def continuity(self):
+        assert self.service.poll() is None
+        return self.node.status(KEY).continuity
+
+    def wait_until_covered(self):
+        """Wait until the repository has a stream that reaches the present."""
+        now = now_ms()
+
+        def is_covered():
+            assert self.service.poll() is None
+            maintenance.catch_up(self.node, "shop")
+            return any(one.generation == self.generation and one.time >= now for one in self.replays())
+
+        wait_until("a stream that reaches the present", is_covered, within_s=180)
+
+    def replays(self, at=None):
+        return [one for one in moments.candidates(self.listing(), at) if one.replay is not None]
+
+    def listing(self):
+        return list_continuous(self.node.restic())
+
+    def rows(self):
+        return [int(row) for row in self.query("select n from t order by n")]
+
+    def moment(self):
+        """Return a time after all commits so far, and before the next."""
+        time.sleep(0.002)
+        now = now_ms()
+        time.sleep(0.002)
+        return now
+
+    def restore_to(self, at):
+        snapshot = max(self.replays(at), key=lambda one: (one.generation, one.time))
+        assert at is None or snapshot.time == at
+        restore.stage(self.node, snapshot, KEY, "transfer")
+        self.machine.stop()
+        Volume(self.node.target(KEY).path).activate("transfer")
+        self.next_generation()
+        self.start()
+
+    def next_generation(self):
+        self.generation += 1
+        declare(self.node)
+        pin_volume(self.node, self.generation)

@@ -1,0 +1,119 @@
+"""Increments of a volume of files, and a second node's copy of a stream, with the real restic."""
+
+import os
+import time
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from manor.backup import restore
+from manor.backup.continuous import increments, maintenance, second_copy
+from manor.backup.continuous.model import Base, Stream
+from manor.backup.continuous.plan import with_later_files
+from manor.backup.continuous.repository import list_continuous
+from manor.backup.continuous.spool import Diverged, Spool
+from manor.backup.node import now_ms
+from manor.http.errors import HttpProblem
+from manor.model.wal_copies import WalChunk
+from manor.verwalter.wal_copies import store_chunk
+from tests.backup.continuous.streamed import pin_volume, turn_on
+from tests.backup.test_node import KEY, node  # noqa: F401
+
+pytestmark = pytest.mark.system
+SEGMENT = 1 << 22
+
+
+@pytest.mark.slow
+def test_a_volume_returns_to_a_moment_between_two_increments(node, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(increments, "_COARSE_NS", 0)
+    pin_volume(node)
+    turn_on(node)
+    volume = node.target(KEY).path
+    (tmp_path / "outside").mkdir()
+    (volume / "link").symlink_to(tmp_path / "outside")
+    for name in ("deleted later", "changed"):
+        (volume / name).write_text("old")
+    for _ in range(2):
+        assert increments.back_up_changes(node, KEY, is_streamable=True).protected_until
+    assert len(list_continuous(node.restic()).increments) == 1
+    assert node.restic().snapshots() == []
+
+    (volume / "link").unlink()
+    for name in ("link/in [time]*", "changed"):
+        (volume / name).parent.mkdir(exist_ok=True)
+        (volume / name).write_text("new")
+    time.sleep(0.05)
+    moment = now_ms()
+    time.sleep(0.05)
+    (volume / "link/too late").write_text("new")
+    (volume / "deleted later").unlink()
+    increments.back_up_changes(node, KEY, is_streamable=True)
+
+    first, second = sorted(list_continuous(node.restic()).increments, key=lambda one: one.sequence)
+    data = restore.fetch(node, with_later_files(first, [second], moment), tmp_path / "fetched").data
+    files = {str(file.relative_to(data)): file.read_text() for file in data.rglob("*") if file.is_file()}
+    assert files == {"deleted later": "old", "changed": "new", "link/in [time]*": "new"}
+    assert os.listdir(tmp_path / "outside") == []
+
+    assert maintenance.forget_expired(node, now_ms() + 2 * 86_400_000) == 1
+    assert list_continuous(node.restic()).increments == [second]
+
+
+def make_spool(directory):
+    identity = {"volume": KEY, "cluster": "old", "volume_id": "", "generation": 1, "node": "b", "repository": ""}
+    sizes = {"system_id": "1", "timeline": 1, "segment_bytes": SEGMENT, "page_bytes": 8192}
+    spool = Spool.create(directory, Stream(id="0" * 16, directory=".", **identity, **sizes), SEGMENT, 1)
+    spool.piece = replace(spool.piece, bases=(Base(id="base", redo=SEGMENT, end=SEGMENT, time=1),), until=5)
+    return spool
+
+
+def test_a_spool_notices_other_wal_for_a_position(tmp_path):
+    spool = make_spool(tmp_path)
+    spool.add(SEGMENT, b"abc")
+    spool.add(SEGMENT, b"abcde")
+    with pytest.raises(Diverged):
+        spool.add(SEGMENT + 2, b"cDe")
+    assert (spool.read(SEGMENT, 99), spool.piece.end) == (b"abcde", SEGMENT + 5)
+
+
+@pytest.mark.slow
+def test_a_second_node_gets_all_that_the_repository_lacks_and_uploads_it(node, tmp_path, monkeypatch):  # noqa: F811
+    holders = {"first": tmp_path / "first", "second": node.wal_copies}
+    chosen = "first"
+
+    def relay(_method, _path, body):
+        store_chunk(holders[chosen], msgspec.msgpack.decode(body, type=WalChunk))
+        return SimpleNamespace(body=chosen.encode())
+
+    monkeypatch.setattr(second_copy, "own_agent", lambda _: SimpleNamespace(ask=relay, check=lambda *_: None))
+    monkeypatch.setattr(second_copy, "_RETRY_S", 0)
+    monkeypatch.setattr(second_copy, "_TURN_S", 60)
+    spool = make_spool(tmp_path / "spools")
+    sender = second_copy.Sender(node, spool)
+    segments = [os.urandom(size) for size in (SEGMENT, 3 << 20, 100)]
+    for number, content in enumerate(segments, 1):
+        spool.add(number * SEGMENT, content)
+    sender.tick(0)
+    assert sender.holder == "first"
+
+    chosen = "second"
+    spool.add(3 * SEGMENT + 100, b"more")
+    for _ in range(2):
+        sender.tick(2 * SEGMENT + 7)
+    [copy] = second_copy.find_copies(node)
+    assert [file.read_bytes() for file in sorted((copy / "wal").iterdir())] == [segments[1], segments[2] + b"more"]
+
+    assert maintenance.upload_silent_copies(node) and list_continuous(node.restic()).pieces == []
+    os.utime(copy / "piece.json", (1, 1))
+    maintenance.upload_silent_copies(node)
+    [piece] = list_continuous(node.restic()).pieces
+    assert (piece.start, piece.end, piece.until) == (2 * SEGMENT, spool.piece.end, 5)
+    assert second_copy.find_copies(node) == []
+
+
+def test_a_chunk_that_leaves_a_hole_is_refused(tmp_path):
+    names = {"volume": KEY, "stream": "0" * 16, "segment": "1" * 24, "first_segment": "1" * 24}
+    with pytest.raises(HttpProblem, match="lacks the WAL before that"):
+        store_chunk(tmp_path, WalChunk(offset=5, data=b"x", header=b"", **names))

@@ -1,0 +1,186 @@
+"""Which moment a restore reaches, what it says about that, and what expires."""
+
+from datetime import datetime
+
+import pytest
+from msgspec.structs import replace
+
+from manor.backup.continuous import moments, retention
+from manor.backup.continuous.model import BASE, Base, Listing, Piece, Stream
+from manor.backup.history import UnclearChoice
+from manor.backup.restore_plan import RestoreRequest, chosen_backups, describe_step, restored_releases
+from manor.cli.data.backup_restore import parse_time
+from manor.cli.data.backup_spans import describe_spans
+from manor.config.errors import ManorError
+from manor.model.views.events import Period
+from manor.volume_operations.release_times import moment_before
+from manor.volumes.pin import RestorePoint
+from tests.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
+
+MEDIA = "shop/media"
+
+
+def streamed(name, first, last, of=None, bases=None, cluster="own"):
+    """A stream with a piece for each hour. A position is its hour, times 100."""
+    of = of or pin()
+    identity = {"volume": DATA, "cluster": cluster, "volume_id": of.id, "generation": of.generation, "node": of.host}
+    sizes = {"system_id": "1", "timeline": 1, "segment_bytes": 100, "page_bytes": 10}
+    stream = Stream(id=name, repository="", directory=".", **identity, **sizes)
+    known = [
+        Base(id=f"{name}-{hour}.", redo=100 * hour, end=100 * hour + 1, time=hour * HOUR) for hour in bases or [first]
+    ]
+    pieces = [
+        Piece(
+            id=f"{name}{hour}",
+            stream=stream,
+            start=100 * hour,
+            end=100 * hour + 100,
+            until=(hour + 1) * HOUR,
+            bases=tuple(base for base in known if base.time <= hour * HOUR),
+        )
+        for hour in range(first, last)
+    ]
+    snapshots = [
+        replace(
+            taken(base.time // HOUR, of, method=BASE, is_continuous=True, cluster=cluster, release="v1"), id=base.id
+        )
+        for base in known
+    ]
+    return Listing(pieces=pieces, bases=snapshots)
+
+
+def joined(*listings, increments=()):
+    pieces = [piece for listing in listings for piece in listing.pieces]
+    return Listing(pieces=pieces, bases=[base for one in listings for base in one.bases], increments=list(increments))
+
+
+def increment(hour, of=None):
+    return taken(hour, of, volume=MEDIA, method="live", is_continuous=True, sequence=hour)
+
+
+def reached(cluster, **options):
+    """Return the hour that the database reaches, whether by a replay, and the warnings."""
+    result = plan(cluster, **options)
+    [snapshot] = [step.snapshot for step in result.steps if step.volume.endswith("/data")]
+    return snapshot.time / HOUR, snapshot.replay is not None, result.warnings
+
+
+def test_only_a_time_or_a_loss_uses_the_continuous_backup():
+    listing = streamed("s", 5, 20)
+    live = facts([taken(2), taken(8)], {DATA: pin()}, continuous=listing)
+    assert reached(live) == (8, False, [])
+    assert reached(live, into="staging")[:2] == (8, False)
+    assert reached(live, at=12 * HOUR) == (12, True, [])
+    assert reached(live, at=4 * HOUR)[:2] == (2, False)
+    assert reached(live, snapshot="a2")[:2] == (2, False)
+
+    dead = pin("dead")
+    assert reached(facts([taken(8, dead)], {DATA: dead}, continuous=streamed("s", 5, 20, dead)), scope="lost") == (
+        20,
+        True,
+        [],
+    )
+    new_cluster = facts([taken(8, cluster="old")], {}, continuous=streamed("s", 5, 20, cluster="old"))
+    assert reached(new_cluster) == (20, True, [])
+    with pytest.raises(UnclearChoice, match="only continuous backups as yet; name a moment with --at"):
+        plan(facts([], {DATA: pin()}, continuous=listing))
+
+
+def test_a_moment_uses_the_last_base_before_it_and_a_gap_is_named():
+    listing = joined(streamed("s", 5, 20, bases=[5, 15]), streamed("t", 22, 30))
+    del listing.pieces[5]  # of hour 10
+    cluster = facts([], {DATA: pin()}, continuous=listing)
+    assert [plan(cluster, at=hour * HOUR).steps[0].snapshot.id for hour in (7, 16, 23)] == ["s-5.", "s-15.", "t-22."]
+    for wanted, hour in ((12, 10), (21, 20)):
+        found, _, [warning] = reached(cluster, at=wanted * HOUR)
+        assert found == hour and f"does not cover 1970-01-01T{wanted}:00:00Z" in warning
+    periods = {"v1": [Period(since=0)], "v2": [Period(since=7 * HOUR)]}
+    assert list(describe_spans(moments.spans(listing), "own", {}, lambda _: periods))[2:] == [
+        "  shop/data  1970-01-01T05:00:00Z to 1970-01-01T10:00:00Z, any moment",
+        "  shop/data  gap of 5h",
+        "  shop/data  1970-01-01T15:00:00Z to 1970-01-01T20:00:00Z, any moment",
+        "  shop/data  gap of 2h",
+        "  shop/data  1970-01-01T22:00:00Z to 1970-01-02T06:00:00Z, any moment",
+        "  --before v2  is 1970-01-01T07:00:00Z",
+    ]
+
+
+def test_the_stream_of_a_stale_copy_is_passed_over():
+    old, new = pin("b"), pin("dead", 10)
+    cluster = facts([], {DATA: new}, continuous=joined(streamed("s", 5, 30, old), streamed("t", 11, 20, new)))
+    assert reached(cluster, scope="lost")[:2] == (20, True)
+    assert reached(cluster, scope="lost", at=8 * HOUR)[:2] == (8, True)
+
+
+def test_a_loss_just_after_going_back_returns_to_that_moment():
+    listing = streamed("s", 5, 20)
+    cluster = facts([], {DATA: pin()}, continuous=listing)
+    request = RestoreRequest(name="shop", at=12 * HOUR)
+    assert chosen_backups(plan(cluster, at=request.at), request, cluster) == {DATA: 12 * HOUR}
+    went_back = replace(pin("dead", 21), restore_point=RestorePoint(backup_ts=12 * HOUR, generation=21 * HOUR))
+    assert reached(facts([], {DATA: went_back}, continuous=listing), scope="lost")[:2] == (12, True)
+
+
+def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_named():
+    listing = joined(streamed("s", 5, 20), increments=[increment(6), increment(13)])
+    cluster = facts([], {DATA: pin(), MEDIA: pin()}, continuous=listing)
+    result = plan(cluster, at=12 * HOUR)
+    files = result.steps[1].snapshot
+    assert (files.id, files.later_files.snapshot, files.later_files.moment, result.warnings) == (
+        "a6",
+        "a13",
+        12 * HOUR,
+        [],
+    )
+    assert all("reaches:  1970-01-01T12:00:00Z\n" in describe_step(step, cluster, None) for step in result.steps)
+
+    [warning] = plan(cluster, at=15 * HOUR).warnings
+    assert warning.startswith("shop/media was last backed up at 1970-01-01T13:00:00Z, and the database reaches")
+    assert plan(facts([], cluster.pins, continuous=listing, current=[MEDIA]), at=15 * HOUR).warnings == []
+
+
+def test_the_moment_before_a_release_and_the_release_of_a_moment():
+    periods = {"v1": [Period(since=HOUR, until=11 * HOUR)], "v2": [Period(since=10 * HOUR)]}
+    assert moment_before("v2", "shop", periods) == 10 * HOUR - 1
+    for version, message in (("v1", "no release of shop is known to have run"), ("v3", "does not know when v3")):
+        with pytest.raises(ManorError, match=message):
+            moment_before(version, "shop", periods)
+    cluster = facts([], {DATA: pin()}, continuous=streamed("s", 5, 20), periods=periods)
+    found = [restored_releases(plan(cluster, at=at), cluster)[DATA] for at in (10 * HOUR - 1, 10 * HOUR, 12 * HOUR)]
+    assert found == ["v1", "", "v2"]
+
+
+def test_a_time_of_day_is_the_last_one():
+    now = datetime(2026, 12, 26, 12)
+    assert parse_time("9:02:30", now) == datetime(2026, 12, 26, 9, 2, 31).timestamp() * 1000 - 1
+    assert parse_time("16:02", now) == datetime(2026, 12, 25, 16, 2, 1).timestamp() * 1000 - 1
+
+
+def remaining(listing, now, window, keeps_last=True):
+    gone = retention.expired(listing, now=now * HOUR, window_ms=window * HOUR, keeps_last=keeps_last)
+    return Listing(
+        **{name: [one for one in getattr(listing, name) if one.id not in gone] for name in Listing.__struct_fields__}
+    )
+
+
+def test_retention_keeps_every_moment_of_the_window_and_little_else():
+    listing = joined(streamed("r", 1, 3), streamed("s", 5, 100, bases=[5, 29, 53, 77]))
+    listing.pieces.append(replace(listing.pieces[-20], id="superseded", end=listing.pieces[-20].end - 1))
+    kept = remaining(listing, 100, 48)
+    assert [base.id for base in kept.bases] == ["s-29.", "s-53.", "s-77."]
+    assert [piece.id for piece in kept.pieces] == [f"s{hour}" for hour in range(29, 100)]
+    assert [(span.since // HOUR, span.until // HOUR) for span in moments.spans(kept)] == [(29, 100)]
+
+    [last] = moments.spans(remaining(listing, 9000, 48))
+    assert (last.since // HOUR, last.until // HOUR) == (77, 100)
+    assert remaining(listing, 9000, 48, keeps_last=False) == Listing()
+
+
+def test_increments_are_thinned_with_age():
+    minutes = range(0, 200 * 60, 5)
+    increments = [
+        replace(increment(0), id=str(minute), time=minute * 60_000, sequence=minute + 1) for minute in minutes
+    ]
+    ages = [200 * 60 - int(one.id) for one in remaining(Listing(increments=increments), 200, 168).increments]
+    assert [age for age in ages if age <= 180] == list(range(180, 0, -5))
+    assert 100 < len(ages) < 110 and max(ages) == 168 * 60

@@ -1,0 +1,235 @@
+"""A real PostgreSQL comes back as it was at any moment, and its stream never harms it."""
+
+import os
+import random
+import signal
+import threading
+from pathlib import Path
+
+import pytest
+
+from manor.backup import drill, restore
+from manor.backup.continuous import moments, replay
+from manor.backup.model import BackupFailed
+from manor.backup.node import now_ms
+from manor.demo.wait import wait_until
+from manor.kernel import process
+from manor.verwalter.backup_files import read_backup_status
+from manor.verwalter.health.backup_errors import describe_backup_errors
+from tests.backup.continuous.streamed import Streamed
+from tests.backup.test_dumps import POSTGRES
+from tests.backup.test_methods import SERVERS, node  # noqa: F401
+from tests.backup.test_node import KEY
+from tests.lithos.conftest import guest, machine  # noqa: F401
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+NEWEST = pytest.param("postgres18", marks=[pytest.mark.backups, pytest.mark.skipif(not SERVERS, reason="no servers")])
+FILL = "create table if not exists filler (n int); insert into filler select generate_series(1, 60000)"
+
+
+def processes_named(database, name):
+    pids = process.descendants(process.parent(database.machine.pid("shop/app.0")))
+    return [pid for pid in pids if Path(f"/proc/{pid}/comm").read_text().strip() == name]
+
+
+def problems(database):
+    database.node.publish_due_times({KEY: None})
+    return describe_backup_errors(read_backup_status(database.node.status_file), now_ms())
+
+
+@pytest.mark.parametrize("servers", [None, NEWEST])
+def test_a_database_returns_to_any_moment_twice_in_a_row(machine, node, request, servers):  # noqa: F811
+    database = Streamed(machine, node, request, settings="-c wal_keep_size=64MB", servers=servers)
+    database.query("create database other")
+    is_writing = True
+
+    def write_during_the_base():
+        while is_writing:
+            database.query(f"{FILL}; delete from filler; checkpoint")
+
+    writer = threading.Thread(target=write_during_the_base)
+    writer.start()
+    database.start_service()
+    try:
+        database.wait_until_covered()
+    finally:
+        is_writing = False
+        writer.join()
+    database.query("insert into t values (1)")
+    first = database.moment()
+    database.query("drop database other")
+    database.query(f"{FILL}; select pg_switch_wal(); insert into t values (2)")
+    second = database.moment()
+    database.query("drop table t")
+    database.wait_until_covered()
+
+    database.restore_to(first)
+    assert database.rows() == [0, 1]
+    assert database.run("psql -h 127.0.0.1 -U shop other -c 'select 1'").returncode == 0
+    database.restore_to(second)
+    assert database.rows() == [0, 1, 2]
+    assert database.query("select count(*) from filler") == ["60000"]
+
+    database.query("insert into t values (3)")
+    database.wait_until_covered()
+    database.restore_to(None)
+    assert database.rows() == [0, 1, 2, 3]
+    database.wait_until_covered()
+    assert "replayed the WAL to" in drill.run_drill(node, KEY).text
+    assert problems(database) is None
+
+
+@pytest.mark.parametrize(
+    "seed", [1, pytest.param(2, marks=pytest.mark.backups), pytest.param(3, marks=pytest.mark.backups)]
+)
+def test_random_restarts_moves_and_power_losses_keep_every_moment(machine, node, request, seed):  # noqa: F811
+    rng = random.Random(seed)
+    database = Streamed(machine, node, request)
+    database.start_service()
+    rows, history = [0], []
+
+    def restart():
+        machine.stop()
+        database.start()
+
+    def move():
+        machine.stop()
+        database.next_generation()
+        database.start()
+
+    def lose_power():
+        database.kill_service()
+        for pid in processes_named(database, "postgres"):
+            os.kill(pid, signal.SIGKILL)
+        machine.stop()
+        for state in node.directory.glob(f"volumes/{KEY}/streams/*/state.json"):
+            state.write_text(state.read_text().replace(process.boot_id(), "an earlier boot"))
+            with max((state.parent / "wal").iterdir(), default=state.with_name("none")).open("ab") as unflushed:
+                unflushed.write(b"junk")
+        database.start()
+        database.start_service()
+
+    def kill_receiver():
+        for pid in processes_named(database, "pg_receivewal"):
+            os.kill(pid, signal.SIGKILL)
+
+    def go_back():
+        nonlocal rows
+        moment, rows = rng.choice(history)
+        database.restore_to(moment)
+        assert database.rows() == rows
+
+    steps = [restart, move, lose_power, kill_receiver, go_back, go_back]
+    rng.shuffle(steps)
+    for number, step in enumerate([*steps, go_back], 1):
+        database.wait_until_covered()
+        database.query(f"{FILL if rng.random() < 0.5 else ''}; insert into t values ({number})")
+        rows = [*rows, number]
+        history.append((database.moment(), rows))
+        database.query(f"insert into t values ({-number})")
+        rows = [-number, *rows]
+        rows.sort()
+        database.wait_until_covered()
+        step()
+    streams = {piece.stream.id for piece in database.listing().pieces}
+    assert len(streams) <= database.generation  # neither a restart nor a power loss has needed a new base
+
+
+def test_lost_wal_is_a_gap_that_a_new_base_closes_and_no_restore_passes(machine, node, request, monkeypatch):  # noqa: F811
+    database = Streamed(machine, node, request, settings="-c max_wal_size=2MB -c min_wal_size=2MB")
+    database.start_service()
+    database.wait_until_covered()
+    database.kill_service()
+    wait_until("the receiver's end", lambda: not processes_named(database, "pg_receivewal"), within_s=60)
+    for _ in range(2):
+        database.query(f"{FILL}; checkpoint")
+    in_gap = database.moment()
+    database.start_service()
+    database.wait_until_covered()
+    before, after = moments.spans(database.listing())
+    assert before.until < in_gap < after.since
+    assert problems(database) is None
+
+    database.query(f"{FILL}; insert into t values (1)")
+    database.wait_until_covered()
+    snapshot = max(database.replays(), key=lambda one: one.time)
+    add_piece = replay._add_piece
+
+    def damaging(damage):
+        def add_damaged_piece(restic, piece, directory, scratch):
+            add_piece(restic, piece, directory, scratch)
+            damage(sorted(directory.iterdir())[-2])
+
+        return add_damaged_piece
+
+    def flip_a_byte_of_a_record(segment):
+        content = bytearray(segment.read_bytes())
+        found = content.index(bytes.fromhex("00081800"), 100_000)  # in the header of a row
+        content[found + 1] ^= 0xFF
+        segment.write_bytes(content)
+
+    for damage, message in ((Path.unlink, "has a gap in the segment"), (flip_a_byte_of_a_record, "too early")):
+        monkeypatch.setattr(replay, "_add_piece", damaging(damage))
+        with pytest.raises(BackupFailed, match=message):
+            restore.stage(node, snapshot, KEY, "transfer")
+
+
+def test_a_hung_receiver_a_lost_repository_and_a_full_disk_cost_only_protection(machine, node, request):  # noqa: F811
+    database = Streamed(machine, node, request, settings="-c synchronous_standby_names=other")
+    full = node.directory.with_name("full")
+    patch = f"import shutil; usage = shutil.disk_usage; shutil.disk_usage = lambda path: usage(path)._replace(free=0) if Path('{full}').exists() else usage(path)"  # noqa: E501
+    database.start_service(f"{patch}; streamer._STALLED_AFTER_S = 5")
+    database.wait_until_covered()
+    [receiver] = processes_named(database, "pg_receivewal")
+    assert sorted(os.listdir(f"/proc/{receiver}/fd/3/..")) == sorted(os.listdir(f"/proc/{receiver}/fd/3"))
+    assert database.query("select count(*) from pg_replication_slots") == ["0"]
+    assert database.query("select flush_lsn is null from pg_stat_replication") == ["t"]
+
+    def write(number):
+        database.query(f"set synchronous_commit = local; {FILL}; insert into t values ({number})")
+
+    os.kill(receiver, signal.SIGSTOP)
+    write(1)
+    wait_until(
+        "the end of that receiver", lambda: receiver not in processes_named(database, "pg_receivewal"), within_s=120
+    )
+    database.wait_until_covered()
+
+    repository = Path(node.config().repository.location)
+    repository.rename(repository.with_name("away"))
+    write(2)
+    wait_until(
+        "the gap", lambda: "has a gap: the repository does not exist" in (problems(database) or ""), within_s=120
+    )
+    full.touch()
+    wait_until("an empty spool", lambda: not any(node.directory.glob(f"volumes/{KEY}/streams/*")), within_s=60)
+    wait_until("the cause", lambda: "disk is full" in (problems(database) or ""), within_s=60)
+    write(3)
+
+    full.unlink()
+    repository.with_name("away").rename(repository)
+    database.wait_until_covered()
+    wait_until("the end of the problem", lambda: problems(database) is None, within_s=60)
+    database.restore_to(None)
+    assert database.rows() == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("prefix", "settings", "message"),
+    [
+        ("rm /usr/lib/postgresql/*/bin/pg_receivewal /usr/bin/pg_receivewal -f", "", "the image lacks `pg_receivewal`"),
+        pytest.param(
+            "", "-c wal_level=minimal -c max_wal_senders=0", "needs `wal_level` above", marks=pytest.mark.backups
+        ),
+        pytest.param("", "-c full_page_writes=off", "`full_page_writes` is off", marks=pytest.mark.backups),
+    ],
+)
+def test_a_database_that_cannot_stream_says_why_and_gets_increments(machine, node, request, prefix, settings, message):  # noqa: F811
+    database = Streamed(machine, node, request, f"{prefix}{POSTGRES.format(options='')}", settings)
+    database.query("checkpoint")
+    database.start_service("from manor.backup.continuous import increments; increments.EVERY_S = 1")
+    wait_until("the obstacle", lambda: bool(database.continuity() and database.continuity().obstacle), within_s=120)
+    assert message in database.continuity().obstacle
+    wait_until("an increment", lambda: database.listing().increments, within_s=120)
+    assert database.listing().increments[0].method == "paused"
+    assert problems(database) is None
