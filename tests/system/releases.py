@@ -15,7 +15,8 @@ FIRST = "28d913c"
 SECOND = "fd6cf22"
 THIRD = "abaa6b83"
 FOURTH = "a6bd35c7"
-LAST = "54c90977"
+FIFTH = "54c90977"
+LAST = "a98046b6"
 
 _CACHE = Path("/var/cache/manor-tests/releases")
 _CHECK_OUT = """
