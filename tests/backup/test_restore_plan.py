@@ -82,13 +82,16 @@ def test_a_restored_volume_joins_the_projects_others_if_its_services_can_run_the
     assert steps(deleted, CACHE) == {CACHE: ("a2", "b")}
 
 
-@pytest.mark.parametrize(("has_room", "node"), [(True, "b"), (False, "a"), (None, "a")])
-def test_the_scheduler_says_whether_they_can(has_room, node):
-    pins = {DATA: pin("b"), CACHE: pin("dead")}
+@pytest.mark.parametrize(
+    ("has_room", "others", "node"),
+    [({"b": True}, [DATA], "b"), ({"b": False}, [DATA], "a"), ({}, [DATA], "a"), ({"b": True}, [], "b"), ({}, [], "a")],
+)
+def test_the_scheduler_says_whether_they_can(has_room, others, node):
+    pins = {**dict.fromkeys(others, pin("b")), CACHE: pin("dead")}
     access = SimpleNamespace(
         agent=SimpleNamespace(get=lambda *_: {"a": NodeInfo(), "b": NodeInfo()}),
         schedule=lambda: {"state": {"_cluster": {"volumes": pins}}},
-        has_room=lambda *_: has_room,
+        has_room=lambda _, host: has_room.get(host),
     )
     listing = Response(id="own", snapshots=[taken(2, pin("dead"), volume=CACHE)])
     nodes = SimpleNamespace(transfer=access, list_all=lambda *_, **__: listing, catch_up=lambda *_: [])

@@ -195,8 +195,18 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
     target = request.target_of(project)
     homes = sorted(set(facts.hosts_of(target)))
     lost = (key for key in pins if is_selected(key, target) and facts.condition(key) == "lost")
-    unsuitable = {key: [host for host in homes if not nodes.transfer.has_room(key, host)] for key in lost}
+    unsuitable = {key: _unsuitable_nodes(nodes, key, homes, inventory.live_nodes) for key in lost}
     return dataclasses.replace(facts, unsuitable=unsuitable)
+
+
+def _unsuitable_nodes(nodes: BackupNodes, key: str, homes: list[str], live_nodes: set[str]) -> list[str]:
+    """Return the nodes that the plan would otherwise prefer for a lost volume, although its services rule them out."""
+    unsuitable = [host for host in homes if not nodes.transfer.has_room(key, host)]
+    if len(unsuitable) < len(homes):
+        return unsuitable
+    others = sorted(live_nodes - set(homes))
+    first_fit = next((index for index, host in enumerate(others) if nodes.transfer.has_room(key, host)), 0)
+    return [*unsuitable, *others[:first_fit]]
 
 
 def _nodes_with_later_writes(request: RestoreRequest, inventory: Inventory) -> set[str]:
