@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import socket
 import ssl
+from dataclasses import replace
 from functools import cache, partial
+from typing import Final
 
 from manor.backup.node import Node
 from manor.http.client import CONNECT_WITHIN_S, Client
@@ -12,11 +14,13 @@ from manor.ports import with_port
 from manor.trust.requests import Signer, sign_as_this_machine
 from manor.volumes.presence import OWN_VOLUMES_FILE, AgentAddress, read_own_volumes
 
+_RESPONDS_WITHIN_S: Final = 5.0
+
 
 def own_agent(node: Node) -> Client:
     """Return a client of this node's verwalter. Raises OSError."""
     address = read_own_volumes(node.schedule_file.with_name(OWN_VOLUMES_FILE)).agent
-    return agent_at(address, sign_as_this_machine())
+    return replace(agent_at(address, sign_as_this_machine()), answer_within_s=_RESPONDS_WITHIN_S)
 
 
 def agent_at(address: AgentAddress, signer: Signer | None, other_node: str | None = None) -> Client:

@@ -171,14 +171,13 @@ def _with_continuous_backups(request: RestoreRequest, facts: ClusterFacts) -> Cl
 
     Without a time, restoring a live volume undoes a mistake. Its continuous backup has that too, and so is left out.
     """
-    if request.snapshot is not None:
-        return facts
+    is_picked = request.at is not None or request.snapshot is not None
     is_copy = request.target_of(request.name) != request.name
     is_anything_lost = any(facts.condition(key) == "lost" for key in facts.pins if is_selected(key, request.name))
     backed_up = {snapshot.volume for snapshot in facts.snapshots}
 
     def is_usable(snapshot: Snapshot) -> bool:
-        if request.at is not None or is_anything_lost or (is_copy and snapshot.volume not in backed_up):
+        if is_picked or is_anything_lost or (is_copy and snapshot.volume not in backed_up):
             return True
         return snapshot.cluster != facts.id or facts.condition(snapshot.volume) != "live"
 

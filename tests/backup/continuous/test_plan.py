@@ -108,7 +108,9 @@ def test_a_moment_uses_the_last_base_before_it_and_a_gap_is_named():
 def test_the_stream_of_a_stale_copy_is_passed_over():
     old, new = pin("b"), pin("dead", 10)
     cluster = facts([], {DATA: new}, continuous=joined(streamed("s", 5, 30, old), streamed("t", 11, 20, new)))
-    assert reached(cluster, scope="lost")[:2] == (20, True)
+    hour, _, [warning] = reached(cluster, scope="lost")
+    assert hour == 20 and "from the stale copy on b is passed over; `--snapshot s-5.` uses it" in warning
+    assert reached(cluster, scope="lost", snapshot="s-5.")[:2] == (30, True)
     assert reached(cluster, scope="lost", at=8 * HOUR)[:2] == (8, True)
 
 

@@ -531,6 +531,9 @@ export type OffSiteBackup = {
   ts: number
   volume_id?: string
   drill_passed?: boolean | null
+  generation?: number
+  set_id?: string
+  has_database?: boolean
 }
 
 export type Ok = {

@@ -10,6 +10,7 @@ import secrets
 import shutil
 import time
 from collections import deque
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -37,7 +38,6 @@ SPOOLS: Final = "streams"  # in a volume's private directory
 CATCH_UP_FILE: Final = "catch-up"  # likewise: a restore waits until the repository is up to date, and this is gone
 BASE_EVERY_MS: Final = 86_400_000
 FREE_BYTES_MIN: Final = 512 << 20
-_DAY_MS: Final = 86_400_000
 _LOOK_EVERY_MAX_S: Final = 30.0
 _RETRY_AFTER_S: Final = 60.0
 _REFUSALS_MAX: Final = 3  # of a stream that has never worked
@@ -261,9 +261,7 @@ class Streamer:
             self._failure = outcome.failure or self._failure
             if outcome.result is not None:
                 self._failure = None
-                oldest = outcome.result.time - int(1000 * (self._node.config().window_s or 0)) - 2 * _DAY_MS
-                recent = [base for base in spool.piece.bases if base.time > oldest] or list(spool.piece.bases[-1:])
-                spool.piece = replace(spool.piece, bases=(*recent, outcome.result))
+                spool.piece = replace(spool.piece, bases=self._recent_bases(spool.piece.bases, outcome.result))
         if self._base_job.is_running and find_request(self._node, self._key) is not None:  # a restore waits
             self._base_job.cancel()
         last = spool.piece.bases[-1] if spool.piece.bases else None
@@ -273,6 +271,12 @@ class Streamer:
             self._base_job.wait_for(2.0)
             if not is_being_replaced(self._node, self._key):
                 self._base_job.start(partial(take_base, self._node, spool.stream))
+
+    def _recent_bases(self, bases: Sequence[Base], new: Base) -> tuple[Base, ...]:
+        """Return the bases that the window needs, which includes the last one before it."""
+        horizon = new.time - int(1000 * (self._node.config().window_s or 0)) - BASE_EVERY_MS
+        first = max((index for index, base in enumerate(bases) if base.time <= horizon), default=0)
+        return *bases[first:], new
 
     def _upload(self, uploader: Uploader) -> None:
         piece = uploader.spool.piece
