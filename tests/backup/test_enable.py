@@ -31,7 +31,7 @@ def enable(warnings, monkeypatch, tmp_path):
         "survey_cluster": lambda *_: survey,
         "require_current_release": lambda survey: record,
         "install_restic": lambda *_: None,
-        "call": lambda remote, request: Response(id=request.repository.location),
+        "call": lambda remote, request: Response(id=request.repository.location, is_continuous=True),
         "_store": lambda context, survey, config: setattr(record, "backups", BackupSettings(config=config)),
     }.items():
         monkeypatch.setattr(backup_enable, name, stand_in)
@@ -122,3 +122,14 @@ def test_the_region_is_stored_with_the_credentials_of_a_bucket(enable, monkeypat
     for name, value in given.items():
         monkeypatch.setenv(name, value)
     assert enable("s3:https://s3.example.com/bucket").environment == given
+
+
+def test_a_first_enable_turns_continuous_backups_on_and_an_existing_cluster_keeps_its_costs(enable):
+    def window_after(*words):
+        enable("/mnt/backups", *words)
+        return enable.record.backups.config.window_s
+
+    assert [window_after(), window_after("--window=2d"), window_after()] == [7 * 86_400, 2 * 86_400, 2 * 86_400]
+    assert [window_after("--window=off"), window_after()] == [0, 0]
+    enable.record.backups = BackupSettings(config=replace(enable.record.backups.config, window_s=None))
+    assert window_after() is None

@@ -174,7 +174,7 @@ def enable(context: Context) -> None:
     print(f"every volume is backed up at `{schedule}` (UTC); `manor backup now` takes a backup at once")
     if not window_s:
         print("only those backups can be restored; with `--window 7d`, any moment of the last week can")
-    elif older := [remote.login for remote, response in zip(remotes, found, strict=True) if not response.is_continuous]:
+    elif older := [name for name, response in zip(survey.configured, found, strict=True) if not response.is_continuous]:
         context.warn(
             f"continuous backups need a newer manor on {', '.join(older)}; run `manor setup`, then repeat this"
         )
