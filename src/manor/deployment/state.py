@@ -35,6 +35,7 @@ class ProjectState(Struct, frozen=True, kw_only=True):
     instances: Mapping[str, int] = {}
     manual_counts: Mapping[str, int | None] = {}
     databases: Mapping[str, str] = {}  # service -> the volume on which a node has seen it run a database
+    without_data: tuple[str, ...] = ()  # the services whose present settings make them start empty
     volumes: frozenset[str] = frozenset()  # those that exist
     pins: Mapping[str, VolumePin] = {}  # of the whole cluster
     nodes: Mapping[str, NodeInfo] = {}  # empty if the plan does not need them
@@ -62,6 +63,7 @@ def read_state(
         instances={name: service.wanted for name, service in services.items()},
         manual_counts={name: service.manual_count for name, service in services.items()},
         databases=scheduled.databases if scheduled else {},
+        without_data=tuple(scheduled.without_data) if scheduled else (),
         volumes=_existing_volumes(view, sandbox),
         pins=read_pins(view.schedule),
         nodes=view.nodes,

@@ -262,6 +262,7 @@ class RoleState(_State, kw_only=True):
     databases: dict[str, str] = {}  # daemon -> the volume on which it runs a database server
     stores: dict[str, dict[str, list[Store]]] = {}  # daemon -> host name -> what its servers were seen to use
     empty_permission: EmptyPermission | None = None
+    without_data: list[str] = []  # the daemons of the current version that were refused for starting empty
     wrong_port_ts: dict[str, int] = {}  # daemon -> since when a new instance listens elsewhere than expected
     maintenance: Maintenance = Maintenance()
     scaling: dict[str, Scaling] = {}

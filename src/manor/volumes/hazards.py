@@ -33,6 +33,10 @@ class VolumeHazard(msgspec.Struct, frozen=True, kw_only=True):
     remedy: str
     successor: str = ""  # the service in the wanted release, if it has one
 
+    def is_mistaken(self, without_data: Collection[str]) -> bool:
+        """Return whether it takes the present settings of a service for those of its data, which they are not."""
+        return self.kind is HazardKind.DIFFERENT and self.service in without_data
+
     def is_waived_by(self, may_start_empty: Collection[str]) -> bool:
         """Return whether it only predicts what the user has asked for."""
         return (self.successor or self.service) in may_start_empty

@@ -85,3 +85,21 @@ def test_a_renamed_database_inherits_the_stores():
         daemons["pg"] = daemons.pop("db")
     shop.act()
     assert shop.succession("pg") == {"predecessors": ["db"], "stores": {"n1": [STORE]}}
+
+
+def test_a_refused_database_without_a_rollback_does_not_count_as_having_data():
+    shop = ShopWithStores()
+    answer_to(shop.play, role="shop", action="scale", daemon="db", count=0)
+    shop.release(db="db.empty")
+    shop.act()
+    assert shop.finish() == "v2"
+    for count in (1, 0):
+        answer_to(shop.play, role="shop", action="scale", daemon="db", count=count)
+        shop.run(10)
+        assert shop.play.schedule["state"]["shop"]["without_data"] == ["db"]
+    answer_to(shop.play, role="shop", action="scale", daemon="db", count=1)
+    shop.release("v3")
+    shop.act(version="v3")
+    assert shop.finish() == "v3"
+    shop.run(5)
+    assert "without_data" not in shop.play.schedule["state"]["shop"]

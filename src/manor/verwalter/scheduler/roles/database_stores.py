@@ -36,6 +36,15 @@ def note_stores(role: RoleRound) -> None:
                 if instance.get("stores"):
                     stores[daemon] = {host: msgspec.convert(instance["stores"], list[Store])}
     state.stores = stores
+    state.without_data = [daemon for daemon in sorted(state.slots[state.slot].daemons) if _lacks_data(role, daemon)]
+
+
+def _lacks_data(role: RoleRound, daemon: str) -> bool:
+    """Return whether a daemon was refused, and has not been ready since. No rollback follows `down` or `stop`."""
+    instances = [instance for _, instance in reported_instances(role, daemon, role.state.slot)]
+    if any(instance.get("starts_empty") for instance in instances):
+        return True
+    return daemon in role.state.without_data and not any(instance.get("state") == "ready" for instance in instances)
 
 
 def allow_empty(role: RoleRound, daemons: Sequence[str]) -> None:

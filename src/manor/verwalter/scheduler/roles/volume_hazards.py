@@ -24,9 +24,10 @@ def hazards_of_change(this: RoleRound, version: str) -> list[VolumeHazard]:
     """Return the hazards of going from the current version to another."""
     current = _metadata(this, this.state.version)
     wanted = _metadata(this, version)
-    return find_hazards(
+    hazards = find_hazards(
         this.sandbox or "", current, wanted, existing_volumes(this), is_rollback=is_earlier(this, version)
     )
+    return [hazard for hazard in hazards if not hazard.is_mistaken(this.state.without_data)]
 
 
 def hazards_of_revert(this: RoleRound) -> list[VolumeHazard]:
