@@ -6,11 +6,13 @@ from collections.abc import Collection
 from typing import Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
-from manor.volumes.pin import OffSiteBackup, RestorePoint
+from manor.volumes.pin import ContinuousBackup, OffSiteBackup, RestorableSpan, RestorePoint
 
 LATE_AFTER_MS: Final = 6 * 3_600_000
 _MISSED_TURNS: Final = 3
+_SHORTEST_INTERVAL_S: Final = 300
 UNSAFE: Final = "unsafe"  # the method of a backup that has read the files of a database while they could change
 
 FailureCause = Literal[
@@ -51,6 +53,18 @@ class Continuity(msgspec.Struct, frozen=True, kw_only=True):
     second_node: str = ""  # that gets the WAL within seconds
     failure: BackupFailure | None = None  # why there is a gap
     obstacle: str = ""  # why its database is not streamed, or gets no increments; with the remedy
+    spans: tuple[RestorableSpan, ...] = ()  # the latest in the repository, oldest first
+
+    @property
+    def covered_until(self) -> int:
+        """The last moment that can be restored, also by what earlier processes and nodes have stored; 0 if none."""
+        return max((self.protected_until or 0, *(span.until or 0 for span in self.spans)))
+
+    def closed_spans(self) -> tuple[RestorableSpan, ...]:
+        """Return the spans as they remain if nothing more is stored."""
+        return tuple(
+            replace(span, until=span.until or max(span.since, self.protected_until or 0)) for span in self.spans
+        )
 
     def is_behind(self, now: int) -> bool:
         """Return whether the repository has missed several turns. A stream's first base may take any time."""
@@ -92,6 +106,7 @@ class RepositoryInUse(msgspec.Struct, frozen=True, kw_only=True):
     id: str = ""  # empty: unknown
     since: int = 0  # when it replaced another one
     is_local: bool = False  # it is on this node's own disk
+    is_window_unset: bool = False  # nobody has turned continuous backups on or off
 
 
 class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,9 +123,13 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     newest: dict[str, OffSiteBackup] = {}
     repository_since: int = 0  # earlier backups went to another repository
     due: dict[str, int | None] | None = None  # as in `NodeBackups`; None from an older node
+    continuous: dict[str, ContinuousBackup] = {}
+    obstructed: list[str] = []  # the volumes with a `Continuity.obstacle`, whose text may name a project's files
+    is_repository_local: bool = False
+    is_window_unset: bool = False
 
 
-def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupReport:
+def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0) -> BackupReport:
     """Summarise for the leader the backups of `volumes`, which are those that the node has now."""
     newest = {
         key: OffSiteBackup(
@@ -124,5 +143,32 @@ def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupRepo
         for key, status in backups.volumes.items()
         if status.last_good is not None and key in volumes
     }
-    since = 0 if backups.repository is None else backups.repository.since
-    return BackupReport(expected_since=backups.expected_since, newest=newest, repository_since=since, due=backups.due)
+    continuities = {
+        key: status.continuity
+        for key, status in sorted(backups.volumes.items())
+        if status.continuity is not None and key in volumes
+    }
+    repository = backups.repository or RepositoryInUse(location="")
+    return BackupReport(
+        expected_since=backups.expected_since,
+        newest=newest,
+        repository_since=repository.since,
+        due=backups.due,
+        continuous={key: _summarise(continuity, now) for key, continuity in continuities.items()},
+        obstructed=[key for key, continuity in continuities.items() if continuity.obstacle and key in backups.due],
+        is_repository_local=repository.is_local,
+        is_window_unset=repository.is_window_unset and bool(backups.due),  # the status outlives `backup disable`
+    )
+
+
+def _summarise(continuity: Continuity, now: int) -> ContinuousBackup:
+    """Leave out what changes with each upload: how far it has come, unless it is behind, and its exact interval."""
+    every_s = _SHORTEST_INTERVAL_S
+    while every_s < continuity.every_s:
+        every_s *= 2
+    return ContinuousBackup(
+        spans=continuity.closed_spans() if continuity.is_behind(now) else continuity.spans,
+        is_wal=continuity.is_wal,
+        every_s=0 if continuity.is_wal else every_s,
+        has_second_node=bool(continuity.second_node),
+    )

@@ -54,6 +54,27 @@ class OffSiteBackup(_Record, frozen=True, kw_only=True):
     has_database: bool = False
 
 
+class RestorableSpan(_Record, frozen=True, kw_only=True):
+    """A time in which a volume can be restored to any moment, or to within minutes."""
+
+    since: int
+    until: int | None = None  # None: it still grows
+    is_wal: bool = False
+
+
+class ContinuousBackup(_Record, frozen=True, kw_only=True):
+    """A volume's continuous backup. Every node is sent each change, so this stays the same while all is well."""
+
+    spans: tuple[RestorableSpan, ...] = ()  # the latest, oldest first; what lies between two is a gap
+    is_wal: bool = False  # its PostgreSQL is streamed; otherwise it gets increments
+    every_s: int = 0  # between two increments, rounded up
+    has_second_node: bool = False  # that gets the WAL within seconds
+
+    @property
+    def is_current(self) -> bool:
+        return any(span.until is None for span in self.spans)
+
+
 class SavedCopy(_Record, frozen=True, kw_only=True):
     """The last file that `manor volumes save` has made. The cluster cannot tell whether it still exists."""
 
@@ -113,6 +134,8 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     restore_point: RestorePoint | None = None
     fill: Fill | None = None
     off_site: OffSiteBackup | None = None
+    continuous: ContinuousBackup | None = None
+    is_repository_local: bool = False  # those two are in a directory on its node's own disk
     saved: SavedCopy | None = None
     replication: Replication | None = None
     mount: MountRecord | None = None  # if it holds a path of a Compose project
@@ -148,6 +171,12 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     def has_existed(self) -> bool:
         """Return whether the volume has ever had data. If so, no start may create it."""
         return self.state in (State.SWAPPING, State.ARRIVING, State.PRESENT)
+
+    @property
+    def has_off_site_backup(self) -> bool:
+        """Return whether the repository has a backup of it, and outlives its node."""
+        has_spans = self.continuous is not None and bool(self.continuous.spans)
+        return (self.off_site is not None or has_spans) and not self.is_repository_local
 
     @property
     def abandoned_swap(self) -> str:

@@ -1,5 +1,6 @@
 """A stale copy of a volume becomes live only by an operator's action; and membership survives a merge."""
 
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -91,6 +92,33 @@ def test_a_backup_in_a_replaced_repository_is_no_longer_listed(play, disks):
     backups["repository_since"] = 6
     after(play, 1)
     assert not pin(play).get("off_site")
+
+
+@pytest.mark.parametrize("loss", ["node", "disk"])
+def test_the_pin_keeps_the_restorable_spans_of_a_lost_volume(play, disks, loss):
+    settle(play)
+    summary = {"spans": [{"since": 1, "until": 2}, {"since": 3}]}
+    backups = {}
+    emptied = {}
+
+    def report(document):
+        if document["nodes"].get("n2", {}).get("report"):
+            document["nodes"]["n2"]["report"]["backups"] = dict(backups)
+            document["nodes"]["n2"]["report"]["sandboxes"]["site"].update(emptied)
+
+    edit_input(play, report)
+    for reported in (summary, None, summary):  # turned off, and on again
+        backups.update(continuous={"site/data": reported} if reported else {}, is_repository_local=True)
+        after(play, 1)
+        assert json.loads(json.dumps(pin(play).get("continuous"))) == reported
+    if loss == "node":
+        lose(play, "n2")
+    else:
+        emptied["volumes"] = []
+    backups.clear()
+    after(play, 3)
+    assert json.loads(json.dumps(pin(play)["continuous"])) == summary
+    assert pin(play)["is_repository_local"]
 
 
 def test_the_users_of_a_volume_wait_until_its_dump_is_loaded(play, disks):

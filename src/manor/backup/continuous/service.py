@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from manor.backup.continuous import increments, maintenance, second_copy
 from manor.backup.continuous.increments import Increment
 from manor.backup.continuous.jobs import Job, Outcome
+from manor.backup.continuous.span_summary import Progress, SpanSummary
 from manor.backup.continuous.streamer import SPOOLS, Streamer
 from manor.backup.journal import logging_errors
 from manor.backup.model import Target, excluded_volumes, failure_of
@@ -60,11 +61,13 @@ class Service:
         self._maintenance.wait_for(_MAINTAIN_EVERY_S / 4)
         self._maintained_at: int | None = None
         self._repository = node.config().repository_identity
+        self._summary = SpanSummary(node)
 
     def tick(self) -> bool:
         """Do what is due. Return False if the settings have changed so that it must start again, or not at all."""
         if not self._refresh():
             return False
+        progress = {}
         for key, volume in list(self._volumes.items()):
             try:
                 volume.streamer.tick(volume.target, volume.pin)
@@ -73,13 +76,16 @@ class Service:
                 volume.error = failure_of(error)
             with logging_errors(key):
                 self._follow_files(key, volume)
-                self._publish(key, volume)
+                if volume.pin is not None:
+                    progress[key] = self._progress(key, volume, volume.pin)
+                self._publish(key, volume, progress.get(key))
             if volume.pin is None and volume.streamer.is_idle:
                 volume.job.cancel()
                 del self._volumes[key]
         with logging_errors("continuous backups"):
             self._upload_silent_copies()
             self._maintain()
+            self._summary.tick(progress)
         return True
 
     def close(self) -> None:
@@ -140,8 +146,18 @@ class Service:
                 is_streamable = not volume.streamer.obstacle
                 volume.job.start(partial(increments.back_up_changes, self._node, key, is_streamable=is_streamable))
 
-    def _publish(self, key: str, volume: _Volume) -> None:
-        continuity = None if volume.pin is None else _describe(volume)
+    def _progress(self, key: str, volume: _Volume, pin: VolumePin) -> Progress:
+        continuity = _describe(volume)
+        if not continuity.is_wal:
+            return Progress(pin.id, continuity)
+        # A spool is named after its stream. There are several until an ended stream is uploaded.
+        spools = list(self._node.directory_of(key).glob(f"{SPOOLS}/*")) if volume.streamer.is_streaming else []
+        return Progress(spools[0].name if len(spools) == 1 else "", continuity)
+
+    def _publish(self, key: str, volume: _Volume, progress: Progress | None) -> None:
+        continuity = None
+        if progress is not None:
+            continuity = replace(progress.continuity, spans=self._summary.spans_of(key, progress))
         timeless = [
             one and replace(one, protected_until=one.protected_until and 1) for one in (continuity, volume.published)
         ]
@@ -164,8 +180,10 @@ class Service:
                 self._copies.start(partial(maintenance.upload_silent_copies, self._node))
 
     def _maintain(self) -> None:
-        if (outcome := self._maintenance.collect()) is not None and outcome.failure is not None:
-            print(f"<3>expired continuous backups stay: {outcome.failure.text}", file=sys.stderr, flush=True)
+        if (outcome := self._maintenance.collect()) is not None:
+            self._summary.expire()
+            if outcome.failure is not None:
+                print(f"<3>expired continuous backups stay: {outcome.failure.text}", file=sys.stderr, flush=True)
         if self._maintenance.is_due:
             self._maintenance.wait_for(_MAINTAIN_EVERY_S)
             # Two readings of the clock must agree that something is old.

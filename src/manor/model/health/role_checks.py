@@ -253,7 +253,7 @@ def _lost_volumes(snapshot: Snapshot, wait: VolumeWait) -> dict[str, VolumePin]:
 
 def _can_restore(snapshot: Snapshot, pin: VolumePin) -> bool:
     holders = (snapshot.nodes.get(host) for backup in pin.backups for host in backup.hosts)
-    return pin.off_site is not None or any(node is not None and node.state != "dead" for node in holders)
+    return pin.has_off_site_backup or any(node is not None and node.state != "dead" for node in holders)
 
 
 def _describe_missing_backups(snapshot: Snapshot, lost: Mapping[str, VolumePin]) -> Iterator[str]:

@@ -54,6 +54,8 @@ class Node(DataStruct, frozen=True):
     runs_operations: bool = True  # it is not known to be too old for them
     supervisor_stopped: bool = False  # so it starts no container
     abandoned_locks: Sequence[str] = ()  # by id
+    continuous_backups: Mapping[str, Any] = {}  # volume -> its `ContinuousBackup`
+    is_repository_local: bool = False
 
     @property
     def can_attach(self) -> bool:
@@ -132,6 +134,8 @@ def read_nodes(
             prepared_images=report.get("prepared_images"),
             off_site_backups=(report.get("backups") or {}).get("newest", {}),
             repository_since=(report.get("backups") or {}).get("repository_since", 0),
+            continuous_backups=(report.get("backups") or {}).get("continuous", {}),
+            is_repository_local=(report.get("backups") or {}).get("is_repository_local", False),
             reports_host_writers=report.get("boot_id") != "",
             ingress=report.get("ingress") or {},
             volume_operations=report.get("volume_operations") or {},

@@ -13,7 +13,7 @@ from manor.model.role_state import Places, Slot
 from manor.model.schedule import found_at
 from manor.model.schedule_parts import role_parts
 from manor.model.views.listings import ScheduleData
-from manor.volumes.pin import OffSiteBackup, SavedCopy, State, StoredBackup, VolumePin, read_pins
+from manor.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, State, StoredBackup, VolumePin, read_pins
 from manor.volumes.replication import Stage
 from manor.volumes.status import Observation, VolumeStatus
 
@@ -33,6 +33,8 @@ class VolumeInfo:
     saved: SavedCopy | None = None
     replicated: bool = False
     next_off_site: int | Literal["never", "unknown"] = "never"  # when its next off-site backup is due
+    spans: list[RestorableSpan] = field(default_factory=list)  # the latest of its continuous backup, oldest first
+    is_repository_local: bool = False  # what is called off-site here is in a directory on its node's own disk
 
 
 @dataclass
@@ -87,6 +89,8 @@ def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
         saved=pin.saved,
         replicated=pin.is_movable,
         next_off_site=_next_off_site(key, pin, node),
+        spans=[] if pin.continuous is None else list(pin.continuous.spans),
+        is_repository_local=pin.is_repository_local,
     )
 
 

@@ -170,7 +170,7 @@ def _storage_report(sandboxes: Mapping[str, Sandbox], storage: StorageStatus) ->
 def _backup_report(sandboxes: Mapping[str, Sandbox]) -> BackupReport:
     volumes = {f"{sandbox}/{name}" for sandbox, facts in sandboxes.items() for name in facts.volumes or ()}
     try:
-        return report_backups(read_backup_status(), volumes)
+        return report_backups(read_backup_status(), volumes, int(time.time() * 1000))
     except OSError:
         return BackupReport()
 

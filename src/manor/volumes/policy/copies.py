@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.volumes.operation import Operation, running_on
-from manor.volumes.pin import OffSiteBackup, State, VolumePin
+from manor.volumes.pin import ContinuousBackup, OffSiteBackup, State, VolumePin
 from manor.volumes.policy.facts import NodeFacts
 from manor.volumes.replication import HeldVolume
 from manor.volumes.status import Observation, VolumeStatus
@@ -93,6 +93,7 @@ def follow_copies(
     """Update all pins from the nodes' reports, also those of volumes that no role uses."""
     for key, pin in pins.items():
         pins[key] = _with_reported_backup(key, _follow(key, pin, nodes, now), nodes)
+        pins[key] = _with_continuous_backup(key, pins[key], nodes)
         if pins[key].host != pin.host:
             say(f"volume {key} is on {pins[key].host}")
 
@@ -138,6 +139,16 @@ def _follow(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts], now: int) 
         return moved(pin, fresh[0], now, exists=True)
     empty = {host for host, other in nodes.items() if other.state == "alive" and has_copy(other, key) is False}
     return replace(pin, empty_on=sorted({*pin.empty_on, *empty} - {pin.host}))
+
+
+def _with_continuous_backup(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts]) -> VolumePin:
+    """Copy the node's summary into the pin. It stays there if the node is gone, or returns without the volume."""
+    node = nodes.get(pin.host)
+    if node is None or not has_copy(node, key):
+        return pin
+    reported = node.continuous_backups.get(key)
+    continuous = None if reported is None else msgspec.convert(reported, ContinuousBackup)
+    return replace(pin, continuous=continuous, is_repository_local=node.is_repository_local)
 
 
 def _with_reported_backup(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts]) -> VolumePin:
