@@ -11,7 +11,7 @@ from manor.deployment.plan.guarantees import describe_guarantees
 from manor.model.responses import NodeInfo
 from manor.model.schedule import found_at
 from manor.model.views.guarantees import ClusterFacts, Effect, Topic, find_guarantees
-from manor.volumes.pin import VolumePin
+from manor.volumes.pin import ContinuousBackup, RestorableSpan, VolumePin
 from tests.compose.unbuilt_release import unbuilt_release
 from tests.docs.pages import DOCS
 from tests.verwalter.scheduler.simulated_cluster import after, running, simulate
@@ -274,6 +274,20 @@ def test_scattered_volumes_get_the_command_that_gathers_them(tmp_path, options, 
     command = " && ".join(f"manor volumes move {move}" for move in moves)
     assert gathering == ([f"to bring them together: `{command}`"] if moves else [])
     assert "`manor backup restore shop --lost`" in restore and "Ceph (experimental)" in ceph
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_each_volume_says_what_a_lost_disk_costs(tmp_path, nodes):
+    growing = (RestorableSpan(since=1),)
+    continuous = {
+        "shop/data": ContinuousBackup(spans=growing, is_wal=True, has_second_node=nodes > 1),
+        "shop/uploads": ContinuousBackup(spans=growing, every_s=300),
+    }
+    pins = {key: VolumePin(host="n1", ts=1, exists=True, continuous=one) for key, one in continuous.items()}
+    found = find_guarantees(unbuilt_release(tmp_path, DJANGO).metadata, cluster(nodes, pins=pins))
+    rows = "seconds" if nodes > 1 else "about a minute"
+    expected = f"a lost disk costs {rows} of writes to `data`; about 5 minutes of writes to `uploads`"
+    assert [(one.topic, one.loss) for one in found if one.loss] == [(Topic.NODE_FAILURE, expected)]
 
 
 def test_an_ordinary_project_gets_the_lines_that_the_manual_shows(tmp_path):

@@ -61,8 +61,8 @@ def describe_guarantees(project: str, guarantees: Sequence[Guarantee]) -> Iterat
             services = f"all {len(all_services)} services"
         detail = f" ({guarantee.detail})" if guarantee.detail else ""
         yield f"  {label:{width}}  {services}: {guarantee.effect}{detail}"
-        for remedy in guarantee.remedy.splitlines():
-            yield f"  {'':{width}}    {remedy}"
+        for line in (*guarantee.loss.splitlines(), *guarantee.remedy.splitlines()):
+            yield f"  {'':{width}}    {line}"
 
 
 def advise_on_overlap(state: ProjectState, release: ReleaseSpec, failure: FailedVersion) -> Iterator[str]:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from manor.config.errors import ConfigError
 from manor.delivery.project_section import ProjectSection
@@ -27,6 +28,7 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.rules.volume_groups import is_replicated, local_hosts, volume_groups
 from manor.model.versions import read_versions
+from manor.model.views.data_loss import describe_loss
 from manor.volumes.mounts import ServiceMounts, read_mounts
 from manor.volumes.pin import VolumePin
 
@@ -66,6 +68,7 @@ class Guarantee(Struct, frozen=True):
     uses_host: bool = False  # the services depend on their node, yet nothing keeps them on it
     max_wait_s: int = 0  # of a new connection during a pause
     node_count: int = 0  # of the nodes that the project depends on, if constraints or volumes hold these services
+    loss: str = ""  # how much of their volumes is gone with their node's disk
 
 
 class ClusterFacts(Struct, frozen=True, kw_only=True):
@@ -102,7 +105,10 @@ def find_guarantees(release: ReleaseSpec, facts: ClusterFacts) -> list[Guarantee
         for service in project.services:
             services_of[rule(service)].append(service)
         for outcome in sorted(services_of, key=lambda outcome: list(Effect).index(outcome.effect)):
-            guarantees.append(Guarantee(topic, tuple(services_of[outcome]), *outcome))
+            guarantee = Guarantee(topic, tuple(services_of[outcome]), *outcome)
+            if outcome.effect is Effect.DOWN:
+                guarantee = replace(guarantee, loss=describe_loss(project.local_pins(guarantee.services)))
+            guarantees.append(guarantee)
     return guarantees
 
 
@@ -241,6 +247,14 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         else:
             outcome = _Outcome(Effect.DOWN, "two nodes do not fail over", "add a third: `manor setup HOST`")
         return self._with_host_caveat(service, outcome)
+
+    def local_pins(self, services: Iterable[str]) -> dict[str, VolumePin | None]:
+        """Return the volumes of these services that are on one node's disk, by name."""
+        names = {
+            name for service in services for name in self._volumes(service) if name in self.mounts[service].volumes
+        }
+        local = (name for name in names if not is_replicated(self.role, name))
+        return {name: self.facts.pins.get(f"{self.role.sandbox}/{name}") for name in local}
 
     def _with_host_caveat(self, service: str, outcome: _Outcome) -> _Outcome:
         """Add that a service which uses its node will not always find the same one."""
