@@ -38,6 +38,11 @@ export function describeProject(world: World): Project {
   }
   const backups = [{ ts: world.began, file: "1.dump", hosts: ["node1", "node3"] }]
   const next_off_site = world.began + 9 * 3_600_000
+  const spans = [
+    { since: world.began - 30 * 3_600_000, until: world.began - 20 * 3_600_000, is_wal: true },
+    { since: world.began - 18 * 3_600_000, is_wal: true },
+  ]
+  const lost = world.off.has("node3")
   const clean: ServiceStatus = { project: PROJECT, service: "clean", state: "job", job: role.jobs["clean"] }
   return {
     role,
@@ -45,7 +50,9 @@ export function describeProject(world: World): Project {
     replacing,
     services: [...Object.keys(SERVICES).map((name) => describeService(world, name, endpoints)), clean],
     images: { web: { build: "web" }, db: { image: text("postgres:17") }, seed: { build: "web" } },
-    volumes: [{ name: `${PROJECT}/data`, node: "node3", users: [`${PROJECT}/db`], backups, next_off_site }],
+    volumes: [
+      { name: `${PROJECT}/data`, node: "node3", users: [`${PROJECT}/db`], backups, next_off_site, spans, lost },
+    ],
     releases: role.versions.map(release).toSpliced(1, 0, FAILED_RELEASE),
     guarantees: GUARANTEES,
   }
@@ -73,6 +80,7 @@ const GUARANTEES: Project["guarantees"] = [
     services: ["db"],
     effect: "down until the node returns",
     detail: "the project depends on 1 node: volumes keep db on node3",
+    loss: "a lost disk costs seconds of writes to `data`",
     remedy:
       "if a node is lost: `manor backup restore shop --lost`\n" +
       "to fail over with Ceph (experimental): `manor storage enable` and named volumes with `x-manor: { replicated: true }`",

@@ -37,7 +37,7 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
   assert.match(await row(page, "Services", /^clean/).innerText(), /job\s+succeeded at .* took 4.2 s\s+next run/)
   assert.match(
     await row(page, "Volumes", "1.5 GiB").innerText(),
-    /data\s+node3\s+1.5 GiB\s+db\s+.*, on node1 and node3\s+.*, off-site$/,
+    /data\s+node3\s+1.5 GiB\s+db\s+continuous, off-site\s+.*, on node1 and node3\s+.*, off-site$/,
   )
   assert.match(
     await row(page, "Releases", "v3").innerText(),
@@ -45,7 +45,11 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
   )
   assert.match(
     await page.getByRole("region", { name: "Guarantees" }).innerText(),
-    /node dies\s+seed, web: moved to another node\s+db: down until the node returns \(.* volumes keep db on node3\)\s+if a node is lost: .*\nto fail over/,
+    /node dies\s+seed, web: moved to another node\s+db: down until the node returns \(.* volumes keep db on node3\)\s+a lost disk costs seconds of writes to data\s+if a node is lost: .*\nto fail over/,
+  )
+  assert.match(
+    await page.getByRole("region", { name: "Restorable moments" }).innerText(),
+    /data\s+any moment from .* to .*; gap of 2 h; any moment from .* to now\s+Releases\s+.*v3 at /,
   )
   assert.doesNotMatch(await page.getByRole("main").innerText(), /role|daemon|verwalter/i)
   await accessible(page)
@@ -195,6 +199,7 @@ test("on a phone, with hostile text and a dead node, a project fits and stays te
   await page.goto(`${server.url}/project?name=shop&service=web`)
   await row(page, "Volumes", "data").getByText("(dead)").waitFor()
   await row(page, "Volumes", "data").getByText("unknown").waitFor()
+  await page.getByRole("region", { name: "Restorable moments" }).getByText("until its node was lost").waitFor()
   await page.getByRole("table", { name: "Instances" }).waitFor()
   assert.match(await row(page, "Releases", "v3").innerText(), /<img src=x/)
   assert.equal(await page.locator('img[src="x"]').count(), 0)

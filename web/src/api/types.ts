@@ -111,6 +111,10 @@ export type BackupReport = {
   newest?: Record<string, OffSiteBackup>
   repository_since?: number
   due?: Record<string, number | null> | null
+  continuous?: Record<string, ContinuousBackup>
+  obstructed?: Array<string>
+  is_repository_local?: boolean
+  is_window_unset?: boolean
 }
 
 export type Caller = {
@@ -157,6 +161,13 @@ export type CommandContainer = {
   since: number
   label?: string | null
   job?: string | null
+}
+
+export type ContinuousBackup = {
+  spans?: Array<RestorableSpan>
+  is_wal?: boolean
+  every_s?: number
+  has_second_node?: boolean
 }
 
 export type Counts = {
@@ -325,6 +336,7 @@ export type Guarantee = {
   uses_host?: boolean
   max_wait_s?: number
   node_count?: number
+  loss?: string
 }
 
 export type HeldVolume = {
@@ -673,6 +685,12 @@ export type Replay = {
   difference: Diff | null
 }
 
+export type RestorableSpan = {
+  since: number
+  until?: number | null
+  is_wal?: boolean
+}
+
 export type Restored = {
   ok: boolean
   hash: string
@@ -933,6 +951,8 @@ export type VolumeInfo = {
   saved?: SavedCopy | null
   replicated?: boolean
   next_off_site?: number | "never" | "unknown"
+  spans?: Array<RestorableSpan>
+  is_repository_local?: boolean
 }
 
 export type VolumeWait = {

@@ -29,11 +29,16 @@ export function Guarantees({ guarantees }: { guarantees: Guarantee[] }) {
   )
 }
 
-function Outcome({ services, effect, detail, remedy }: Guarantee) {
+function Outcome({ services, effect, detail, loss, remedy }: Guarantee) {
   return (
     <dd class="breaks">
       {services.join(", ")}: <strong>{effect}</strong>
       {detail && <Prose text={` (${detail})`} />}
+      {loss && (
+        <div class="small">
+          <Prose text={loss} />
+        </div>
+      )}
       {remedy && (
         <div class="small soft">
           <Prose text={remedy} />

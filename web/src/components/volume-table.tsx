@@ -42,7 +42,7 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
                     <LastBackups volume={volume} />
                   </td>
                   <td class="rare">
-                    <NextBackups offSite={volume.next_off_site} stored={role.jobs[`backup-${shortName}`]?.next_at} />
+                    <NextBackups volume={volume} stored={role.jobs[`backup-${shortName}`]?.next_at} />
                   </td>
                 </tr>
               )
@@ -58,15 +58,23 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
 }
 
 /** The newest backup of each kind. */
-function LastBackups({ volume: { off_site: offSite, backups, saved } }: { volume: VolumeInfo }) {
+function LastBackups({ volume }: { volume: VolumeInfo }) {
+  const { off_site: offSite, backups, saved, spans = [] } = volume
+  const isContinuous = !volume.lost && spans.some((span) => !span.until)
   const stored = backups?.[0]
-  if (!offSite && !stored && !saved) return <span class="warning">never</span>
+  if (!offSite && !stored && !saved && spans.length === 0) return <span class="warning">never</span>
   return (
     <>
+      {(isContinuous || (!offSite && spans.length > 0)) && (
+        <div>
+          {isContinuous ? "continuous" : "continuous, interrupted"}
+          <RepositoryPlace volume={volume} />
+        </div>
+      )}
       {offSite && (
         <div>
           {time(offSite.ts)}
-          <span class="soft">, off-site</span>
+          <RepositoryPlace volume={volume} />
           {offSite.drill_passed === true && <span class="soft">, drill passed</span>}
           {offSite.drill_passed === false && <span class="critical">, drill failed</span>}
         </div>
@@ -87,14 +95,14 @@ function LastBackups({ volume: { off_site: offSite, backups, saved } }: { volume
   )
 }
 
+function RepositoryPlace({ volume }: { volume: VolumeInfo }) {
+  if (volume.is_repository_local) return <span class="warning">, on {volume.node}’s own disk</span>
+  return <span class="soft">, off-site</span>
+}
+
 /** When each kind of backup is due. */
-function NextBackups({
-  offSite = "unknown",
-  stored,
-}: {
-  offSite: VolumeInfo["next_off_site"]
-  stored?: number | null
-}) {
+function NextBackups({ volume, stored }: { volume: VolumeInfo; stored?: number | null }) {
+  const offSite = volume.next_off_site ?? "unknown"
   if (typeof offSite !== "number" && !stored)
     return <span class="soft">{offSite === "never" ? "not scheduled" : "unknown"}</span>
   return (
@@ -102,7 +110,8 @@ function NextBackups({
       {typeof offSite === "number" && (
         <div>
           {time(offSite)}
-          <span class="soft">, off-site{offSite < Date.now() && ", due"}</span>
+          <RepositoryPlace volume={volume} />
+          {offSite < Date.now() && <span class="soft">, due</span>}
         </div>
       )}
       {stored && (

@@ -17,6 +17,7 @@ import { ReleaseTable } from "../components/release-table.tsx"
 import { RollbackButton, RolloutButtons } from "../components/role-actions.tsx"
 import { readyCount, RolloutProgress } from "../components/role-state.tsx"
 import { ServiceTable } from "../components/service-table.tsx"
+import { RestorableSpans } from "../components/restorable-spans.tsx"
 import { VolumeTable } from "../components/volume-table.tsx"
 import { isRemoved, newerVersion } from "../lib/cluster.ts"
 import { describeEndpoint, publicHost, urlOf } from "../lib/endpoints.ts"
@@ -122,6 +123,7 @@ function Deployed({ name, params }: PageProps & { name: string }) {
             <ProjectGraphs {...graphs} project={project} of="usage" />
           </section>
           <VolumeTable name={name} project={project} />
+          <RestorableSpans name={name} project={project} />
           <section aria-labelledby="output">
             <div class="title">
               <h2 id="output">Logs</h2>
