@@ -174,7 +174,8 @@ class Volumes:
         if volume.backups:
             risk += f", and its backups will replace the one from {ago(volume.backups[0].ts)}"
         if volume.off_site:
-            risk += f"; the off-site backup from {ago(volume.off_site.ts)} may be newer (`manor backup restore --lost`)"
+            age = ago(volume.off_site.ts)
+            risk += f"; the repository's backup from {age} may be newer (`manor backup restore --lost`)"
         for warning in (risk, *self._migration_warnings(volume.name)):
             print(f"warning: {warning}", file=sys.stderr)
         refusal = "nothing was changed; accept this with --yes"
@@ -200,9 +201,14 @@ class Volumes:
 
 def _last_backups(volume: VolumeInfo) -> str:
     texts = [f"{ago(backup.ts)}, on {' and '.join(backup.hosts)}" for backup in volume.backups[:1]]
+    place = f"on {volume.node}'s own disk" if volume.is_repository_local else "off-site"
+    if any(span.until is None for span in volume.spans):
+        texts.append(f"continuous{' until its node was lost' * volume.lost}, {place}")
+    elif volume.spans:
+        texts.append(f"continuous until {ago(max(span.until or 0 for span in volume.spans))} ago, {place}")
     if volume.off_site is not None:
         drill = {None: "", True: ", drill passed", False: ", drill failed"}[volume.off_site.drill_passed]
-        texts.append(f"{ago(volume.off_site.ts)}, off-site{drill}")
+        texts.append(f"{ago(volume.off_site.ts)}, {place}{drill}")
     if volume.saved is not None:
         texts.append(f"{ago(volume.saved.ts)}, saved to {volume.saved.place}")
     return "; ".join(texts) or "never"

@@ -42,6 +42,10 @@ def _check_volumes(cluster: Cluster) -> Iterator[Finding]:
         except ManorError as error:
             yield Finding(f"{node}: off-site", Verdict.WARNING, f"unknown: {error}")
             continue
+        if response.id and response.status.repository is not None and response.status.repository.is_local:
+            remedy = "run `manor backup enable` with an S3 or SFTP repository"
+            text = f"the repository is on {node}'s own disk, and would be lost with it; {remedy}"
+            yield Finding(f"{node}: off-site", Verdict.WARNING, text)
         for volume in volumes:
             if volume.node == node:
                 yield from _check_volume(volume, response)

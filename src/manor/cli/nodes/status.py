@@ -27,6 +27,7 @@ from manor.model.health import usage
 from manor.model.health.problems import find_problems
 from manor.model.health.snapshot import Snapshot
 from manor.model.responses import Kind, NodeInfo, Problem, RoleInfo, Status
+from manor.model.views.backup_notices import backup_notices
 from manor.provision.clusters import QUICK_S, Host
 
 REFRESH_S: Final = 2.0
@@ -167,9 +168,10 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
         ))  # fmt: skip
     yield from plain(("NODE", "STATE", "LOAD", "MEMORY", "INSTANCES"), rows).splitlines()
     pending = sorted(name for name, node in nodes.items() if node.reboot_pending)
+    option = f" --cluster {cluster_option}" if cluster_option else ""
     if pending:
-        option = f" --cluster {cluster_option}" if cluster_option else ""
         yield f"A reboot is pending after an update: manor node reboot {' '.join(pending)}{option}"
+    yield from backup_notices(nodes.values(), option)
     yield ""
     rows = []
     roles = msgspec.convert(found["roles"], dict[str, RoleInfo])
