@@ -49,6 +49,7 @@ from manor.verwalter.election.network import Network, Peers, open_port
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import Errors
 from manor.verwalter.event_loop import new_event_loop
+from manor.verwalter.health.backup_ages import publish_backup_ages
 from manor.verwalter.health.backup_errors import watch_backups
 from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.images.service import ImageService
@@ -363,6 +364,7 @@ class Daemon:
         yield "certificates", self.certificates.run()
         yield "health", self.health.run()
         yield "backups", watch_backups(self.errors)
+        yield "backup ages", publish_backup_ages(lambda: self.node.transport.stable or self.node.transport.last_known)
         yield "reporter", self.reporter.run()
         yield "indirect reports", self.indirect_reports.run()
         yield "indirect schedules", self.indirect_schedules.run()

@@ -1,0 +1,173 @@
+"""What the leader, the guarantees, `manor status` and the metric make of a node's continuous backups."""
+
+import asyncio
+import time
+from functools import partial
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+from prometheus_client import CollectorRegistry, Gauge
+
+from manor.cli.data import volumes
+from manor.cli.nodes import status
+from manor.model.backup_status import (
+    BackupFailure,
+    Continuity,
+    NodeBackups,
+    RepositoryInUse,
+    VolumeBackupStatus,
+    report_backups,
+)
+from manor.model.responses import NodeInfo
+from manor.model.views.data_loss import describe_loss
+from manor.model.views.volumes import take_inventory
+from manor.verwalter.health import backup_ages as metric
+from manor.verwalter.health.backup_ages import backup_ages
+from manor.verwalter.health.backup_errors import describe_backup_errors
+from manor.volumes.pin import OffSiteBackup, RestorableSpan, StoredBackup, VolumePin
+from tests.verwalter.health.test_problems import World
+
+KEY = "shop/data"
+NOW, MINUTE = 1_800_000_000_000, 60_000
+GROWING = RestorableSpan(since=NOW - 100 * MINUTE, is_wal=True)
+STREAM = Continuity(is_wal=True, protected_until=NOW, spans=(GROWING,))
+FILES = Continuity(protected_until=NOW, every_s=300, spans=(replace(GROWING, is_wal=False),))
+REPOSITORY = RepositoryInUse(location="/backups")
+
+
+def backups_with(continuity, repository=REPOSITORY, **fields):
+    volume = VolumeBackupStatus(since=NOW - 500 * MINUTE, continuity=continuity, **fields)
+    return NodeBackups(volumes={KEY: volume}, due={KEY: None}, repository=repository)
+
+
+def report_of(continuity, now=NOW):
+    return report_backups(backups_with(continuity), [KEY], now)
+
+
+def pin_with(continuity, now=NOW, **fields):
+    return VolumePin(host="a", ts=1, exists=True, continuous=report_of(continuity, now).continuous.get(KEY), **fields)
+
+
+def test_the_report_changes_only_when_the_backup_falls_behind():
+    later = replace(STREAM, protected_until=NOW + MINUTE)
+    assert report_of(later, NOW + 2 * MINUTE) == report_of(STREAM)
+    assert report_of(replace(FILES, every_s=660)) == report_of(replace(FILES, every_s=1140))
+    behind = report_of(STREAM, NOW + 4 * MINUTE)
+    assert behind.continuous[KEY].spans == (replace(GROWING, until=NOW),)
+    assert behind == report_of(STREAM, NOW + 400 * MINUTE)
+
+
+def test_the_spans_are_listed_without_their_node():
+    schedule = {"state": {"_cluster": {"volumes": {KEY: msgspec.to_builtins(pin_with(STREAM))}}}}
+    volume = take_inventory(schedule, {}).volumes[KEY]
+    assert (volume.spans, volume.lost) == ([GROWING], True)
+
+
+@pytest.mark.parametrize(
+    ("pin", "loss"),
+    [
+        (pin_with(replace(STREAM, second_node="b")), "seconds of writes to `data`"),
+        (pin_with(STREAM), "about a minute of writes to `data`"),
+        (pin_with(FILES), "about 5 minutes of writes to `data`"),
+        (pin_with(replace(FILES, every_s=1000)), "about 20 minutes of writes to `data`"),
+        (pin_with(STREAM, NOW + 4 * MINUTE), "the writes to `data` since the last backup"),
+        (pin_with(None, off_site=OffSiteBackup(ts=1)), "the writes to `data` since the last backup"),
+        (
+            pin_with(None, backups=[StoredBackup(ts=1, file="f", hosts=["b"])]),
+            "the writes to `data` since the last backup",
+        ),
+        (
+            pin_with(None, backups=[StoredBackup(ts=1, file="f", hosts=["a"])]),
+            "all of `data` (backed up only to that disk)",
+        ),
+        (pin_with(STREAM, is_repository_local=True), "all of `data` (backed up only to that disk)"),
+        (pin_with(Continuity(is_wal=True)), "all of `data` (no backup)"),
+        (None, "all of `data` (no backup)"),
+    ],
+)
+def test_what_a_lost_disk_costs(pin, loss):
+    assert describe_loss({"data": pin}) == f"a lost disk costs {loss}"
+
+
+def notices(backups):
+    report = {"id": "a", "hostname": "a", "at": 0, "backups": msgspec.to_builtins(report_backups(backups, [KEY], NOW))}
+    nodes = {name: {"state": "alive", "report": report} for name in "ab"}
+    lines = status.describe({"leader": "a", "nodes": nodes, "roles": {}, "measured": {}, "wrong": []})
+    return [line for line in lines if "backup" in line]
+
+
+def test_status_mentions_continuous_backups_once_until_the_user_decides():
+    undecided = backups_with(None, replace(REPOSITORY, is_window_unset=True))
+    (line,) = notices(undecided)
+    assert line.startswith("`manor backup enable REPOSITORY --window 7d` turns continuous backups on")
+    assert describe_backup_errors(undecided, NOW) is None
+    assert notices(backups_with(None)) == []
+    assert notices(replace(undecided, due={})) == []  # backups were disabled
+
+
+def test_status_names_a_volume_with_an_obstacle_but_not_its_files():
+    backups = backups_with(replace(FILES, obstacle="the volume also has 'secret.txt'"))
+    assert notices(backups) == ["shop/data is not backed up with each write; `manor backup list` says why."]
+    assert b"secret" not in msgspec.json.encode(report_backups(backups, [KEY], NOW))
+    assert describe_backup_errors(backups, NOW) is None
+
+
+@pytest.mark.parametrize(
+    ("backups", "pinned", "minutes"),
+    [
+        (backups_with(STREAM, last_good=NOW - 90 * MINUTE), None, 0),
+        (backups_with(Continuity(spans=(replace(GROWING, until=NOW - MINUTE),))), None, 1),  # after a restart
+        (backups_with(None, last_good=NOW - 90 * MINUTE), None, 90),
+        (backups_with(None), {"ts": NOW - 700 * MINUTE}, 700),  # from before a move
+        (backups_with(None), None, 500),
+    ],
+)
+def test_the_age_rises_while_the_status_stands_still(backups, pinned, minutes):
+    schedule = {"state": {"_cluster": {"volumes": {KEY: {"off_site": pinned}}}}}
+    assert backup_ages(backups, schedule, NOW) == {KEY: 60 * minutes}
+    assert backup_ages(backups, schedule, NOW + 7000) == {KEY: 60 * minutes + 7}
+    assert backup_ages(replace(backups, due={}), schedule, NOW) == {}
+
+
+def test_the_age_is_published_until_the_volume_leaves(monkeypatch):
+    registry = CollectorRegistry()
+    statuses = [backups_with(None, last_good=1), NodeBackups()]
+    values = []
+
+    def read_status():
+        values.append(registry.get_sample_value("verwalter_backup_age_seconds", {"volume": KEY}))
+        if not statuses:
+            raise EOFError
+        return statuses.pop(0)
+
+    monkeypatch.setattr(metric, "Gauge", partial(Gauge, registry=registry))
+    monkeypatch.setattr(metric, "read_backup_status", read_status)
+    monkeypatch.setattr(metric, "_READ_EVERY_S", 0)
+    began = time.time()
+    with pytest.raises(EOFError):
+        asyncio.run(metric.publish_backup_ages(lambda: None))
+    assert values[0] is None and began - 1 < values[1] < time.time() and values[2] == 0
+
+
+def test_a_backup_that_is_behind_is_one_alert_also_when_the_scheduled_one_fails():
+    world = World()
+    failure = BackupFailure(cause="unreachable", text="")
+    alerts = set()
+    for backups in (backups_with(STREAM), backups_with(replace(STREAM, failure=failure), failure=failure)):
+        world.reports["n2"]["errors"] = {"backup": describe_backup_errors(backups, NOW + 4 * MINUTE)}
+        world.look()
+        (problem,) = world.problems
+        assert "the continuous backup of shop/data has a gap" in problem.message
+        alerts.add((problem.kind, problem.role, problem.node, problem.severity))  # the labels of `ManorProblem`
+    assert len(alerts) == 1
+
+
+@pytest.mark.parametrize(("is_local", "place"), [(False, "off-site"), (True, "on a's own disk")])
+def test_a_directory_on_the_nodes_disk_is_not_called_off_site(is_local, place):
+    report = report_backups(backups_with(STREAM, replace(REPOSITORY, is_local=is_local)), [KEY], NOW)
+    pin = pin_with(STREAM, off_site=OffSiteBackup(ts=1), is_repository_local=report.is_repository_local)
+    schedule = {"state": {"_cluster": {"volumes": {KEY: msgspec.to_builtins(pin)}}}}
+    continuous, scheduled = volumes._last_backups(take_inventory(schedule, {"a": NodeInfo()}).volumes[KEY]).split("; ")
+    assert continuous == f"continuous, {place}" and scheduled.endswith(f", {place}")
+    assert pin.has_off_site_backup != is_local
