@@ -34,6 +34,8 @@ BENCHMARKS = (
     "volume_move",
     "replicated_volume",
     "backup",
+    "recovery",
+    "recovery_week",
     "service_network",
     "ingress",
     "delivery",

@@ -20,6 +20,8 @@ MARKS = {
     "against_docker": (pytest.mark.alone("cluster"), pytest.mark.timeout(2400)),
     "bad_release": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "crashing_release": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
+    "recovery": (pytest.mark.alone("cluster"), pytest.mark.timeout(1800)),
+    "recovery_week": (pytest.mark.timeout(600),),
     "replicated_volume": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "compose_deploy": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
 }
