@@ -133,3 +133,11 @@ def test_a_first_enable_turns_continuous_backups_on_and_an_existing_cluster_keep
     assert [window_after("--window=off"), window_after()] == [0, 0]
     enable.record.backups = BackupSettings(config=replace(enable.record.backups.config, window_s=None))
     assert window_after() is None
+
+
+def test_a_repository_on_the_disk_of_a_node_gets_a_warning(enable, warnings, monkeypatch):
+    monkeypatch.setattr(backup_enable, "call", lambda *_: Response(id="a", is_continuous=True, place="node1's disk"))
+    enable("/srv/backups")
+    assert [text.partition(";")[0] for text in warnings] == [
+        "the repository is on node1's disk, and would be lost with it"
+    ]

@@ -98,14 +98,13 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     has_tables: bool | None = None  # of a dump: whether the volume's database had any; None if unknown
     stale: bool = False  # set by `history.trace`
     spare: bool = False  # taken along with the next backup, by another method; restored only by its id
-    sequence: int = (
-        0  # rises with each off-site backup of the volume, whatever the clock says; older releases have none
-    )
+    sequence: int = 0  # rises with each off-site backup of the volume, whatever the clock says; 0 in older releases
     dated: int = 0  # what its node's clock said, if `history.trace` has corrected `time`
     set_id: str = ""  # shared by the backups of a project that were taken together; older releases have none
     logins: str = ""  # a digest of its service's login variables; empty if unknown
     login: str = ""  # the PostgreSQL user among them
     is_continuous: bool = False  # it is a base or an increment
+    gap_since: int = 0  # of an increment that was overdue: when the one before was last seen to be current
     replay: Replay | None = None  # this and the next are set by a restore's plan
     later_files: LaterFiles | None = None
 

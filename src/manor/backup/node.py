@@ -66,9 +66,9 @@ class Node:
     def restic(self, repository: Repository | None = None) -> Restic:
         return Restic(repository or self.config().repository, self._private())
 
-    def has_local_repository(self) -> bool:
+    def has_local_repository(self, repository: Repository | None = None) -> bool:
         """Return whether the repository is a directory on a disk of this node, and so is lost with it."""
-        location = self.config().repository.location
+        location = (repository or self.config().repository).location
         if not location.startswith("/"):
             return False
         above = [mount for mount in read_mounts() if Path(location).resolve().is_relative_to(mount.target)]
@@ -131,7 +131,10 @@ class Node:
         with locked_directory(self._private()):
             config, backups = self.config(), read_backup_status(self.status_file)
             current = RepositoryInUse(
-                location=config.repository.location, id=config.repository_id, is_local=self.has_local_repository()
+                location=config.repository.location,
+                id=config.repository_id,
+                is_local=self.has_local_repository(),
+                is_window_unset=config.window_s is None,
             )
             known = backups.repository or current
             is_same = known.id == current.id if known.id and current.id else known.location == current.location

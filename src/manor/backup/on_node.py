@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.backup import content_check, drill, dumps, methods, restore, stored, take
+from manor.backup.config import Repository
 from manor.backup.continuous import maintenance
 from manor.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
 from manor.backup.model import OFF_SITE, STORED, BackupFailed, DumpDeferred, Snapshot, failure_of
@@ -29,7 +30,8 @@ def perform(node: Node, request: Request) -> Response:
         case "init":
             node.restic(request.repository).run(["init"])
         case "check":
-            return replace(_check(node.restic(request.repository)), is_continuous=True)
+            checked = _check(node.restic(request.repository))
+            return replace(checked, is_continuous=True, place=_place(node, request.repository))
         case "list-stored":
             return Response(snapshots=stored.list_stored(node))
         case "list" if node.config_file.exists():
@@ -78,8 +80,12 @@ def _list(node: Node) -> Response:
         snapshots=backups_among(listed),
         restore_points=points_among(listed),
         continuous=continuous_among(listed),
-        place=f"{node.name}'s disk" if node.has_local_repository() else OFF_SITE,
+        place=_place(node),
     )
+
+
+def _place(node: Node, repository: Repository | None = None) -> str:
+    return f"{node.name}'s disk" if node.has_local_repository(repository) else OFF_SITE
 
 
 def _check_used(node: Node, key: str) -> str:

@@ -171,6 +171,8 @@ def tags_of(snapshot: Snapshot, kind: str = BACKUP_TAG) -> list[str]:
     tags += [f"service={snapshot.service}", f"owner={uid}:{gid}:{mode:o}", f"since={snapshot.since}"]
     tags += [f"volume-id={snapshot.volume_id}", f"generation={snapshot.generation}"]
     tags.append(f"sequence={snapshot.sequence}")
+    if snapshot.gap_since:
+        tags.append(f"gap-since={snapshot.gap_since}")
     if snapshot.size is not None:
         tags.append(f"size={snapshot.size}")
     if snapshot.mount is not None:
@@ -208,6 +210,7 @@ def snapshot_of(listed: Listed) -> Snapshot:
         volume_id=tags.get("volume-id", ""),
         generation=int(tags.get("generation", 0)),
         sequence=int(tags.get("sequence", 0)),
+        gap_since=int(tags.get("gap-since", 0)),
         size=int(tags["size"]) if "size" in tags else None,
         mount=_mount_of(tags.get("mount", "")),
         release=unquote(tags.get("release", "")),

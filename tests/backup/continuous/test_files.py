@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from manor.backup import restore
-from manor.backup.continuous import increments, maintenance, second_copy
+from manor.backup.continuous import increments, maintenance, moments, second_copy
 from manor.backup.continuous.model import Base, Stream
 from manor.backup.continuous.plan import with_later_files
 from manor.backup.continuous.repository import list_continuous
@@ -59,6 +59,25 @@ def test_a_volume_returns_to_a_moment_between_two_increments(node, tmp_path, mon
 
     assert maintenance.forget_expired(node, now_ms() + 2 * 86_400_000) == 1
     assert list_continuous(node.restic()).increments == [second]
+
+
+@pytest.mark.slow
+def test_an_overdue_increment_leaves_a_gap_but_a_quiet_time_does_not(node, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(increments, "_COARSE_NS", 0)
+    pin_volume(node)
+    turn_on(node)
+    for minutes, changes in ((0, True), (10, False), (20, True), (600, True)):
+        monkeypatch.setattr(increments, "now_ms", lambda minutes=minutes: now_ms() + minutes * 60_000)
+        if changes:
+            (node.target(KEY).path / str(minutes)).touch()
+        increments.back_up_changes(node, KEY, is_streamable=True)
+    assert [len(span.snapshot_ids) for span in moments.spans(list_continuous(node.restic()))] == [2, 1]
+
+
+@pytest.mark.parametrize("window_s", [None, 0.0])
+def test_a_node_reports_whether_a_window_was_ever_chosen(node, window_s):  # noqa: F811
+    node.config_file.write_bytes(msgspec.json.encode(replace(node.config(), window_s=window_s)))
+    assert node.follow_repository().is_window_unset == (window_s is None)
 
 
 def make_spool(directory):

@@ -186,3 +186,9 @@ def test_increments_are_thinned_with_age():
     ages = [200 * 60 - int(one.id) for one in remaining(Listing(increments=increments), 200, 168).increments]
     assert [age for age in ages if age <= 180] == list(range(180, 0, -5))
     assert 100 < len(ages) < 110 and max(ages) == 168 * 60
+
+
+def test_a_gap_between_increments_outlasts_their_thinning():
+    overdue = replace(increment(31), gap_since=20 * HOUR)
+    kept = remaining(Listing(increments=[increment(10), overdue, increment(32)]), 100, 168)
+    assert [(span.since // HOUR, span.until // HOUR) for span in moments.spans(kept)] == [(10, 20), (31, 32)]

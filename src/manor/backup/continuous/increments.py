@@ -22,7 +22,8 @@ from manor.kernel.files import write_whole
 from manor.model.backup_status import UNSAFE
 
 EVERY_S: Final = 240.0  # with the time of a backup, that is at least every five minutes
-_REST_FACTOR: Final = 20  # a volume rests this many times as long as its backup has taken
+_REST_FACTOR: Final = 10  # a volume rests this many times as long as its backup has taken
+_OVERDUE_AFTER_RESTS: Final = 3
 _UNSUITABLE_REST_S: Final = 6 * 3600.0
 _COARSE_NS: Final = 1_000_000_000
 _STATE_FILE: Final = "increment.json"
@@ -39,6 +40,8 @@ class Increment(msgspec.Struct, frozen=True, kw_only=True):
 class _State(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""
     sequence: int = 0
+    checked_at: int = 0
+    rest_s: float = EVERY_S
 
 
 def back_up_changes(node: Node, key: str, *, is_streamable: bool) -> Increment:
@@ -58,22 +61,25 @@ def back_up_changes(node: Node, key: str, *, is_streamable: bool) -> Increment:
             redis.save(target, pid, only_changes=True)
         fingerprint = _fingerprint(node, target)
         if fingerprint != state.fingerprint or not fingerprint:
+            is_overdue = now - state.checked_at > _OVERDUE_AFTER_RESTS * 1000 * state.rest_s
+            gap_since = state.checked_at if is_overdue else 0
             # The number survives the loss of the state, and a clock that is set back.
             state = _State(fingerprint=fingerprint, sequence=max(state.sequence + 1, now))
             try:
-                _store(node, target, state.sequence, work)
+                _store(node, target, work, sequence=state.sequence, gap_since=gap_since)
             except CannotCopy as error:
                 return Increment(rest_s=_UNSUITABLE_REST_S, obstacle=error.reason)
-            write_whole(file, msgspec.json.encode(state))
-    return Increment(protected_until=now, rest_s=max(EVERY_S, _REST_FACTOR * (time.monotonic() - began_at)))
+        rest_s = max(EVERY_S, _REST_FACTOR * (time.monotonic() - began_at))
+        write_whole(file, msgspec.json.encode(replace(state, checked_at=now_ms(), rest_s=rest_s)))
+    return Increment(protected_until=now, rest_s=rest_s)
 
 
-def _store(node: Node, target: Target, sequence: int, work: Path) -> None:
+def _store(node: Node, target: Target, work: Path, *, sequence: int, gap_since: int) -> None:
     snapshot = take.describe(node, f"{target.sandbox}/{target.name}")
     capture = methods.capture_files(target, work)
     if capture.stream is not None or capture.method == UNSAFE:
         raise CannotCopy("method", "its database is too large or too busy for a short pause")
-    snapshot = replace(snapshot, method=capture.method, sequence=sequence)
+    snapshot = replace(snapshot, method=capture.method, sequence=sequence, gap_since=gap_since)
     take.store(node, target, snapshot, capture, work, tag=INCREMENT_TAG)
 
 

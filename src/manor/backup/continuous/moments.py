@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 
 from msgspec.structs import replace
 
@@ -75,18 +76,24 @@ def spans(listing: Listing) -> list[Span]:
     increments: dict[tuple[str, str, str], list[Snapshot]] = {}
     for snapshot in sorted(listing.increments, key=lambda snapshot: (snapshot.generation, snapshot.sequence)):
         increments.setdefault((snapshot.volume, snapshot.cluster, snapshot.volume_id), []).append(snapshot)
-    for (volume, cluster, _), own in increments.items():
-        ids = [snapshot.id for snapshot in own]
-        first, last = own[0], own[-1]
-        found.append(
-            Span(
-                volume=volume,
-                cluster=cluster,
-                since=first.time,
-                until=last.time,
-                is_wal=False,
-                id=first.id[:8],
-                snapshot_ids=ids,
-            )
-        )
+    for own in increments.values():
+        found += _spans_of_increments(own)
     return sorted(found, key=lambda span: (span.since, span.volume))
+
+
+def _spans_of_increments(increments: Sequence[Snapshot]) -> Iterator[Span]:
+    """Yield the spans of one volume's increments, which are in their order. An overdue one begins another."""
+    run: list[Snapshot] = []
+    for snapshot, following in zip_longest(increments, increments[1:]):
+        run.append(snapshot)
+        if following is None or following.gap_since >= snapshot.time:
+            yield Span(
+                volume=snapshot.volume,
+                cluster=snapshot.cluster,
+                since=run[0].time,
+                until=snapshot.time if following is None else following.gap_since,
+                is_wal=False,
+                id=run[0].id[:8],
+                snapshot_ids=[member.id for member in run],
+            )
+            run = []

@@ -54,3 +54,4 @@ def _needed_increments(increments: Sequence[Snapshot], horizon: int, now: int, *
         length = next((length for age, length in _THINNING if now - snapshot.time > age), 1)
         last_in_period[snapshot.generation, length, snapshot.time // length] = snapshot.id
     yield from last_in_period.values()
+    yield from (snapshot.id for snapshot in recent if snapshot.gap_since)

@@ -77,7 +77,7 @@ class Service:
             with logging_errors(key):
                 self._follow_files(key, volume)
                 if volume.pin is not None:
-                    progress[key] = self._progress(key, volume, volume.pin)
+                    progress[key] = _progress(volume, volume.pin)
                 self._publish(key, volume, progress.get(key))
             if volume.pin is None and volume.streamer.is_idle:
                 volume.job.cancel()
@@ -146,14 +146,6 @@ class Service:
                 is_streamable = not volume.streamer.obstacle
                 volume.job.start(partial(increments.back_up_changes, self._node, key, is_streamable=is_streamable))
 
-    def _progress(self, key: str, volume: _Volume, pin: VolumePin) -> Progress:
-        continuity = _describe(volume)
-        if not continuity.is_wal:
-            return Progress(pin.id, continuity)
-        # A spool is named after its stream. There are several until an ended stream is uploaded.
-        spools = list(self._node.directory_of(key).glob(f"{SPOOLS}/*")) if volume.streamer.is_streaming else []
-        return Progress(spools[0].name if len(spools) == 1 else "", continuity)
-
     def _publish(self, key: str, volume: _Volume, progress: Progress | None) -> None:
         continuity = None
         if progress is not None:
@@ -194,6 +186,11 @@ class Service:
             else:
                 self._maintenance.wait_for(_MAINTAIN_EVERY_S / 4)
             self._maintained_at = now
+
+
+def _progress(volume: _Volume, pin: VolumePin) -> Progress:
+    continuity = _describe(volume)
+    return Progress(volume.streamer.stream_id if continuity.is_wal else pin.id, continuity)
 
 
 def _describe(volume: _Volume) -> Continuity:

@@ -80,6 +80,10 @@ class Streamer:
         return self._uploader is not None
 
     @property
+    def stream_id(self) -> str:
+        return "" if self._uploader is None else self._uploader.spool.stream.id
+
+    @property
     def is_idle(self) -> bool:
         """Whether it has no stream, and nothing left to upload."""
         return self._uploader is None and not self._ended

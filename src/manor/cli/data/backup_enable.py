@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.backup.config import NEVER, S3_KEYS, WINDOW_S, BackupConfig, BackupSettings, Repository, sftp_destination
-from manor.backup.model import BackupFailed
+from manor.backup.model import OFF_SITE, BackupFailed
 from manor.backup.protocol import Request
 from manor.cli.runner import Context, Parser
 from manor.client import changes
@@ -145,6 +145,8 @@ def enable(context: Context) -> None:
         raise ManorError(f"the nodes have different repositories at {repository.location}; share one between them")
     if unwritable := next((response.unwritable for response in found if response.unwritable), None):
         context.warn(f"you can restore, but not back up yet: {unwritable.text}")
+    if (place := found[0].place) != OFF_SITE:
+        context.warn(f"the repository is on {place}, and would be lost with it; use S3 or SFTP for an off-site copy")
     schedule, keep = options.schedule or before.schedule, options.keep or before.keep
     window_s = before.window_s if getattr(options, "window", None) is None else options.window
     config = BackupConfig(
