@@ -82,8 +82,8 @@ def test_the_spans_are_listed_without_their_node():
             "all of `data` (backed up only to that disk)",
         ),
         (pin_with(STREAM, is_repository_local=True), "all of `data` (backed up only to that disk)"),
-        (pin_with(Continuity(is_wal=True)), "all of `data` (no backup)"),
-        (None, "all of `data` (no backup)"),
+        (pin_with(Continuity(is_wal=True)), "all of `data` (no backup yet)"),
+        (None, "all of `data` (no backup yet)"),
     ],
 )
 def test_what_a_lost_disk_costs(pin, loss):

@@ -67,6 +67,7 @@ class LaterFiles(msgspec.Struct, frozen=True, kw_only=True):
 
     snapshot: str
     moment: int
+    snapshot_time: int = 0
 
 
 class StagedNotes(msgspec.Struct, frozen=True, kw_only=True):

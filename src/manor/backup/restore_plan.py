@@ -148,7 +148,8 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
             raise UnclearChoice(
                 f"`{request.name}` has only continuous backups as yet; name a moment with --at or --before"
             )
-        raise NoBackup(f"no backup of `{request.name}` matches")
+        time = "" if request.at is None else f" {format_time(request.at)} or an earlier time"
+        raise NoBackup(f"no backup of `{request.name}` matches{time}")
     if request.at is not None:
         chosen |= _complete(chosen, snapshots, request.at, facts)
     for key, node in sorted(_place(chosen, request, facts).items()):
@@ -268,7 +269,7 @@ def restored_releases(plan: RestorePlan, facts: ClusterFacts) -> dict[str, str]:
     for step in plan.steps:
         snapshot = step.snapshot
         if snapshot is not None and (snapshot.volume, snapshot.cluster) == (step.volume, facts.id):
-            releases[step.volume] = continuous_plan.release_of(snapshot, facts.periods)
+            releases[step.volume] = continuous_plan.release_of(snapshot, facts.periods, facts.pins.get(step.volume))
         else:
             releases[step.volume] = ""
     return releases
@@ -362,6 +363,8 @@ def _choose(
     published = facts.published_point(source, choice.snapshot)
     if published is None or (request.at is not None and request.at < published.point.generation):
         return choice.snapshot
+    if request.at is None and published.point.is_replaced:
+        continuous_plan.refuse_replaced(choice.snapshot, facts.id, facts.pins.get(source))
     at_point = moments.candidates(facts.continuous.of_volume(source), published.point.backup_ts)
     replays = [snapshot for snapshot in at_point if snapshot.replay is not None]
     traced = history.trace([*snapshots, *replays], facts.id, facts.pins.get(source), facts.now)
@@ -477,6 +480,11 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     source = f"{short_id(snapshot)} of {snapshot.volume}, {format_time(snapshot.time)} ({place})"
     if is_continuous:
         reach = ", since when it has not changed" if _is_unchanged_since(snapshot, facts) else ""
+        if snapshot.later_files is not None:
+            reach = (
+                f", except the files that were written after {format_time(snapshot.time)}"
+                f"\n            and deleted or changed before {format_time(snapshot.later_files.snapshot_time)}"
+            )
         source = f"the continuous backup of {snapshot.volume} ({place})\n  reaches:  {format_time(moment)}{reach}"
     if step.replaces == "new":
         replaces = "nothing that a service has written"

@@ -14,7 +14,7 @@ from manor.cli.data.backup_spans import describe_spans
 from manor.config.errors import ManorError
 from manor.model.views.events import Period
 from manor.volume_operations.release_times import moment_before
-from manor.volumes.pin import RestorePoint
+from manor.volumes.pin import Fill, RestorePoint
 from tests.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
 
 MEDIA = "shop/media"
@@ -123,6 +123,20 @@ def test_a_loss_just_after_going_back_returns_to_that_moment():
     assert reached(facts([], {DATA: went_back}, continuous=listing), scope="lost")[:2] == (12, True)
 
 
+def test_a_loss_just_after_undoing_a_restore_asks():
+    point = RestorePoint(backup_ts=3 * HOUR, generation=5 * HOUR, is_replaced=True)
+    undone = replace(pin("dead", 21), restore_point=point, fill=Fill(generation=21 * HOUR))
+    cluster = facts([], {DATA: undone}, continuous=streamed("s", 6, 20, of=pin("dead", 5)))
+    with pytest.raises(UnclearChoice, match="got other data on 1970-01-01T21:00:00Z"):
+        plan(cluster, scope="lost")
+    assert reached(cluster, scope="lost", at=22 * HOUR)[0] == 20
+
+
+def test_a_time_before_all_backups_is_named():
+    with pytest.raises(ManorError, match="matches 1970-01-01T02:00:00Z or an earlier time"):
+        plan(facts([], {DATA: pin()}, continuous=streamed("s", 5, 20)), at=2 * HOUR)
+
+
 def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_named():
     listing = joined(streamed("s", 5, 20), increments=[increment(6), increment(13)])
     cluster = facts([], {DATA: pin(), MEDIA: pin()}, continuous=listing)
@@ -134,7 +148,12 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
         12 * HOUR,
         [],
     )
-    assert all("reaches:  1970-01-01T12:00:00Z\n" in describe_step(step, cluster, None) for step in result.steps)
+    rows, uploads = (" ".join(describe_step(step, cluster, None).split()) for step in result.steps)
+    assert "reaches: 1970-01-01T12:00:00Z replaces" in rows
+    assert (
+        "reaches: 1970-01-01T12:00:00Z, except the files that were written after 1970-01-01T06:00:00Z"
+        " and deleted or changed before 1970-01-01T13:00:00Z"
+    ) in uploads
 
     [warning] = plan(cluster, at=15 * HOUR).warnings
     assert warning.startswith("shop/media was last backed up at 1970-01-01T13:00:00Z, and the database reaches")
@@ -150,6 +169,11 @@ def test_the_moment_before_a_release_and_the_release_of_a_moment():
     cluster = facts([], {DATA: pin()}, continuous=streamed("s", 5, 20), periods=periods)
     found = [restored_releases(plan(cluster, at=at), cluster)[DATA] for at in (10 * HOUR - 1, 10 * HOUR, 12 * HOUR)]
     assert found == ["v1", "", "v2"]
+
+    cluster.continuous.bases[0] = replace(cluster.continuous.bases[0], release="")
+    assert restored_releases(plan(cluster, at=8 * HOUR), cluster) == {DATA: "v1"}
+    loaded = replace(cluster, pins={DATA: replace(pin(), fill=Fill(generation=pin().generation))})
+    assert restored_releases(plan(loaded, at=8 * HOUR), loaded) == {DATA: ""}
 
 
 def test_a_time_of_day_is_the_last_one():

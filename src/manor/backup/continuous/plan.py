@@ -8,10 +8,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.backup.continuous.model import Listing
-from manor.backup.history import format_time
+from manor.backup.history import UnclearChoice, format_time
 from manor.backup.model import LaterFiles, Snapshot
 from manor.backup.sets import FILES
 from manor.model.views.events import Period
+from manor.volumes.pin import VolumePin
 
 _NEGLIGIBLE_MS: Final = 2000
 
@@ -23,12 +24,23 @@ def with_later_files(chosen: Snapshot, later: Sequence[Snapshot], at: int) -> Sn
         return chosen
     if not (chosen.is_continuous or following.is_continuous):
         return chosen
-    return replace(chosen, later_files=LaterFiles(snapshot=following.id, moment=at))
+    return replace(chosen, later_files=LaterFiles(snapshot=following.id, moment=at, snapshot_time=following.time))
 
 
 def moment_of(snapshot: Snapshot) -> int:
     """Return the moment that a restore of it reaches."""
     return snapshot.time if snapshot.later_files is None else snapshot.later_files.moment
+
+
+def refuse_replaced(newest: Snapshot, cluster: str, pin: VolumePin | None) -> None:
+    """Raise UnclearChoice if a continuous backup only has the result of a restore that may have been undone."""
+    if pin is None or pin.fill is None or not newest.is_continuous or newest.cluster != cluster:
+        return
+    if newest.generation < pin.fill.generation:
+        raise UnclearChoice(
+            f"{newest.volume} was set back, and got other data on {format_time(pin.fill.generation)}, of which there"
+            " is no backup; see `manor backup list`, and choose with --at or --snapshot"
+        )
 
 
 def describe_shortfalls(
@@ -57,7 +69,7 @@ def describe_shortfalls(
             )
 
 
-def release_of(snapshot: Snapshot, periods: Mapping[str, Sequence[Period]]) -> str:
+def release_of(snapshot: Snapshot, periods: Mapping[str, Sequence[Period]], pin: VolumePin | None) -> str:
     """Return the release whose migrations a replay's data has seen; nothing if an update was under way."""
     running = [
         (version, period)
@@ -68,4 +80,7 @@ def release_of(snapshot: Snapshot, periods: Mapping[str, Sequence[Period]]) -> s
     if snapshot.replay is None or len(running) != 1:
         return snapshot.release if snapshot.replay is None else ""
     [(version, period)] = running
-    return snapshot.release if period.since <= snapshot.replay.base_time else version
+    if period.since > snapshot.replay.base_time:
+        return version
+    # A base that was taken during a migration names no release. Nor does one of loaded data.
+    return snapshot.release or (version if pin is not None and pin.fill is None else "")

@@ -20,7 +20,7 @@ def describe_loss(pins: Mapping[str, VolumePin | None]) -> str:
 def _loss_of(pin: VolumePin | None) -> str:
     """Return a phrase with `{}` in place of the volume."""
     if pin is None:
-        return "all of {} (no backup)"
+        return "all of {} (no backup yet)"
     continuous = pin.continuous
     if continuous is not None and continuous.is_current and not pin.is_repository_local:
         if not continuous.is_wal:
@@ -30,4 +30,4 @@ def _loss_of(pin: VolumePin | None) -> str:
         return "the writes to {} since the last backup"
     if pin.is_repository_local or pin.backups:
         return "all of {} (backed up only to that disk)"
-    return "all of {} (no backup)"
+    return "all of {} (no backup yet)"
