@@ -172,7 +172,8 @@ def test_the_moment_before_a_release_and_the_release_of_a_moment():
 
     cluster.continuous.bases[0] = replace(cluster.continuous.bases[0], release="")
     assert restored_releases(plan(cluster, at=8 * HOUR), cluster) == {DATA: "v1"}
-    loaded = replace(cluster, pins={DATA: replace(pin(), fill=Fill(generation=pin().generation))})
+    filled = replace(pin(), fill=Fill(generation=pin().generation))
+    loaded = facts([], {DATA: filled}, continuous=cluster.continuous, periods=periods)
     assert restored_releases(plan(loaded, at=8 * HOUR), loaded) == {DATA: ""}
 
 
