@@ -409,7 +409,11 @@ def test_a_node_compares_a_release_only_if_it_has_the_running_images(tmp_path, i
 def test_a_rollback_goes_to_the_named_version_or_nowhere():
     role = {"version": "v3", "versions": ["v3", "v2", "v1"], "rollback_to": "v2"}
     sent = []
-    agent = SimpleNamespace(get=lambda *_: {"site": role, "release": {}}, send_action=sent.append)
+
+    def get(path, *_):
+        return {} if path.startswith("/v1/nodes") else {"site": role, "release": {}}
+
+    agent = SimpleNamespace(get=get, send_action=sent.append)
     with pytest.raises(DeployFailed, match="do not keep a release v0; they keep v3, v2, v1"):
         start_rollbacks(agent, ["site"], "v0", LinesDisplay())
     assert start_rollbacks(agent, ["site"], "v1", LinesDisplay()) == {"site": "v1"}

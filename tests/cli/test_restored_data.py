@@ -81,7 +81,7 @@ def test_a_load_and_a_promotion_warn_before_they_ask(shop, monkeypatch, capsys, 
     monkeypatch.setattr(volumes, "find_volume", lambda *_: volume)
     monkeypatch.setattr(volumes, "fetch_inventory", lambda _: SimpleNamespace(live_nodes=set()))
     monkeypatch.setattr(volumes, "confirm_and_fence", decline)
-    access = SimpleNamespace(schedule=lambda: shop.cluster.view().schedule, say=print)
+    access = SimpleNamespace(schedule=lambda: shop.cluster.view().schedule, say=print, set_fences={})
     with pytest.raises(ManorError, match="not confirmed"):
         getattr(volumes.Volumes(access), command)(SimpleNamespace(name=DATA, file=None, node="node2", yes=False))
     output = "".join(capsys.readouterr())

@@ -1,5 +1,6 @@
 """`manor deploy` prints only the ports and URLs that the nodes' reports confirm."""
 
+import contextlib
 from types import SimpleNamespace
 
 import msgspec
@@ -244,5 +245,6 @@ def test_down_waits_for_the_routes_of_a_stopped_project(monkeypatch):
 
     monkeypatch.setattr(down, "send_action", lambda *_, **__: None)
     monkeypatch.setattr(down, "warn_of_silent_nodes", lambda *_: None)
+    monkeypatch.setattr(down, "warning_of_kills", lambda *_: contextlib.nullcontext())
     down.remove_project(SimpleNamespace(get=get), "shop")
     assert not reports

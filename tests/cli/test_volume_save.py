@@ -1,5 +1,6 @@
 """`manor volumes save`: how long the services are stopped, and whose failure an error names."""
 
+import contextlib
 import random
 import sys
 import tarfile
@@ -41,6 +42,9 @@ def save(tmp_path, target, sizes, *, is_old=False, error=None):
 
         def command(self, node, operation, key):
             return [sys.executable, "-c", NODE, str(volume), operation]
+
+        def releasing_locks_if_killed(self, node):
+            return contextlib.nullcontext()
 
         def _wait_stopped(self, keys):
             assert "lock_volume" in sizes

@@ -82,7 +82,7 @@ def _verify(session: Session, changes: Sequence[Change], plans: Sequence[Plan], 
             raise DeployFailed("\n".join([str(error), *advice])) from error
         raise
     changed = [goal.project for goal in goals if goal.version or goal.counts or goal.ready]
-    warn_of_silent_nodes(session.connection, changed, session.warn)
+    warn_of_silent_nodes(session.agent, changed, session.warn)  # the connection has the nodes from before the change
 
 
 def _advise_after_failure(agent: Client, state: ProjectState, plan: Plan) -> list[str]:

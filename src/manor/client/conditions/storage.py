@@ -82,8 +82,8 @@ class VolumesArrived(msgspec.Struct):
             self._failing_s += snapshot.now - self._failed_at
         self._failed_at = None if failing is None else snapshot.now
         if failing is not None and self._failing_s > self._patience_s(failing):
-            replication = read_pins(snapshot.schedule)[failing.name].replication
-            error = failing.error or (replication and replication.error)
+            pin = read_pins(snapshot.schedule).get(failing.name)
+            error = failing.error or (pin and pin.replication and pin.replication.error)
             cause = error or f"{self.target} could not attach it; {_SEE_STATUS}"
             return Failed(f"{failing.name} is still {failing.pending or 'in use'} on {failing.node}: {cause}")
         names = ", ".join(volume.name for volume in waiting)
