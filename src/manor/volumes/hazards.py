@@ -199,8 +199,10 @@ class _Change(msgspec.Struct, frozen=True):
                 f"`{successor}` would load its database from {new.databases[0]} instead of {_describe(source)},"
                 " which has its current data"
             )
+            is_log = PurePosixPath(new.databases[0]).name.startswith("appendonly")
+            move = "run `CONFIG SET appendonly yes`" if is_log else "moved the data"
             remedy = (
-                f"keep the settings that select {path}, unless you have moved the data;"
+                f"keep the settings that select {path}, unless you have {move};"
                 f" to load a dump afterwards, add `--allow-empty {successor}`"
             )
             yield self._hazard(HazardKind.DIFFERENT, service, source.parts[0], consequence, remedy)

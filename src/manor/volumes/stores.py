@@ -33,13 +33,14 @@ class Store(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The data directory on the node."""
         return posixpath.normpath(posixpath.join(self.mounted, self.directory))
 
-    def describe(self, name: str = "") -> str:
-        """Return where the data directory is, or a file in it."""
+    def describe(self, name: str = "", node: str = "") -> str:
+        """Return where the data directory is, or a file in it. `node` is given if it is another one."""
         if not self.is_on_volume:
-            return f"{posixpath.normpath(posixpath.join(self.path, name))} on the node"
+            return f"{posixpath.normpath(posixpath.join(self.path, name))} on {node or 'the node'}"
         _, is_named, subpath = f"{self.mounted}/".rpartition(f"/{self.volume}/")
         inner = posixpath.normpath(posixpath.join(subpath if is_named else "", self.directory, name))
-        return f"`{inner}` in the volume `{self.volume}`" if inner != "." else f"the volume `{self.volume}`"
+        volume = f"the volume `{self.volume}`{node and f' on {node}'}"
+        return f"`{inner}` in {volume}" if inner != "." else volume
 
 
 class Succession(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -12,9 +12,10 @@ from manor.backup.restore_plan import RestoreRequest, chosen_backups, describe_s
 from manor.cli.data.backup_restore import parse_time
 from manor.cli.data.backup_spans import describe_spans
 from manor.config.errors import ManorError
+from manor.model.backup_status import Continuity, VolumeBackupStatus
 from manor.model.views.events import Period
 from manor.volume_operations.release_times import moment_before
-from manor.volumes.pin import Fill, RestorePoint
+from manor.volumes.pin import Fill, RestorableSpan, RestorePoint
 from tests.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
 
 MEDIA = "shop/media"
@@ -103,6 +104,14 @@ def test_a_moment_uses_the_last_base_before_it_and_a_gap_is_named():
         "  shop/data  1970-01-01T22:00:00Z to 1970-01-02T06:00:00Z, any moment",
         "  --before v2  is 1970-01-01T07:00:00Z",
     ]
+
+
+@pytest.mark.parametrize(("growing_since", "end"), [(5, 23), (22, 20)])
+def test_a_span_is_not_extended_by_the_progress_of_a_later_stream(growing_since, end):
+    continuity = Continuity(protected_until=23 * HOUR, spans=(RestorableSpan(since=growing_since * HOUR),))
+    statuses = {DATA: VolumeBackupStatus(since=0, continuity=continuity)}
+    lines = list(describe_spans(moments.spans(streamed("s", 5, 20)), "own", statuses, lambda _: {}))
+    assert lines[2:] == [f"  shop/data  1970-01-01T05:00:00Z to 1970-01-01T{end}:00:00Z, any moment"]
 
 
 def test_the_stream_of_a_stale_copy_is_passed_over():

@@ -46,7 +46,7 @@ def _describe_volume(key: str, spans: Sequence[Span], cluster: str, continuity: 
     covered_until = None
     for span in spans:
         until = span.until
-        if is_current and continuity is not None and own and span is own[-1]:
+        if is_current and continuity is not None and own and span is own[-1] and _is_growing(span, continuity):
             until = max(until, continuity.protected_until or 0)
         if span.cluster == cluster and covered_until is not None and span.since > covered_until:
             yield f"  {key}  gap of {span_ms(span.since - covered_until)}"
@@ -59,6 +59,11 @@ def _describe_volume(key: str, spans: Sequence[Span], cluster: str, continuity: 
         yield f"  {key}  is not backed up as it is written: {continuity.obstacle}"
     elif not own:
         yield f"  {key}  none yet; its first continuous backup is to come"
+
+
+def _is_growing(span: Span, continuity: Continuity) -> bool:
+    """Return whether the node still adds to this span, and not to one that began after the repository was listed."""
+    return any(one.until is None and one.since <= span.until for one in continuity.spans)
 
 
 def _describe_releases(periods: Mapping[str, Sequence[Period]], since: int) -> Iterator[str]:

@@ -82,6 +82,6 @@ def _describe_start(server: RunningServer) -> str:
 
 def _describe_data(expected: Expected) -> str:
     if expected.content is None:
-        return f"{expected.store.describe()} on {expected.node}"
+        return expected.store.describe(node=expected.node)
     name = expected.content.snapshot or expected.content.log.partition("/")[0]
     return expected.store.describe(ascii(name)[1:-1])
