@@ -148,7 +148,7 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
             raise UnclearChoice(
                 f"`{request.name}` has only continuous backups as yet; name a moment with --at or --before"
             )
-        time = "" if request.at is None else f" {format_time(request.at)} or an earlier time"
+        time = "" if request.at is None or request.at > facts.now else f" {format_time(request.at)} or an earlier time"
         raise NoBackup(f"no backup of `{request.name}` matches{time}")
     if request.at is not None:
         chosen |= _complete(chosen, snapshots, request.at, facts)
