@@ -135,6 +135,30 @@ def test_when_a_check_that_cannot_run_is_reported(options: dict, expected: list[
     assert reported == [*expected, False]
 
 
+@pytest.mark.parametrize(
+    ("options", "failed_after_s"),
+    [
+        pytest.param({}, 30, id="three intervals"),
+        pytest.param({"start_period": 40.0, "start_interval": 2.0}, 60, id="after the start period"),
+        pytest.param({"start_period": 86400.0, "start_interval": 2.0}, 30, id="checked sooner than by Docker"),
+        pytest.param({"timing": "eager"}, None, id="not Docker's timing"),
+    ],
+)
+def test_a_starting_instance_has_failed_its_check_when_docker_would_say_so(options: dict, failed_after_s) -> None:
+    check = {"tcp": "80", "timing": "docker", "interval": 10.0}
+    world = running(instance(readiness=Probe(deadline=600.0, **check | options), health=Probe(failures=3, **check)))
+    failing = []
+    for second in range(1, 100):
+        probe_times(world, 1)
+        if world.status().check_failed is True:
+            failing.append(second)
+    assert failing == (list(range(failed_after_s, 100)) if failed_after_s else [])
+    world.tick(10.0)
+    world.tell(e.ProbeDone(world.id(), None))
+    assert world.status().state == "ready"
+    assert world.status().check_failed is not True
+
+
 def test_dockers_timing() -> None:
     plain = Probe(tcp="80", timing="docker", interval=10.0)
     assert probe_times(running(instance(readiness=plain)), 35, takes_s=1.0) == [10, 21, 32]

@@ -78,6 +78,8 @@ class ProbeState:
     failures: int = 0
     last_failure: str | None = None
     cannot_run: bool = False
+    counted_failures: int = 0  # of a readiness check, those that Docker would have seen and counted
+    counted_at: float | None = None  # the last of them
 
 
 @dataclass(slots=True)
@@ -206,6 +208,7 @@ class Slot:
             waits_for=self.waits_for,
             awaits_schedule=self.awaits_schedule or UNSET,
             check_cannot_run=check_cannot_run or UNSET,
+            check_failed=self._has_failed_check or UNSET,
             hook_failed=bool(hook_failure) or UNSET,
             writes_to_host=(instance is not None and instance.writes_to_host) or UNSET,
             database=self.awaited_database or (record.database if record else None) or UNSET,
@@ -223,6 +226,14 @@ class Slot:
         if self.instance is not None:
             return describe_pending(self.record.sandbox_settings, self.instance.sandbox_settings)
         return None if self.broken is None else f"runs with its earlier config and cannot restart: {self.broken.reason}"
+
+    @property
+    def _has_failed_check(self) -> bool:
+        """Return whether it has not been ready yet, and Docker would call it unhealthy."""
+        health = self.instance.health if self.instance is not None else None
+        if self.phase is not Phase.STARTING or self.probe is None or health is None:
+            return False
+        return self.probe.counted_failures >= health.probe.failures
 
     @property
     def _state(self) -> InstanceState:

@@ -99,6 +99,7 @@ class Update(_State, kw_only=True):
     served: list[str] = []  # the target's changed daemons that have been ready on a volume
     predecessors: dict[str, Predecessor] = {}  # by daemon
     excused_starts: dict[str, int] = {}  # daemon -> those of its new instances while a service that it needs was down
+    unready_ts: dict[str, int] = {}  # daemon -> since when a new instance listens, but has not passed its check
 
     @property
     def is_holding(self) -> bool:

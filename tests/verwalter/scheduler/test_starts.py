@@ -606,3 +606,36 @@ def test_an_instance_that_cannot_start_undoes_the_change_at_once(play, change, f
     reason = undone.get("restart_error") or undone["failed_versions"]["v2" if change == "rollback" else "v4"]["reason"]
     assert reason.startswith("db cannot start on n") and reason.endswith(": /app: Permission denied")
     assert role(settle(play))["version"] == "v3" and "db2" in images(play)
+
+
+@pytest.mark.parametrize(
+    ("ports", "fields", "old_start_s", "rolled_back_after_s"),
+    [
+        pytest.param([8000], {"check_failed": True}, 1, 7, id="unhealthy"),
+        pytest.param([8000], {"check_failed": True}, 20, 45, id="its predecessor was slow too"),
+        pytest.param([8000], {}, 1, 120, id="Docker would still wait, or the node is older"),
+        pytest.param([], {"check_failed": True}, 1, 120, id="it does not listen yet"),
+        pytest.param([8000], {"check_failed": True, "writes_to_host": True}, 1, 120, id="a host path"),
+    ],
+)
+def test_a_failing_check_is_rolled_back_before_the_deadline(play, ports, fields, old_start_s, rolled_back_after_s):
+    deploy_api(play, "v2", [8000], start_ms=old_start_s * 1000)
+    settle(play)
+    report_for(play, "apiv3", error="status 1", **fields)
+    began_at = play.now
+    deploy_api(play, "v3", ports, state="starting")
+    reason = role(after(play, 3))["failed_versions"]["v3"]["reason"]
+    failed_after_s = (play.schedule["state"]["site"]["failed"]["v3"]["ts"] - began_at) / 1000
+    assert rolled_back_after_s <= failed_after_s < rolled_back_after_s + 5
+    assert reason.startswith("api fails its health check on n") == (rolled_back_after_s < 120)
+
+
+def test_a_check_that_fails_while_another_service_is_down_keeps_the_deadline(play, states):
+    deploy_api(play, "v2", [8000])
+    settle(play)
+    states["web"] = "starting"
+    report_for(play, "apiv3", error="status 1", check_failed=True)
+    deploy_api(play, "v3", [8000], state="starting")
+    assert role(after(play, 1))["update"]["direction"] == "forward"
+    del states["web"]
+    assert "fails its health check" in role(after(play, 0.5))["failed_versions"]["v3"]["reason"]

@@ -9,6 +9,7 @@ from manor.lithos.events import Actions
 from manor.lithos.policies import first_probe_in_s, is_probe_program_due, probe_interval_s
 from manor.lithos.slots import Phase, ProbeState, Slot, Step, changed
 from manor.lithos.transitions import stopping
+from manor.lithos.validation.results import ResolvedProbe
 
 _LISTENING_INTERVAL_S: Final = 1.0
 
@@ -69,17 +70,32 @@ def probe_done(slot: Slot, drains: stopping.Drains, event: e.ProbeDone, now: flo
     assert slot.record is not None
     uptime_s = now - slot.record.process_started_at
     interval_s = probe_interval_s(settled, uptime_s, starting=slot.phase is Phase.STARTING)
+    began_at = slot.probe.next_at
     if slot.has_opened_ports:
         interval_s = min(interval_s, _LISTENING_INTERVAL_S)
-    counts_from = now if settled.probe.timing == "docker" and not event.waited else slot.probe.next_at
+    counts_from = now if settled.probe.timing == "docker" and not event.waited else began_at
     slot.probe.next_at = max(now, counts_from + interval_s)
     if event.waited:
         return []
     slot.probe.cannot_run = event.cannot_run and is_probe_program_due(settled, uptime_s)
     if event.failure is not None:
+        if slot.phase is Phase.STARTING:
+            _count_as_docker(slot, settled, began_at, now)
         return _probe_failed(slot, drains, event.failure, now)
-    slot.probe.failures = 0
+    slot.probe.failures = slot.probe.counted_failures = 0
     return became_ready(slot, now) if slot.phase is Phase.STARTING else []
+
+
+def _count_as_docker(slot: Slot, settled: ResolvedProbe, began_at: float, now: float) -> None:
+    """Count a failed readiness check, unless it fell into the start period, or ran sooner than Docker would run one."""
+    assert slot.probe is not None and slot.record is not None
+    if slot.probe.counted_at is None:
+        due_at = slot.record.process_started_at + (settled.probe.slow_start_s or settled.interval_s)
+    else:
+        due_at = slot.probe.counted_at + settled.interval_s
+    if settled.probe.timing == "docker" and began_at >= due_at:
+        slot.probe.counted_failures += 1
+        slot.probe.counted_at = now
 
 
 def _probe_failed(slot: Slot, drains: stopping.Drains, failure: str, now: float) -> Actions:

@@ -384,6 +384,7 @@ class Reporter:
                 error=status.error or status.pending,
                 exit_status=status.exit_status,
                 check_cannot_run=status.check_cannot_run,
+                check_failed=status.check_failed,
                 writes_to_host=status.writes_to_host,
                 hook_failed=status.hook_failed,
                 database=status.database,

@@ -15,6 +15,7 @@ from typing import Final
 from manor.model.declaration import Step
 from manor.model.names import name_nodes
 from manor.model.role_state import Update
+from manor.model.rules.failing_checks import note_failing_checks
 from manor.model.rules.handover import awaits_ingress
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
 from manor.model.rules.role import RoleRound
@@ -42,6 +43,7 @@ def advance(this: RoleRound) -> None:
     update, settings = this.state.update, this.declaration.update
     assert update is not None
     track_previous_owner(this, update)
+    note_failing_checks(this, update)
     if update.paused_ts is not None:
         this.waits_for = f"paused{f': {update.reason}' if update.reason else ''}"
         if settings.pause_limit is None:

@@ -1,0 +1,62 @@
+"""Tell a new instance that fails its health check from one that starts slowly.
+
+It fails once Docker would call it unhealthy, and it has listened for clearly longer than its predecessor took to
+become ready. Without that evidence it has the whole `up-timeout`, as has every instance with a volume.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from manor.model.network.expected_ports import ListeningPorts
+from manor.model.role_state import Update
+from manor.model.rules.port_evidence import expected_ports
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import reported_instances
+
+_SLOWER_START: Final = 2  # times its predecessor's, which did not have to share the CPU with another instance
+_MARGIN_MS: Final = 5_000
+
+
+def note_failing_checks(role: RoleRound, update: Update) -> None:
+    """Add the daemons whose new instances evidently fail their health check to `disproved`."""
+    is_judged = not update.backward and update.paused_ts is None
+    daemons = role.changed_daemons(update.target) if is_judged else []
+    unready = {daemon: found for daemon in daemons if (found := list(_listening_but_unready(role, update, daemon)))}
+    if unready and _is_another_down(role, unready):
+        unready = {}
+    update.unready_ts = {daemon: update.unready_ts.get(daemon, role.now) for daemon in unready}
+    for daemon, instances in unready.items():
+        evident_at = update.unready_ts[daemon] + _SLOWER_START * update.predecessors[daemon].start_ms + _MARGIN_MS
+        if role.now < evident_at:
+            role.wake(evident_at)
+            continue
+        for host, instance in instances:
+            if instance.get("check_failed"):
+                remedy = "if it only needs longer, raise its `start_period`"
+                role.disproved.setdefault(daemon, f"fails its health check on {host}: {instance['error']}; {remedy}")
+
+
+def _listening_but_unready(role: RoleRound, update: Update, daemon: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the starting instances without a volume that have opened their predecessor's ports, with their nodes."""
+    expected = expected_ports(role, daemon)
+    if expected is None or role.state.slots[update.target].daemons[daemon].volumes:
+        return
+    for host, instance in reported_instances(role, daemon, update.target):
+        ports = msgspec.convert(instance.get("open_ports", {}), ListeningPorts)
+        if instance["state"] == "starting" and expected.listens_as_before(ports) and not instance.get("writes_to_host"):
+            yield host, instance
+
+
+def _is_another_down(role: RoleRound, suspects: Collection[str]) -> bool:
+    """Return whether a daemon that their checks may query has no ready instance. Not every dependency is declared."""
+    for daemon in role.declaration.daemons:
+        needs_suspect = not set(role.declaration.with_dependencies([daemon])).isdisjoint(suspects)
+        if needs_suspect or daemon in role.state.completed or not role.total(daemon):
+            continue
+        if not any(role.ready(daemon, slot, role.placed(daemon, slot), any_age=True) for slot in role.state.slots):
+            return True
+    return False
