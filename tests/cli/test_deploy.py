@@ -158,7 +158,7 @@ def test_a_rollback_returns_to_what_was_good(running: str, before: str) -> None:
         role["failed_versions"] = {"v6": {}, "v5": {}, "v4": {}}
     assert previous_version("site", msgspec.convert(role, RoleInfo)) == before
     role["versions"] = ["v6", running]
-    with pytest.raises(ManorError, match="there is no good version before"):
+    with pytest.raises(ManorError, match="no good version served before"):
         previous_version("site", msgspec.convert(role, RoleInfo))
 
 

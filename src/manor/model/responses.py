@@ -234,6 +234,7 @@ class FailedVersion(Struct, frozen=True, kw_only=True):
     entries: list[str] = []
     manual: bool | UnsetType = UNSET
     cannot_start: bool | UnsetType = UNSET  # a program of it could not be run
+    dead_nodes: list[str] | UnsetType = UNSET  # they had volumes that it needs
 
 
 class JobRun(Struct, frozen=True, kw_only=True):

@@ -123,6 +123,7 @@ class Failure(_Fixed, frozen=True, kw_only=True):
     entries: list[str] = []  # of lithos: a command, or the daemons of that side
     manual: bool = False  # an operator rolled it back
     cannot_start: bool = False  # a program of it could not be run
+    dead_nodes: list[str] = []  # they had volumes that it needs, so the failure says nothing against the version
 
 
 class Fallback(_Fixed, frozen=True, kw_only=True):
@@ -246,6 +247,7 @@ class RoleState(_State, kw_only=True):
     previous: str | None = None  # the version that served before this one
     earlier: list[str] = []  # those that served before `previous`, oldest first
     unproven: bool = False  # this version was installed without an update and has not come up yet
+    came_up_ts: int | None = None  # when all instances of such a version were ready, unless one has failed since
     retired_ts: int | None = None  # when the last slot was dropped; the next update reuses its entry names
     rejected_setups: dict[str, Setup] = {}  # a change of the declaration that was rolled back
     restart_error: str | None = None  # why the last update, if it kept the version, was rolled back

@@ -325,6 +325,7 @@ export type FailedVersion = {
   entries: Array<string>
   manual?: boolean
   cannot_start?: boolean
+  dead_nodes?: Array<string>
 }
 
 export type Guarantee = {
@@ -389,6 +390,7 @@ export type Instance = {
   error?: string | null
   exit_status?: number | null
   check_cannot_run?: boolean
+  check_failed?: boolean
   writes_to_host?: boolean
   hook_failed?: boolean
   database?: string

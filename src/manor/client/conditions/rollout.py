@@ -270,6 +270,8 @@ class _Project:
         if migrations := self._services.completed_jobs(role):
             outcome += f" What {', '.join(migrations)} did to the data is not undone."
         remedy = f"{outcome} {self._advise()}"
+        if failed is not None and failed.dead_nodes:
+            remedy = f"{outcome} Start {name_nodes(failed.dead_nodes)} and try again; `manor status` has alternatives."
         return Trouble(self.name, cause, (failed and failed.entries) or [""], remedy, is_final=True)
 
     def _describe_outcome(self, role: RoleInfo) -> str:

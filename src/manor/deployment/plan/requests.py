@@ -68,6 +68,8 @@ def _has_other_images(reads: Connection, release: BuiltRelease, role: RoleInfo) 
 def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run: bool = False) -> Change:
     """Return the change that rolls back to a version, by default the one that served before. Raises DeployFailed."""
     role = fetch_role(reads, project)
+    if version is None and role.rollback_to is None:
+        role = _without_setup_releases(reads, project, role)
     target = rollback_target(project, role, version)
     if is_current(role, target):
         return Change(ProjectState(name=project), Wanted(rollback_to=target), role)
@@ -76,6 +78,14 @@ def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run
     is_unchecked = bool(state.volumes) and not (spec and state.release)
     leader_checks = is_unchecked and not dry_run and leader_checks_volumes(reads, role)
     return Change(state, Wanted(release=spec, rollback_to=target, leader_checks=leader_checks), role)
+
+
+def _without_setup_releases(reads: Connection, project: str, role: RoleInfo) -> RoleInfo:
+    """Leave out the older releases that `manor run` made. No refusal may suggest one: it would stop most services."""
+    older = (version for version in role.versions if version != role.version)
+    specs = {version: ReleaseSpec.read(fetch_metadata(reads, project, version)) for version in older}
+    setups = {version for version, spec in specs.items() if spec.setup_services is not None}
+    return structs.replace(role, versions=[version for version in role.versions if version not in setups])
 
 
 def make_plans(reads: Connection, changes: Sequence[Change], options: ChangeOptions) -> list[Plan]:

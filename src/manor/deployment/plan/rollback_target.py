@@ -19,18 +19,31 @@ def previous_version(name: str, role: RoleInfo) -> str:
     If the scheduler names none: the source of the update, or the newest older good version.
     """
     if role.rollback_to is None:
-        raise DeployFailed(f"{name}: no good version served before {role.version}; nothing was rolled back")
+        raise _no_target(name, role)
     if isinstance(role.rollback_to, str):
         return role.rollback_to
     if role.update is not None:
         return role.update.from_
-    versions = role.versions  # the newest first
-    older = versions[versions.index(role.version) + 1 :] if role.version in versions else versions
-    unfit = {*role.failed_versions, *role.bad_versions}
-    good = next((version for version in older if version not in unfit), None)
+    good = next((version for version in _older_versions(role) if version not in role.failed_versions), None)
     if good is None:
-        raise DeployFailed(f"{name}: there is no good version before {role.version}")
+        raise _no_target(name, role)
     return good
+
+
+def _older_versions(role: RoleInfo) -> list[str]:
+    """Return the usable versions before the current one, the newest first."""
+    versions = role.versions
+    older = versions[versions.index(role.version) + 1 :] if role.version in versions else versions
+    return [version for version in older if version not in role.bad_versions]
+
+
+def _no_target(name: str, role: RoleInfo) -> DeployFailed:
+    older = _older_versions(role)
+    remedy = "the nodes keep no older release, so check out the earlier code and run `manor deploy`"
+    if older:
+        version = next((version for version in older if version not in role.failed_versions), older[0])
+        remedy = f"`manor rollback -p {name} {version}` starts that release anyway"
+    return DeployFailed(f"{name}: no good version served before {role.version}, so nothing was rolled back; {remedy}")
 
 
 def is_current(role: RoleInfo, version: str) -> bool:

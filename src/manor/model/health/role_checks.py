@@ -289,6 +289,11 @@ def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Prob
     failure = role.failed_versions.get(version)
     is_dismissed = _is_dismissed(snapshot, name, snapshot.state_time(name, "failed", version, "ts"))
     if failure is not None and not failure.manual and not is_dismissed:
+        remedy = "Find the cause in its output, then deploy a fixed release, or the running one again."
+        command = logs_command(snapshot, name)
+        if failure.dead_nodes:
+            remedy = f"Deploy it again once {name_nodes(failure.dead_nodes, 'is', 'are')} back."
+            command = ("manor", "node", "list")
         yield snapshot.problem(
             Kind.UPDATE_ROLLED_BACK,
             "warning",
@@ -296,8 +301,8 @@ def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Prob
             role=name,
             subject=version,
             since=snapshot.state_time(name, "failed", version, "ts"),
-            remedy="Find the cause in its output, then deploy a fixed release, or the running one again.",
-            command=logs_command(snapshot, name),
+            remedy=remedy,
+            command=command,
         )
 
 

@@ -177,8 +177,9 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
 
 
 def _describe_failure(failure: Failure) -> dict[str, Any]:
-    flags = {"manual": failure.manual, "cannot_start": failure.cannot_start}
-    return {"reason": failure.reason, "entries": failure.entries} | {name: True for name in flags if flags[name]}
+    details = {"manual": failure.manual, "cannot_start": failure.cannot_start, "dead_nodes": failure.dead_nodes}
+    given = {name: value for name, value in details.items() if value}
+    return {"reason": failure.reason, "entries": failure.entries, **given}
 
 
 def _why_unplaced(placed: Placed) -> str:

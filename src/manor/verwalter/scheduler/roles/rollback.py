@@ -11,7 +11,9 @@ from collections.abc import Sequence
 from manor.model.role_state import Failure
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import any_cannot_start
+from manor.model.rules.volume_groups import pinned_hosts
 from manor.verwalter.scheduler.roles import jobs, slots
+from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, hazards_of_revert
 
 
@@ -22,7 +24,7 @@ def rollback_target(this: RoleRound) -> str | None:
         return state.slots[update.source].version
     if update is not None and update.switched_ts is None:
         return state.slots[update.growing].version
-    broken = {version for version, failure in state.failed.items() if not failure.manual}
+    broken = {version for version, failure in state.failed.items() if not (failure.manual or failure.dead_nodes)}
     return next(
         (one for one in reversed(slots.history(this)) if one in this.versions.usable and one not in broken), None
     )
@@ -77,6 +79,8 @@ def fail_update(this: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
     """Roll back or pause, as `on-failure` says. `entries`: whose logs explain it, if not the new instances'."""
     update = this.state.update
     assert update is not None
+    if lost := _volumes_on_dead_nodes(this):
+        why += "".join(f"; volume {volume} is on {host}, which is dead" for volume, host in lost.items())
     if update.only_migrations:  # there is nothing to undo
         this.state.restart_error = why
         slots.finish(this, update.source)
@@ -84,6 +88,22 @@ def fail_update(this: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
         pause_update(this, why)
     else:
         revert_update(this, why, entries or this.failing_entries(update.target))
+
+
+def _volumes_on_dead_nodes(role: RoleRound) -> dict[str, str]:
+    """Return the dead node of each volume that the update needs: for a changed daemon, a migration or a dependency."""
+    update = role.state.update
+    assert update is not None
+    target = role.state.slots[update.target]
+    commands = [command for command in migrations_of(role) if command in target.commands]
+    needed = [*role.changed_daemons(update.target), *role.state.databases]
+    needed += [daemon for command in commands for daemon in role.declaration.commands[command].after]
+    daemons = role.declaration.with_dependencies([daemon for daemon in needed if daemon in role.declaration.daemons])
+    setups = [target.daemons[daemon] for daemon in daemons if daemon in target.daemons]
+    setups += [target.commands[command] for command in commands]
+    volumes = {volume for setup in setups for volume in setup.volumes}
+    dead = {host for host, node in role.nodes.items() if node.state == "dead"}
+    return {volume: host for volume, host in sorted(pinned_hosts(role).items()) if volume in volumes and host in dead}
 
 
 def pause_update(this: RoleRound, why: str) -> None:
@@ -142,9 +162,15 @@ def _revert(role: RoleRound, why: str | None, entries: Sequence[str]) -> None:
     if source.version == target.version:
         state.rejected_setups, state.restart_error = target.daemons, why or "by an operator"
     elif why is not None or not update.rollback:
-        reason = why or "rolled back by an operator"
         cannot_start = any_cannot_start(role, update.target)
-        failure = Failure(ts=role.now, reason=reason, entries=list(entries), manual=not why, cannot_start=cannot_start)
+        failure = Failure(
+            ts=role.now,
+            reason=why or "rolled back by an operator",
+            entries=list(entries),
+            manual=not why,
+            cannot_start=cannot_start,
+            dead_nodes=sorted({*_volumes_on_dead_nodes(role).values()}) if why and not cannot_start else [],
+        )
         slots.reject(role, target.version, failure)
     if update.switched_ts is not None:  # blue-green: the old instances still run
         slots.finish(role, update.source)

@@ -14,7 +14,9 @@ import msgspec
 
 from manor.model.declaration import Pin
 from manor.model.role_state import Failure, Update
+from manor.model.rules.nodes import COMPLETED, READY
 from manor.model.rules.role import RoleRound, other_slot
+from manor.model.rules.starts import reported_instances
 from manor.model.versions import version_key
 
 HISTORY_MAX: Final = 50  # versions that can be rolled back, one after another
@@ -53,7 +55,7 @@ def replace(this: RoleRound, slot: str, version: str, *, auto: bool = False, res
         _fill(this, slot, version, restart=restart)
     unproven = state.unproven or version != state.version
     activate(this, slot, auto=auto)
-    state.unproven, state.version_ts = unproven, this.now
+    state.unproven, state.came_up_ts, state.version_ts = unproven, None, this.now
     _drop_other(this)
 
 
@@ -133,10 +135,11 @@ def _record(role: RoleRound, version: str, *, auto: bool) -> None:
         reject(role, state.version, Failure(ts=role.now, reason="rolled back by an operator", manual=True))
     if version in stack:
         del stack[stack.index(version) :]
-    elif not state.unproven and state.version not in state.failed:
+    elif (not state.unproven or state.came_up_ts is not None) and state.version not in state.failed:
         stack.append(state.version)
     state.earlier, state.previous = stack[-HISTORY_MAX:-1], stack[-1] if stack else None
     state.version, state.version_ts, state.unproven = version, role.now, False
+    state.came_up_ts = None
     state.failed.pop(version, None)
 
 
@@ -170,12 +173,54 @@ def has_served(this: RoleRound, *, any_age: bool = False) -> bool:
     if this.is_setup_release(state.version):  # so nothing is ever rolled back to it
         return False
     if state.unproven or not state.served:
-        placed = {daemon: this.placed(daemon, state.slot) for daemon in this.declaration.daemons}
-        ready = [this.ready(daemon, state.slot, hosts, any_age=any_age) for daemon, hosts in placed.items() if hosts]
-        state.served = state.served or not placed or any(ready)
-        if not placed or (ready and all(ready)):
-            state.unproven = False
+        ready = _ready_counts(this, any_age=any_age)
+        _note_coming_up(this)
+        is_proven = not this.declaration.daemons or (bool(ready) and all(ready)) or _has_lasted(this, any_age=any_age)
+        state.served = state.served or is_proven or any(ready)
+        if is_proven:
+            state.unproven, state.came_up_ts = False, None
     return state.served
+
+
+def _ready_counts(role: RoleRound, *, any_age: bool) -> list[int]:
+    """Return how many instances are ready, for each placed daemon of the current version."""
+    slot = role.state.slot
+    placed = {daemon: role.placed(daemon, slot) for daemon in role.declaration.daemons}
+    return [role.ready(daemon, slot, hosts, any_age=any_age) for daemon, hosts in placed.items() if hosts]
+
+
+def _note_coming_up(role: RoleRound) -> None:
+    """Record when the version was first ready. Only a failure of its own takes that back, not the loss of a node."""
+    state = role.state
+    ready = _ready_counts(role, any_age=True)
+    if state.came_up_ts is None and ready and all(ready):
+        state.came_up_ts = role.now
+    if state.came_up_ts is not None and _has_failed_since(role, state.came_up_ts):
+        state.came_up_ts = None
+
+
+def _has_failed_since(role: RoleRound, since: int) -> bool:
+    """Return whether an instance of the current version has exited since then, or is on probation for a crash."""
+    slot = role.state.slot
+    for daemon in role.state.slots[slot].daemons:
+        for _, instance in reported_instances(role, daemon, slot):
+            has_exited = bool(instance.get("restarts")) or instance.get("exit_status") is not None
+            has_stayed_up = instance["state"] == READY and instance["since"] <= since
+            if has_exited and not has_stayed_up and instance["state"] != COMPLETED:
+                return True
+            if role.is_on_probation(daemon, slot, instance):
+                return True
+    return False
+
+
+def _has_lasted(role: RoleRound, *, any_age: bool) -> bool:
+    """Return whether `min-age` has passed since the version came up, whatever has become of its nodes."""
+    if role.state.came_up_ts is None:
+        return False
+    proven_at = role.state.came_up_ts + (0 if any_age else int(role.declaration.update.min_age * 1000))
+    if role.now < proven_at:
+        role.wake(proven_at)
+    return role.now >= proven_at
 
 
 def is_lost(this: RoleRound) -> bool:
