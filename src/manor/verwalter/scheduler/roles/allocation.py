@@ -18,7 +18,8 @@ from manor.model.rules.starts import has_waited_for_start
 from manor.model.rules.volume_groups import local_hosts
 from manor.verwalter.scheduler.roles import completion, rollout, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
-from manor.verwalter.scheduler.roles.placement import Budget, Counts, Placed, Request, place, place_on
+from manor.verwalter.scheduler.roles.database_stores import home_node
+from manor.verwalter.scheduler.roles.placement import Budget, Counts, Placed, Request, exclusion, place, place_on
 from manor.verwalter.scheduler.roles.ports import PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 
@@ -138,6 +139,8 @@ class Allocator:
             role.wanted[key] = max(0, role.wanted[key] - sum(sum(one.values()) for one in kept.values()))
             request = self._request(role, key, daemon, pacing.counts(role, key))
             moving = {slot: role.placed(key, slot) for slot in before}
+            if self._may_return_home(role, request):
+                moving = {}
             placed = self._place_counted(role, key, request, moving)
             if self.rebalancer is not None:
                 self.rebalancer.restore(role, request, placed)
@@ -156,6 +159,17 @@ class Allocator:
         }
         state.place = dict(sorted(state.place.items()))
         return placed
+
+    def _may_return_home(self, role: RoleRound, request: Request) -> bool:
+        """Return whether a database was refused on another node than that of its directory, which can take it again."""
+        state = role.state
+        home = home_node(role, request.daemon)
+        if home is None or home not in self.nodes:
+            return False
+        if request.daemon not in state.without_data or state.update is not None:
+            return False
+        is_eligible = exclusion(request, self.nodes[home], state.slot) is None
+        return is_eligible and not self.room.lacks(home, request.needs[state.slot])
 
     def _place_counted(self, role: RoleRound, key: str, request: Request, before: Mapping[str, Counts]) -> Placed:
         """Place a daemon that has a cluster-wide count.
@@ -217,6 +231,9 @@ class Allocator:
         may_write = any(setup.shipped_volumes for setup in movable)  # its first write pins the volume where it runs
         needs_room = any(setup.cpu or setup.memory for setup in movable)
         expected = expected_residents(role) if needs_room else ()
+        preferred = [host for host, _ in local_hosts(role).most_common()] if may_write else []
+        if (home := home_node(role, key)) is not None:
+            preferred.insert(0, home)
         return Request(
             role=role.name,
             daemon=key,
@@ -235,7 +252,7 @@ class Allocator:
             container_formats={slot: role.container_format(slot) for slot in wanted},
             architectures=role.versions.architectures,
             completed=completion.completed_slots(role, key),
-            preferred=[host for host, _ in local_hosts(role).most_common()] if may_write else (),
+            preferred=preferred,
             reserved=[(resident.host, resident.needs) for resident in expected if resident.daemon != key],
         )
 

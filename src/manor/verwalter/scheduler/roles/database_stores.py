@@ -24,9 +24,12 @@ class EmptyStart(NamedTuple):
 
 
 def note_stores(role: RoleRound) -> None:
-    """Record what each database with a single instance uses. That is remembered while it is stopped."""
+    """Record what each database with a single instance uses. That is remembered while it is stopped or removed."""
     state = role.state
     stores = {daemon: by_node for daemon, by_node in state.stores.items() if daemon in state.databases}
+    for daemon in sorted(state.stores.keys() - state.databases.keys()):
+        if not _is_ready(role, daemon) and (kept := _last_stores(role, [daemon])):
+            stores[daemon] = {host: list(on_host) for host, on_host in kept.items()}
     for daemon in state.databases:
         for slot in (name for name, slot in state.slots.items() if daemon in slot.daemons):
             if sum(role.placed(daemon, slot).values()) > 1:
@@ -39,12 +42,24 @@ def note_stores(role: RoleRound) -> None:
     state.without_data = [daemon for daemon in sorted(state.slots[state.slot].daemons) if _lacks_data(role, daemon)]
 
 
+def _is_ready(role: RoleRound, daemon: str) -> bool:
+    slot = role.state.slot
+    if daemon not in role.state.slots[slot].daemons:
+        return False
+    return any(instance.get("state") == "ready" for _, instance in reported_instances(role, daemon, slot))
+
+
 def _lacks_data(role: RoleRound, daemon: str) -> bool:
     """Return whether a daemon was refused, and has not been ready since. No rollback follows `down` or `stop`."""
-    instances = [instance for _, instance in reported_instances(role, daemon, role.state.slot)]
-    if any(instance.get("starts_empty") for instance in instances):
+    if any(instance.get("starts_empty") for _, instance in reported_instances(role, daemon, role.state.slot)):
         return True
-    return daemon in role.state.without_data and not any(instance.get("state") == "ready" for instance in instances)
+    return daemon in role.state.without_data and not _is_ready(role, daemon)
+
+
+def home_node(role: RoleRound, daemon: str) -> str | None:
+    """Return the node in whose own directory a database has its data. No pin records that, as one does for a volume."""
+    by_node = role.state.stores.get(daemon, {})
+    return next((host for host, stores in by_node.items() if not all(store.is_on_volume for store in stores)), None)
 
 
 def allow_empty(role: RoleRound, daemons: Sequence[str]) -> None:
@@ -83,6 +98,9 @@ def successions(role: RoleRound) -> dict[str, Succession]:
     """Return what the nodes need to know about the daemons that are about to start, by daemon."""
     state = role.state
     found = {}
+    for daemon in sorted(state.stores.keys() & role.declaration.daemons.keys()):
+        if role.total(daemon) == 1 and _may_have_left_data(role, daemon) and (stores := _last_stores(role, [daemon])):
+            found[daemon] = Succession(stores=stores)
     update = state.update
     if update is not None and not update.backward and state.databases:
         before = state.slots[update.source].daemons
@@ -96,6 +114,15 @@ def successions(role: RoleRound) -> dict[str, Succession]:
     if permission is not None and permission.version == starting_version(role):
         found |= dict.fromkeys(permission.daemons, Succession(may_start_empty=True))
     return found
+
+
+def _may_have_left_data(role: RoleRound, daemon: str) -> bool:
+    """Return whether a database is placed on another node than it last ran on, and no move has taken its data along."""
+    hosts = {host for counts in role.state.place.get(daemon, {}).values() for host in counts}
+    if hosts <= role.state.stores[daemon].keys():
+        return False
+    has_returned = daemon not in role.state.databases
+    return has_returned or home_node(role, daemon) is not None
 
 
 def _last_stores(role: RoleRound, daemons: Sequence[str]) -> dict[str, tuple[Store, ...]]:

@@ -337,7 +337,9 @@ def _remove(role: RoleRound, _action: Action) -> str:
     for volume in state.backups:
         backups.unlock(role, f"{role.sandbox}/{volume}")
     versions = list(dict.fromkeys([*role.versions.newest_first, *(slot.version for slot in state.slots.values())]))
-    role.state = RoleState(version=state.version, version_ts=role.now, slots={}, hosts=state.hosts, removed=versions)
+    role.state = RoleState(
+        version=state.version, version_ts=role.now, slots={}, hosts=state.hosts, stores=state.stores, removed=versions
+    )
     return "removed"
 
 

@@ -239,10 +239,11 @@ class _Round:
         versions = read_versions(self.runtime.get(declaration.runtime or name))
         if from_release:
             versions = declaring_versions(versions)
-        state, hosts = self._merged_state(name), []
+        state = self._merged_state(name)
+        before_removal = None
         newest = [one for one in versions.newest_first if state is None or one not in (state.removed or ())]
         if state is not None and state.removed is not None and newest:
-            hosts = state.hosts
+            before_removal = state
             state = None
         pin = declaration.version.pin if isinstance(declaration.version, Pin) else None
         first = pin or next(iter(newest), "")
@@ -258,8 +259,10 @@ class _Round:
         if role.state.removed is not None:
             self._list_as_removed(role)
             return
+        if before_removal is not None:
+            role.state.hosts = before_removal.hosts
+            role.state.stores = before_removal.stores
         if state is None:
-            role.state.hosts = hosts
             if from_release and (problem := takeover_problem(name, self.nodes.values())):
                 self.parts[name] = self._empty(role, problem)
                 return
