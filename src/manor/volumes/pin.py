@@ -155,6 +155,14 @@ class VolumePin(_Record, frozen=True, kw_only=True):
         """Return when the generation began. That is the generation itself, unless a clock has been wrong."""
         return self.began_ts or self.ts
 
+    def has_arrived_since(self, ts: int) -> bool:
+        """Return whether it has changed its node at that time or later."""
+        if not self.arrivals:
+            return False
+        generation = self.arrivals[-1].generation
+        arrived_at = self.began_at if generation == self.generation else min(generation, self.began_at)
+        return arrived_at >= ts
+
     @property
     def state(self) -> State:
         if self.swap:

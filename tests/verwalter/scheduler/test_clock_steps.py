@@ -18,7 +18,7 @@ from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.scheduler.clock_steps import on_present_clock
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.merge import record_start
-from manor.volumes.pin import VolumeLock, VolumePin, read_pins
+from manor.volumes.pin import Arrival, VolumeLock, VolumePin, read_pins
 from manor.volumes.transitions import Event, begin_generation
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, after, changes, release, settle, simulate, site
 from tests.verwalter.scheduler.test_releases import DECLARATION, deploy
@@ -152,6 +152,14 @@ def test_a_lease_moves_with_the_clock_and_a_generation_does_not():
     assert (pin.began_at, pin.lock.until_ts) == (NOW + MONTH, NOW + MONTH + MINUTE)
     (custom,) = on_present_clock([known], known, MONTH, NOW + MONTH, has_role_state=False)
     assert custom.data == known.data
+
+
+def test_an_arrival_is_dated_by_the_start_of_its_generation():
+    ahead = VolumePin(host="b", ts=9000, began_ts=1000, arrivals=[Arrival(host="b", generation=9000)])
+    assert [ahead.has_arrived_since(ts) for ts in (1000, 1001)] == [True, False]
+    behind = msgspec.structs.replace(ahead, began_ts=20_000)
+    assert [behind.has_arrived_since(ts) for ts in (20_000, 20_001)] == [True, False]
+    assert not VolumePin(host="b", ts=9000).has_arrived_since(0)
 
 
 def test_a_generation_that_is_ahead_of_the_clock_has_its_own_start():

@@ -97,7 +97,7 @@ def _returned_volume(view: ClusterView, node: str) -> str | None:
     """Describe a replicated volume that has come back to the node during its drain, or return None."""
     drain = cluster_state(view.schedule).modes.get(node)
     for key, pin in read_pins(view.schedule).items():
-        has_returned = pin.host == node and drain and pin.arrivals and pin.arrivals[-1].generation >= drain.ts
+        has_returned = pin.host == node and drain and pin.has_arrived_since(drain.ts)
         if has_returned and pin.replication is not None and pin.replication.error:
             return f"{key} stays on {node} for now: {pin.replication.error}"
     return None
@@ -114,7 +114,7 @@ def _awaited_volume(view: ClusterView, node: str) -> str | None:
         pin = pins[volume.name]
         if pin.host == node and pin.can_fail_over:
             return f"{volume.name} to leave {node}"
-        if not (pin.arrivals and drain and pin.arrivals[-1].generation >= drain.ts):
+        if not (drain and pin.has_arrived_since(drain.ts)):
             continue
         if volume.pending:
             return f"{volume.name} to be attached on {volume.node} (see `manor storage status`)"

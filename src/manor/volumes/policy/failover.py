@@ -77,9 +77,9 @@ class FailoverPolicy(ReplicationFacts):
     def _awaits_retry(self, pin: VolumePin) -> bool:
         """Return whether it has just come back to its node, because a server had not saved."""
         has_returned = pin.replication is not None and pin.replication.error and _arrived_at(pin) == pin.generation
-        if not has_returned or self.now >= pin.ts + RETRY_AFTER_MS:
+        if not has_returned or self.now >= pin.began_at + RETRY_AFTER_MS:
             return False
-        self.wake(pin.ts + RETRY_AFTER_MS)
+        self.wake(pin.began_at + RETRY_AFTER_MS)
         return True
 
     def _note(self, key: str, **fields: object) -> None:
