@@ -9,7 +9,9 @@ from manor.backup.restore_plan import RestoreRequest, plan_restore, restored_rel
 from manor.cli.data import volumes
 from manor.config.errors import ManorError
 from manor.deployment.execute import migrations
+from manor.model.views.volumes import VolumeInfo
 from manor.volume_operations.load import LoadPlan
+from manor.volumes.pin import OffSiteBackup
 from tests.backup.test_restore_plan import DATA, facts, pin, taken
 from tests.cli.test_plan import kind, project
 from tests.verwalter.scheduler.simulated_cluster import edit_input
@@ -70,23 +72,26 @@ def test_a_service_that_has_failed_on_the_old_schema_is_started_again(shop):
     assert [action["action"] for action in shop.cluster.changes] == ["migrate", "restart"]
 
 
-@pytest.mark.parametrize("command", ["load", "promote"])
-def test_a_load_and_a_promotion_warn_before_they_ask(shop, monkeypatch, capsys, command):
+@pytest.mark.parametrize(("command", "written_ts"), [("load", 1000), ("promote", 1000), ("promote", 3000)])
+def test_a_load_and_a_promotion_warn_before_they_ask(shop, monkeypatch, capsys, command, written_ts):
     def decline(*_, asks_anyway=False, refusal=None, **__):
         assert asks_anyway or refusal
         raise ManorError("not confirmed")
 
-    volume = SimpleNamespace(name=DATA, copies=["node2"], replicated=False, backups=[], off_site=SimpleNamespace(ts=0))
+    volume = VolumeInfo(name=DATA, copies=["node2"], off_site=OffSiteBackup(ts=2000))
+    evidence = SimpleNamespace(copy_of=lambda _: SimpleNamespace(written_ts=written_ts))
+    monkeypatch.setattr(volumes, "gather_evidence", lambda *_: evidence)
+    monkeypatch.setattr(volumes, "check_copy_exists", lambda *_, **__: [])
     monkeypatch.setattr(volumes, "prepare_load", lambda *_: LoadPlan(volume=volume, node="node1", warning=""))
     monkeypatch.setattr(volumes, "find_volume", lambda *_: volume)
-    monkeypatch.setattr(volumes, "fetch_inventory", lambda _: SimpleNamespace(live_nodes=set()))
+    monkeypatch.setattr(volumes, "fetch_inventory", lambda _: SimpleNamespace(live_nodes={"node2"}))
     monkeypatch.setattr(volumes, "confirm_and_fence", decline)
-    access = SimpleNamespace(schedule=lambda: shop.cluster.view().schedule, say=print, set_fences={})
+    access = SimpleNamespace(schedule=lambda: shop.cluster.view().schedule, say=print, set_fences={}, remote=None)
     with pytest.raises(ManorError, match="not confirmed"):
         getattr(volumes.Volumes(access), command)(SimpleNamespace(name=DATA, file=None, node="node2", yes=False))
     output = "".join(capsys.readouterr())
     assert "warning: the data for shop/data may not have seen `migrate`" in output
-    assert ("may be newer (`manor backup restore --lost`)" in output) == (command == "promote")
+    assert ("may be newer (`manor backup restore --lost`)" in output) == (command == "promote" and written_ts < 2000)
 
 
 @pytest.mark.parametrize(("into", "cluster", "release"), [(None, "own", "v1"), ("staging", "own", ""), (None, "b", "")])

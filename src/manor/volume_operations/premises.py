@@ -148,7 +148,7 @@ def check_copy_stale(evidence: Evidence, volume: VolumeInfo, live: Evidence | No
     pin = evidence.pins[key]
     promote = f"manor volumes promote {key} {node}"
     if not volume.replicated and (volume.lost or (live is not None and live.lacks(key))):
-        has_backup = bool(volume.backups or volume.off_site or volume.saved)
+        has_backup = bool(volume.backups or volume.off_site or volume.spans or volume.saved)
         remedy = f"use it with `{promote}`, or first fill the volume with `manor volumes load {key} SOURCE --node NODE`"
         is_last = not has_backup and volume.copies == [node]
         text = f"the live copy of {key} on {volume.node} is lost, and {'no' if is_last else 'only a'} backup"

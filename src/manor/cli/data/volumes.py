@@ -167,13 +167,18 @@ class Volumes:
         if volume.replicated:
             load = f"manor volumes load {volume.name} {options.node}:{default_local_path(volume.name)}"
             raise ManorError(f"{volume.name} is replicated; `{load}` replaces its content with that copy")
+        written_ts = 0
         for node in sorted(self._inventory.live_nodes.intersection(volume.copies)):
             evidence = gather_evidence(node, self._access.remote, {}, [volume.name], self._access.say)
+            if node == options.node and (copy := evidence.copy_of(volume.name)) is not None:
+                written_ts = copy.written_ts
             report_findings(check_copy_exists(evidence, volume.name, is_needed=node == options.node), self._access.say)
         risk = f"the copy on {options.node} lacks all writes since {volume.name} left that node"
         if volume.backups:
             risk += f", and its backups will replace the one from {ago(volume.backups[0].ts)}"
-        if volume.off_site:
+        if any(span.until is None or span.until > written_ts for span in volume.spans):
+            risk += "; its continuous backup may be newer (`manor backup restore --lost`)"
+        elif volume.off_site and volume.off_site.ts > written_ts:
             age = ago(volume.off_site.ts)
             risk += f"; the repository's backup from {age} may be newer (`manor backup restore --lost`)"
         for warning in (risk, *self._migration_warnings(volume.name)):
