@@ -7,6 +7,7 @@ from manor.compose.parser.model import Diagnostics
 from manor.deployment.assemble.databases import limit_databases, record_databases, review_dumps
 from manor.deployment.release import DeployFailed
 from manor.volumes.hazards import find_hazards
+from manor.volumes.stores import Store
 from tests.compose.unbuilt_release import release_with
 from tests.volumes.test_hazards import release as with_mounts
 
@@ -44,6 +45,27 @@ def test_another_data_directory_is_a_hazard(tmp_path, new, is_hazard):
     found = [hazard.consequence for hazard in find_hazards("shop", metadata("/data/pg"), metadata(new), {"a"})]
     expected = f"`db` would load its database from {new} instead of `pg` in the volume `a`, which has its current data"
     assert found == [expected] * is_hazard
+
+
+@pytest.mark.parametrize(
+    ("log", "is_mistaken"), [("appendonlydir/appendonly.aof", True), ("", False), ("other", False)]
+)
+@pytest.mark.parametrize(
+    ("mount", "store"),
+    [
+        ({"volume": "a"}, {"volume": "a", "mounted": "/volumes/shop/a"}),
+        ({"volume": "a", "subpath": "redis"}, {"volume": "a", "mounted": "/volumes/shop/a/redis"}),
+        ({"volume": "/", "subpath": "srv/redis"}, {"volume": "/data", "mounted": "/srv/redis"}),
+    ],
+)
+def test_a_setting_that_the_running_server_has_already_is_no_hazard(mount, store, log, is_mistaken):
+    def metadata(loaded):
+        mounts = {"/data": {**mount, "databases": [loaded]}}
+        return {"daemons": {"db": {"named_volumes": ["a"], "volume_mounts": mounts}}}
+
+    (hazard,) = find_hazards("shop", metadata("/data/dump.rdb"), metadata("/data/appendonlydir"), {"a"})
+    assert hazard.is_mistaken((), {"db": [Store(engine="Redis or Valkey", log=log, **store)]}) == is_mistaken
+    assert not hazard.is_mistaken((), {})
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from manor.model.responses import NodeInfo, RoleInfo
 from manor.model.role_state import Slot
 from manor.model.schedule_parts import role_parts, sandbox_of
 from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.stores import Store
 
 if TYPE_CHECKING:
     from manor.model.views.guarantees import ClusterFacts
@@ -36,6 +37,7 @@ class ProjectState(Struct, frozen=True, kw_only=True):
     manual_counts: Mapping[str, int | None] = {}
     databases: Mapping[str, str] = {}  # service -> the volume on which a node has seen it run a database
     without_data: tuple[str, ...] = ()  # the services whose present settings make them start empty
+    stores: Mapping[str, list[Store]] = {}  # service -> what its database servers were seen to use
     volumes: frozenset[str] = frozenset()  # those that exist
     pins: Mapping[str, VolumePin] = {}  # of the whole cluster
     nodes: Mapping[str, NodeInfo] = {}  # empty if the plan does not need them
@@ -64,6 +66,7 @@ def read_state(
         manual_counts={name: service.manual_count for name, service in services.items()},
         databases=scheduled.databases if scheduled else {},
         without_data=tuple(scheduled.without_data) if scheduled else (),
+        stores=scheduled.used_stores() if scheduled else {},
         volumes=_existing_volumes(view, sandbox),
         pins=read_pins(view.schedule),
         nodes=view.nodes,

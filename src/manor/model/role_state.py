@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any, Final, Literal, TypeVar
 
 import msgspec
@@ -283,6 +284,10 @@ class RoleState(_State, kw_only=True):
     previous_watch: Watch | None = None  # it resumes if that update is undone
     receipts: list[Receipt] = []  # oldest first
     clock_shift_ms: int = 0  # a copy of the cluster's
+
+    def used_stores(self) -> dict[str, list[Store]]:
+        """Return what each daemon's servers were last seen to use, on whichever node."""
+        return {daemon: list(chain(*by_node.values())) for daemon, by_node in self.stores.items()}
 
     def will_start(self, daemon: str) -> bool:
         """Return whether an update will start the daemon. Between its stop and its start, it has no instance."""

@@ -13,8 +13,10 @@ from pathlib import PurePosixPath
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.volumes.mounts import HOST, NETWORK_ANCHOR_SUFFIX, ServiceMounts, name_volumes, per_node_volumes, read_mounts
+from manor.volumes.stores import Store
 
 
 class HazardKind(StrEnum):
@@ -32,10 +34,19 @@ class VolumeHazard(msgspec.Struct, frozen=True, kw_only=True):
     consequence: str
     remedy: str
     successor: str = ""  # the service in the wanted release, if it has one
+    opened: tuple[str, ...] = ()  # if the hazard is that its servers would load other files: those
 
-    def is_mistaken(self, without_data: Collection[str]) -> bool:
-        """Return whether it takes the present settings of a service for those of its data, which they are not."""
-        return self.kind is HazardKind.DIFFERENT and self.service in without_data
+    def is_mistaken(self, without_data: Collection[str], stores: Mapping[str, Collection[Store]] | None = None) -> bool:
+        """Return whether it takes the present settings of a service for those of its data, which they are not.
+
+        Args:
+            without_data: the services whose present settings make them start empty.
+            stores: what each service's servers were seen to use.
+        """
+        if self.kind is HazardKind.DIFFERENT and self.service in without_data:
+            return True
+        used = (stores or {}).get(self.service, ())
+        return bool(used) and all(str(store.source) in self.opened for store in used)
 
     def is_waived_by(self, may_start_empty: Collection[str]) -> bool:
         """Return whether it only predicts what the user has asked for."""
@@ -205,7 +216,8 @@ class _Change(msgspec.Struct, frozen=True):
                 f"keep the settings that select {path}, unless you have {move};"
                 f" to load a dump afterwards, add `--allow-empty {successor}`"
             )
-            yield self._hazard(HazardKind.DIFFERENT, service, source.parts[0], consequence, remedy)
+            hazard = self._hazard(HazardKind.DIFFERENT, service, source.parts[0], consequence, remedy)
+            yield replace(hazard, opened=tuple(str(other) for other in opened if other is not None))
 
     def _compare_covers(self, service: str, successor: str) -> Iterator[VolumeHazard]:
         """Yield the directories of a volume that another kind of mount would hide."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+from pathlib import PurePosixPath
 
 import msgspec
 
@@ -33,12 +34,23 @@ class Store(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The data directory on the node."""
         return posixpath.normpath(posixpath.join(self.mounted, self.directory))
 
+    @property
+    def source(self) -> PurePosixPath:
+        """What the server loads, as `mounts.py` names it: `VOLUME/DIRECTORY`, or a path of the node."""
+        loaded = self.log.partition("/")[0]
+        if not self.is_on_volume:
+            return PurePosixPath(self.path, loaded)
+        return PurePosixPath(self.volume, self._inner_path(loaded))
+
+    def _inner_path(self, name: str) -> str:
+        _, is_named, subpath = f"{self.mounted}/".rpartition(f"/{self.volume}/")
+        return posixpath.normpath(posixpath.join(subpath if is_named else "", self.directory, name))
+
     def describe(self, name: str = "", node: str = "") -> str:
         """Return where the data directory is, or a file in it. `node` is given if it is another one."""
         if not self.is_on_volume:
             return f"{posixpath.normpath(posixpath.join(self.path, name))} on {node or 'the node'}"
-        _, is_named, subpath = f"{self.mounted}/".rpartition(f"/{self.volume}/")
-        inner = posixpath.normpath(posixpath.join(subpath if is_named else "", self.directory, name))
+        inner = self._inner_path(name)
         volume = f"the volume `{self.volume}`{node and f' on {node}'}"
         return f"`{inner}` in {volume}" if inner != "." else volume
 

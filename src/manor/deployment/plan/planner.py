@@ -282,7 +282,7 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
     old = state.release.document
     new = wanted.release.document
     for hazard in find_hazards(state.sandbox, old, new, state.volumes, is_rollback=is_rollback, orphans=wanted.orphans):
-        if not hazard.is_waived_by(wanted.may_start_empty) and not hazard.is_mistaken(state.without_data):
+        if not hazard.is_waived_by(wanted.may_start_empty) and not hazard.is_mistaken(state.without_data, state.stores):
             yield Hazard(hazard.message, hazard.service, hazard.volume)
     yield from _shared_database_hazards(wanted.release)
     if state.declares_itself and not is_rollback:

@@ -42,13 +42,16 @@ from manor.lithos.stores.planning import config_digest, plan_trial
 from manor.lithos.stores.usage import observe_stores, record_usage
 from manor.lithos.validation.results import DesiredState, Instance
 from manor.model.network.service_map import ServiceMap
+from manor.model.schedule import ENTRY_SUFFIX
+from manor.volumes.engines import REDIS
 from manor.volumes.stores import Store, Succession
 
 SERVER_WITHIN_S: Final = 60.0  # then the service may be ready without one
 _TRIAL_INTERVALS_S: Final = (0.02, 0.25)  # the first and the longest, while a container is held
 _USAGE_INTERVALS_S: Final = (0.2, 60.0)
+_REDIS_INTERVAL_S: Final = 3.0  # `CONFIG SET` changes the store of a running server, just before a deployment
 _BACKOFF: Final = 1.2
-_ENTRY: Final = re.compile(r"(?P<service>.+)-[ab](-[0-9]+)?")  # as the scheduler names them
+_ENTRY: Final = re.compile(f"(?P<service>.+){ENTRY_SUFFIX}")
 
 
 class _Refusal(NamedTuple):
@@ -196,8 +199,11 @@ class StoreGuard:
                 if stores and stores != self._stores.get(record.name):
                     self._stores[record.name] = stores
                     stores_changed()
+            interval_s = next(intervals)
+            if any(store.engine == REDIS.name for store in self._stores.get(record.name, ())):
+                interval_s = min(interval_s, _REDIS_INTERVAL_S)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(has_changed.wait(), next(intervals))
+                await asyncio.wait_for(has_changed.wait(), interval_s)
             del self._record_changes[record.id]
 
     def record_changed(self, record: Record) -> None:

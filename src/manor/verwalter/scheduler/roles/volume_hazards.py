@@ -27,7 +27,8 @@ def hazards_of_change(this: RoleRound, version: str) -> list[VolumeHazard]:
     hazards = find_hazards(
         this.sandbox or "", current, wanted, existing_volumes(this), is_rollback=is_earlier(this, version)
     )
-    return [hazard for hazard in hazards if not hazard.is_mistaken(this.state.without_data)]
+    stores = this.state.used_stores()
+    return [hazard for hazard in hazards if not hazard.is_mistaken(this.state.without_data, stores)]
 
 
 def hazards_of_revert(this: RoleRound) -> list[VolumeHazard]:
