@@ -14,11 +14,12 @@ from manor.http.agent_clock import cluster_time
 from manor.http.client import ClientError
 from manor.model.cron import next_due
 from manor.model.names import name_nodes
-from manor.model.responses import InstanceInfo, JobInfo, Kind, Problems
+from manor.model.responses import InstanceInfo, JobInfo, Kind, Problems, RoleInfo
 from manor.model.views.runs import RunInfo
 from manor.model.views.services import ServiceState
 
 _DOCKER_STATES: Final = {"exited": ["stopped", "completed"], "restarting": ["failing"]}
+_SHOWN_PROBLEMS: Final = (Kind.REQUESTS_FAILING, Kind.RELEASE_WORSE, Kind.UPDATE_STUCK)
 
 
 def _arguments(parser: Parser) -> None:
@@ -51,7 +52,7 @@ def _run(context: Context) -> None:
     if len(projects) != 1:
         projects = [name for name in view.projects if not projects or name in projects]
     services = [service for name in projects for service in pick_services(_services(view, name), options.names, name)]
-    _add_failing_requests(context, services)
+    _add_problems(context, view, services)
     shows_runs = not states or "running" in states
     runs = [(service, run) for service in services for run in service.runs or () if shows_runs]
     unknown = [service for service in services if service.state == "unknown" and states and "unknown" not in states]
@@ -109,21 +110,34 @@ def _services(view: ClusterView, project: str) -> dict[str, ServiceStatus]:
     return services
 
 
-def _add_failing_requests(context: Context, services: list[ServiceStatus]) -> None:
-    """Note the server errors of services whose instances are ready. If they are critical, the service is failing."""
-    running = {(service.project, service.service): service for service in services if service.state == "running"}
-    if not any(service.published for service in running.values()):  # only the ingress counts requests
+def _add_problems(context: Context, view: ClusterView, services: list[ServiceStatus]) -> None:
+    """Add what `manor status` knows against the services or their release. A critical problem makes one failing.
+
+    A problem of a release that fits no service's row is printed as a warning.
+    """
+    listed = {(service.project, service.service): service for service in services}
+    projects = {service.project for service in services}
+    has_requests = any(service.published for service in services)  # only the ingress counts them
+    if not has_requests and not any(_is_in_doubt(view.projects[project]) for project in projects):
         return
     try:
         problems = context.agent.get("/v1/problems", Problems).problems
     except ClientError:  # an older node lacks the route
         return
     for problem in problems:
-        service = running.get((problem.role, problem.subject))
-        if service is not None and problem.kind == Kind.REQUESTS_FAILING:
+        if problem.role not in projects or problem.kind not in _SHOWN_PROBLEMS:
+            continue
+        service = listed.get((problem.role, problem.subject or ""))
+        if service is not None and service.state in ("running", "starting"):
             service.error = problem.message.removeprefix(f"{service.project}: ")
             if problem.severity == "critical":
                 service.state = "failing"
+        elif problem.kind != Kind.REQUESTS_FAILING:
+            context.warn(f"{problem.message}; see `manor status`")
+
+
+def _is_in_doubt(role: RoleInfo) -> bool:
+    return role.update is not None or (role.verdict is not None and role.verdict.outcome == "worse")
 
 
 def _run_cells(run: RunInfo) -> tuple[str, ...]:
