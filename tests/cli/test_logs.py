@@ -168,11 +168,11 @@ def test_a_misspelt_name_gets_one_line(nodes, run, tmp_path, monkeypatch, capsys
     nodes["a"].page = refuse
     assert run("web")[1] == "manor logs: a: its output is missing: no such role\n"
     nodes["b"].page = refuse
-    assert logs.logs(["wbe"]) == 3
+    assert logs.logs(["wbe"]) == 1
     (line,) = capsys.readouterr().err.splitlines()
     assert line.endswith("`wbe` is neither a deployed project nor a service of `shop`, which has web")
     (tmp_path / "compose.yaml").rename(tmp_path / "production.yml")
-    assert logs.logs(["web"]) == 3
+    assert logs.logs(["web"]) == 1
     assert capsys.readouterr().err.endswith("name its project too: `manor logs shop/web`\n")
 
 

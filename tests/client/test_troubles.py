@@ -2,10 +2,11 @@
 
 Whatever happens, a command ends, says within 10 s what it waits for and on which node, exits with 0 only if it has
 had its effect, says after a failure whether it has changed something and what to do, in a Compose user's words, and
-can be repeated.
+can be repeated. The same cause gives the same exit status.
 """
 
 import math
+import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -15,9 +16,9 @@ from pkgutil import resolve_name
 import pytest
 
 from manor import cli
-from manor.cli.runner import INTERRUPTED
+from manor.cli.runner import FAILED, INTERRUPTED, NO_CONNECTION, NOT_AUTHORISED
 from manor.model.allowed_domains import read_allowed_domains
-from tests.client.troubled_cluster import LEADER, QUERIED, WORKER, TroubledCluster
+from tests.client.troubled_cluster import LEADER, NODES, QUERIED, WORKER, TroubledCluster
 from tests.client.troubled_nodes import (
     VOLUME,
     add_backups,
@@ -30,7 +31,6 @@ from tests.client.troubled_nodes import (
 )
 
 SAYS_WITHIN_S = 10
-FAILS = object()  # any exit status but 0
 INTERNALS = re.compile(r"\brole\b|verwalter-ctl|cantal|127\.0\.0\.1|192\.0\.2\.")
 
 
@@ -148,7 +148,7 @@ def unaffected_by(*troubles):
 
 DOES_NOT_WAIT = unaffected_by("the leader is lost", "a stopped verwalter", "Ctrl-C while it waits")
 OVER_SSH = unaffected_by("no leader", "the leader is lost", "a stopped verwalter", "a viewer's token")
-NEEDS_THE_MAJORITY = {"the queried node is cut off": FAILS, "the queried node loses power": FAILS}
+NEEDS_THE_MAJORITY = {"the queried node is cut off": FAILED, "the queried node loses power": FAILED}
 
 ROWS = {
     "deploy": Row("--no-build", runs_image("image2"), "the rollout of shop", says_waiting=f"starting on {WORKER}"),
@@ -326,15 +326,15 @@ def midway(cluster, event):
 @dataclass(frozen=True)
 class Trouble:
     cause: Callable[[TroubledCluster], object]
-    status: Callable[[Row], object]  # that the command must have; FAILS is any but 0
+    status: Callable[[Row], object]  # that the command must have
     names_worker: bool = False  # by 10 s, or else in its error
 
 
 TROUBLES = {
     "none": Trouble(lambda _: None, lambda _: 0),
-    "no leader": Trouble(lambda cluster: setattr(cluster, "has_leader", False), lambda _: FAILS),
+    "no leader": Trouble(lambda cluster: setattr(cluster, "has_leader", False), lambda _: FAILED),
     "the leader is lost": Trouble(
-        lambda cluster: midway(cluster, lambda: setattr(cluster, "has_leader", False)), lambda _: FAILS
+        lambda cluster: midway(cluster, lambda: setattr(cluster, "has_leader", False)), lambda _: FAILED
     ),
     "the queried node is cut off": Trouble(
         lambda cluster: midway(cluster, lambda: cluster.cut_off(QUERIED)), lambda _: 0
@@ -343,7 +343,7 @@ TROUBLES = {
         lambda cluster: midway(cluster, lambda: cluster.powered_off.add(QUERIED)), lambda _: 0
     ),
     "a stopped verwalter": Trouble(
-        lambda cluster: cluster.stop_verwalter(WORKER), lambda row: FAILS if row.needs_worker else 0, names_worker=True
+        lambda cluster: cluster.stop_verwalter(WORKER), lambda row: FAILED if row.needs_worker else 0, names_worker=True
     ),
     "a slow start and stop": Trouble(
         lambda cluster: vars(cluster).update(start_s=400, stop_s=400), lambda _: 0, names_worker=True
@@ -355,9 +355,11 @@ TROUBLES = {
         lambda cluster: midway(cluster, lambda: interrupt(cluster)), lambda _: INTERRUPTED
     ),
     "a viewer's token": Trouble(
-        lambda cluster: setattr(cluster, "may_act", False), lambda row: FAILS if row.says_changed else 0
+        lambda cluster: setattr(cluster, "may_act", False), lambda row: NOT_AUTHORISED if row.says_changed else 0
     ),
-    "no root": Trouble(lambda cluster: setattr(cluster, "has_root", False), lambda row: FAILS if row.needs_root else 0),
+    "no root": Trouble(
+        lambda cluster: setattr(cluster, "has_root", False), lambda row: FAILED if row.needs_root else 0
+    ),
 }
 REFUSALS = ("no leader", "a viewer's token", "no root")
 
@@ -392,7 +394,7 @@ def test_a_command_in_trouble(cluster, command, trouble_name):
 
     output = cluster.output
     wanted = row.statuses.get(trouble_name, trouble.status(row))
-    assert status != 0 if wanted is FAILS else status == wanted, output
+    assert status == wanted, output
     assert not INTERNALS.search(output)
     early = "\n".join(line for at, line in cluster.lines if at <= SAYS_WITHIN_S)
     if cluster.took_s > SAYS_WITHIN_S:
@@ -421,6 +423,52 @@ def test_a_command_in_trouble(cluster, command, trouble_name):
     if row.is_repeatable or not row.has_effect(cluster):
         assert cluster.manor(words) == 0, cluster.output
     assert row.has_effect(cluster), cluster.output
+
+
+# The arguments with which each command acts on `app` of a project.
+OF_A_SERVICE = {
+    **dict.fromkeys(("start", "stop", "kill", "restart", "wait", "run", "ps", "top", "logs"), "app"),
+    "scale": "app=2",
+    "exec": "app true",
+    "cp": "app:/file .",
+    "tunnel": "app:80",
+    "maintenance": "on app",
+}
+OF_A_PROJECT = OF_A_SERVICE | dict.fromkeys(("rollback", "releases"), "")
+
+
+@pytest.mark.parametrize("command", OF_A_PROJECT)
+def test_a_project_that_is_not_deployed(cluster, command):
+    assert cluster.manor(f"{command} -p other {OF_A_PROJECT[command]}") == FAILED, cluster.output
+    assert "other" in cluster.output
+    assert not INTERNALS.search(cluster.output)
+
+
+@pytest.mark.parametrize("command", OF_A_SERVICE)
+def test_a_service_that_is_not_deployed(cluster, command):
+    assert cluster.manor(f"{command} {OF_A_SERVICE[command].replace('app', 'other')}") == FAILED, cluster.output
+    assert "other" in cluster.output
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        *(f"{command} {arguments}" for command, arguments in OF_A_PROJECT.items()),
+        *("deploy --no-build", "down --yes", "status", "volumes", "backup now", "sandbox list", "node list"),
+        *(f"node {command} {WORKER}" for command in ("drain", "reboot --yes", "remove --yes", "forget --yes")),
+        *("token list", "key rotate", "alerts list", "backup disable --yes", f"login {WORKER}"),
+    ],
+)
+def test_no_node_can_be_reached(cluster, words, tmp_path, monkeypatch):
+    ssh = tmp_path / cluster.saved.file.ssh
+    ssh.write_text("#!/bin/sh\necho 'ssh: connect to host: Connection refused' >&2\nexit 255\n")
+    ssh.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    cluster.saved.file.id = "0" * 32
+    cluster.powered_off.update(NODES)
+
+    assert cluster.manor(words) == NO_CONNECTION, cluster.output
 
 
 def command_names():

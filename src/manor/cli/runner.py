@@ -30,6 +30,8 @@ if TYPE_CHECKING:  # commands that need no cluster start without these imports
 
 FAILED: Final = 1
 USAGE: Final = 2
+NO_CONNECTION: Final = 3
+NOT_AUTHORISED: Final = 5
 INTERRUPTED: Final = 130
 BROKEN_PIPE: Final = 141
 
@@ -140,7 +142,7 @@ class Command(DataStruct, frozen=True):
             sys.stdout.flush()
         except ManorError as error:
             _report_failure(parser, str(error))
-            return error.exit_status
+            return _exit_status(error)
         except OSError as error:
             if isinstance(error, BrokenPipeError) and discard_closed_stdout():
                 return BROKEN_PIPE
@@ -206,6 +208,16 @@ def _run(command: Callable[[Context], int | None], context: Context) -> int:
             if (cause := describe_wrong_clock(context.agent)) is not None:
                 context.warn(cause)
         raise
+
+
+def _exit_status(error: ManorError) -> int:
+    """Return the status of a failure's cause, whichever step has explained it in its own words."""
+    cause: BaseException | None = error
+    while isinstance(cause, ManorError) and cause.exit_status == FAILED:
+        cause = cause.__cause__
+    if isinstance(cause, ManorError) and cause.exit_status in (NO_CONNECTION, NOT_AUTHORISED):
+        return cause.exit_status
+    return error.exit_status
 
 
 def _report_failure(parser: Parser, error: str) -> None:

@@ -13,6 +13,12 @@ class TwoClusters(SetupFailed):
     """The machines belong to different clusters."""
 
 
+class NothingReached(SetupFailed):
+    """No SSH connection to any of the machines could be made."""
+
+    exit_status = 3
+
+
 class ClusterBusy(SetupFailed):
     """Another administrator is changing the cluster."""
 

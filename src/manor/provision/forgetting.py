@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from manor.client import changes
 from manor.client.connection import Connection
 from manor.client.snapshot import Snapshot
-from manor.client.wait import Done, Failed, Outcome, Waiting
+from manor.client.wait import Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, NoConnection, NotAuthorised, Refused
 from manor.model.responses import NodeInfo
@@ -61,7 +61,7 @@ def forget_nodes(survivors: Cluster, agent: Client, names: Collection[str], *, r
                 with changes.attempt(membership_of(name), _describe_departure(name)):
                     agent.send_action({"role": "_cluster", "action": "forget_node", "node": name})
             except NotAuthorised as error:
-                return Failed(str(error))
+                raise SetupFailed(str(error)) from error  # a ClientError would be retried
         return awaited if members or snapshot.status.schedule_id is None else Done(None)
 
     wait_on_node(attempt, awaited, FORGOTTEN_WITHIN_S)

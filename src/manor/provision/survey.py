@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
@@ -11,10 +11,11 @@ from manor.client.wait import Done, Outcome, Waiting, poll
 from manor.provision.adoption import adopt, is_same_cluster
 from manor.provision.clones import clone_problems
 from manor.provision.clusters import ClusterFile, Host
-from manor.provision.errors import SetupFailed, TwoClusters, refuse_if
+from manor.provision.errors import NothingReached, SetupFailed, TwoClusters, refuse_if
 from manor.provision.joining import FAILURE_DETECTED_WITHIN_S
 from manor.provision.node_state import CLUSTER_KEY, NodeState
 from manor.provision.record import Record, without_member
+from manor.provision.remote import ConnectionFailure
 
 NOT_SET_UP: Final = "has no cluster key; run `manor setup`"
 
@@ -61,7 +62,7 @@ class Survey:
     def require_record(self) -> Record:
         if self.record is None:
             reasons = [*self.unreachable.values(), *(f"{login}: {NOT_SET_UP}" for login in self.joining)]
-            raise SetupFailed(
+            raise error_for(reasons)(
                 "\n".join(reasons) or "none of the saved hosts is a node any more; run `manor login HOST`"
             )
         return self.record
@@ -82,6 +83,12 @@ class Survey:
         )
 
 
+def error_for(results: Collection[NodeState | str]) -> type[SetupFailed]:
+    """Return the kind of error for a command that cannot go on with what it has read from all machines."""
+    has_no_connection = bool(results) and all(isinstance(result, ConnectionFailure) for result in results)
+    return NothingReached if has_no_connection else SetupFailed
+
+
 def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) -> Survey:
     """Read the saved hosts, the named ones, and every node that they know of. Changes nothing.
 
@@ -92,7 +99,7 @@ def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) 
     start = list(dict.fromkeys([*named, *(host.login for host in saved.hosts)]))
     read = dict(nodes.read(start))
     if failures := [reason for login in named if isinstance(reason := read[login], str)]:
-        raise SetupFailed("\n".join([*failures, "nothing was changed"]))
+        raise error_for(read.values())("\n".join([*failures, "nothing was changed"]))
     while ours := _one_cluster(read, saved, named, start):
         record = adopt(ours, saved)
         candidates = _candidate_logins(record, ours, saved, start)

@@ -21,7 +21,7 @@ def _arguments(parser: Parser) -> None:
 def _run(context: Context) -> None:
     project, names = context.project.services(context.options.names)
     view = context.connection.view(needs_leader=True)
-    known = view.services(project) if project in view.projects else {}
+    known = view.services(project)
     if len(names) != 1 or names[0] in known:  # a custom scheduler may know other names
         services = long_running(view, project, names)
         skipped = [_describe_skipped(service) for service in services if not _can_restart(service)]

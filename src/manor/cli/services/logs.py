@@ -359,7 +359,7 @@ def _format_time(moment_ms: int) -> str:
 def _report_failures(context: Context, agent: Client, nodes: Sequence[_NodeLog]) -> None:
     """Warn of missing logs, with one line for each name that no node knows.
 
-    Raises NoConnection if there is nothing to read.
+    If there is nothing to read, raises ManorError for unknown names, and otherwise NoConnection.
     """
     problems = []
     for name in dict.fromkeys(node.source[0] for node in nodes):
@@ -371,12 +371,13 @@ def _report_failures(context: Context, agent: Client, nodes: Sequence[_NodeLog])
                 f"{node.name}: its output is missing: {node.error}" for node in project_logs if node.is_unknown
             ]
     is_fatal = not context.options.follow and all(node.error for node in nodes)
-    if is_fatal and not all(node.is_unknown for node in nodes):
+    is_unknown = all(node.is_unknown for node in nodes)
+    if is_fatal and not is_unknown:
         problems.append(f"no node returned the logs of `{nodes[0].source[0]}`")
     for problem in problems[:-1] if is_fatal else problems:
         _warn(problem)
     if is_fatal:
-        raise NoConnection(problems[-1])
+        raise ManorError(problems[-1]) if is_unknown else NoConnection(problems[-1])
 
 
 def _describe_unknown(selection: ProjectSelection, agent: Client, name: str) -> str:
