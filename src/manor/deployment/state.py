@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
 from manor.client.connection import Connection
+from manor.deployment.known_databases import follow_data
 from manor.deployment.queries import fetch_release_file
 from manor.deployment.services import ClusterView, role_state, schedule_of
 from manor.http.client import NotAuthorised, Refused
@@ -88,7 +89,8 @@ def fetch_state(reads: Connection, project: str, role: RoleInfo, wanted: Release
         nodes = reads.get("/v1/nodes", dict[str, NodeInfo])  # a large response
     elif wanted.project is not None:
         nodes = reads.get("/v1/nodes?brief=1", dict[str, NodeInfo])
-    return read_state(ClusterView(schedule, nodes), project, version, release)
+    state = read_state(ClusterView(schedule, nodes), project, version, release)
+    return replace(state, databases=follow_data(state.databases, release, wanted)) if state.databases else state
 
 
 def fetch_metadata(reads: Connection, project: str, version: str | None) -> Mapping[str, Any]:
