@@ -164,6 +164,18 @@ def test_the_wait_ends_without_a_leader_and_without_the_services_node(lan):
     assert "pause" in lan.schedule["network"]["services"]["shop/db"]
 
 
+def test_the_time_that_the_old_instance_takes_to_stop_does_not_count(lan):
+    shop = Shop(lan, max_wait_s=2, drain_delay=1, db="stubborn")
+    shop.place(shop.here)
+    shop.lead_until(lambda: shop.rule_elements("closed"))
+    held = [shop.connect(client) for client in (shop.local, shop.remote, shop.there)]
+    assert not select.select(held, [], [], 3)[0]
+    shop.place(shop.here, db_2="server")
+    shop.here.container("shop/db_2.0")
+    shop.lan.publish()
+    assert list(responses(held)) == ["shop/db_2.0"] * 3
+
+
 def test_a_connection_keeps_waiting_when_a_rollback_renews_the_pause(tmp_path):
     async def wait_through_renewal(client, server):
         def end_pause_in(seconds):

@@ -1,7 +1,13 @@
 """When the leader marks a service as paused."""
 
+import msgspec
 import pytest
 
+from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.network.pauses import track_pauses
+from manor.model.network.pause_state import PauseState, pause_state
+from manor.model.network.service_map import ServiceMap
+from manor.verwalter.scheduler.rounds import IDLE_S
 from tests.verwalter.scheduler.simulated_cluster import answer_to, settle
 from tests.verwalter.scheduler.test_one_writer import release, start
 from tests.verwalter.scheduler.test_services import DB, derive, node
@@ -14,6 +20,8 @@ CRASHED = node(b="starting")
 CRASHED["report"]["instances"]["shop/db-b.0"]["restarts"] = 1
 REFUSED = node(b="waiting")
 REFUSED["report"]["instances"]["shop/db-b.0"].update(restarts=1, failed_starts=2)
+STOPPING = ("", node(a="stopping"))
+HUNG = ("b", node(b="starting"))
 OLD_ORIGIN = {"deployer": "ann", "deployed_at": 1}
 ORIGIN = OLD_ORIGIN | {"holds_connections": True}
 
@@ -25,6 +33,8 @@ ORIGIN = OLD_ORIGIN | {"holds_connections": True}
         pytest.param([WITHDRAWN, ("", node()), ("a", node()), READY], "PPP-", id="locked volume"),
         pytest.param([WITHDRAWN, ("", node() | {"report": None})], "PP", id="new leader"),
         pytest.param([WITHDRAWN, *[("b", node(b="starting"))] * 4], "PPP--", id="limit"),
+        pytest.param([*[STOPPING] * 8, *[HUNG] * 3], "P" * 10 + "-", id="slow stop"),
+        pytest.param([WITHDRAWN, HUNG, HUNG, *[("", node(b="stopping"))] * 3], "P" * 6, id="successor stops slowly"),
         pytest.param([WITHDRAWN, ("b", CRASHED), ("", CRASHED)], "PPP", id="successor crashes"),
         pytest.param([WITHDRAWN, ("b", REFUSED), STARTING, READY], "PPP-", id="successor cannot start"),
         pytest.param([WITHDRAWN, ("b", CRASHED), ("", CRASHED), STARTING, STARTING, READY], "PPPPP-", id="rollback"),
@@ -42,6 +52,19 @@ def test_only_a_planned_gap_is_a_pause(rounds, expected):
         network = derive(ROLES, {"x": reported}, slots, [network], now=number * 20_000)
         seen += "P" if "pause" in network["services"]["shop/db"] else "-"
     assert seen == f"-{expected}"
+
+
+def test_a_node_holds_connections_while_the_leader_sees_any_old_instance_stop():
+    last_of_two = node()
+    last_of_two["report"]["instances"]["shop/db-a.1"] = {"state": "stopping"}
+    network = derive(ROLES, {"x": node(a="ready")})
+    holds = {}
+    for now_s in range(1, 600, round(IDLE_S)):
+        assert all(now_s < hold.ends_at for hold in holds.values())
+        network = derive(ROLES, {"x": last_of_two}, "", [network], now=now_s * 1000)
+        services = msgspec.convert(network, ServiceMap)
+        assert pause_state(services.services["shop/db"]) is PauseState.STOPPING
+        holds = track_pauses(MasterConfig(), services, holds, now_s)
 
 
 def limit_during(play, action, **fields):

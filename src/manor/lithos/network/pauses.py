@@ -14,9 +14,10 @@ from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.state import Record
 from manor.lithos.network.routing import Routes, virtual_ip
+from manor.model.network.pause_state import PauseState, pause_state
 from manor.model.network.service_map import Backend, Pause, Service, ServiceMap
 
-STOP_WITHIN_S: Final = 60.0  # for the old instances. No single connection waits longer because of it.
+STOP_WITHIN_S: Final = 60.0  # the lease of the state STOPPING, which the leader renews
 
 
 class Hold(msgspec.Struct, frozen=True):
@@ -37,7 +38,7 @@ def track_pauses(config: MasterConfig, services: ServiceMap, known: Mapping[str,
         if address in known and known[address].pause == pause:
             holds[address] = known[address]
         else:
-            stop_s = 0.0 if pause.has_stopped else STOP_WITHIN_S
+            stop_s = STOP_WITHIN_S if pause_state(service) is PauseState.STOPPING else 0.0
             holds[address] = Hold(pause, now + stop_s + pause.max_wait_s)
     return holds
 

@@ -54,7 +54,8 @@ Address = tuple[str, int]
 class Relay:
     """Holds connections to paused services.
 
-    `limits_file` maps each paused virtual IP to a connection's longest wait, and the end of the pause.
+    `limits_file` maps each paused virtual IP to its `max_wait_s`, which only older relays use, and the pause's end.
+    A connection waits until that end, which moves with the pause's state.
     """
 
     def __init__(self, listener: socket.socket, limits_file: Path) -> None:
@@ -62,6 +63,8 @@ class Relay:
         self._address: Address = listener.getsockname()
         self._limits_file = limits_file
         self._waiting: Counter[str] = Counter()
+        self._ends_at: dict[str, float] = {}
+        self._moved_at: dict[str, float] = {}  # when its queue began, or a connection left it for a server
         self._queues: WeakValueDictionary[Address, asyncio.Lock] = WeakValueDictionary()
 
     async def run(self) -> None:
@@ -104,14 +107,12 @@ class Relay:
             return None
         self._waiting[service] += 1
         try:
-            async with asyncio.timeout(max(self._max_wait_s(service), CONNECT_TIMEOUTS_S[1])):
-                if destination not in self._queues:
-                    with contextlib.suppress(OSError):
-                        return await _connect(destination, CONNECT_TIMEOUTS_S[0])
-                async with self._queues.setdefault(destination, asyncio.Lock()):
-                    return await self._keep_connecting(client, destination)
-        except TimeoutError:
-            return None
+            if destination not in self._queues:
+                self._moved_at[service] = _now()
+                with contextlib.suppress(OSError):
+                    return await _connect(destination, CONNECT_TIMEOUTS_S[0])
+            async with self._queues.setdefault(destination, asyncio.Lock()):
+                return await self._keep_connecting(client, destination)
         finally:
             self._waiting[service] -= 1
 
@@ -120,12 +121,16 @@ class Relay:
 
         Only the first in the queue tries, so the successor gets its clients in order and at its own pace.
         """
+        service = destination[0]
         timeout_s = CONNECT_TIMEOUTS_S[0]
         tries_left = LAST_TRIES
         while tries_left and not _is_abandoned_request(client):
-            is_paused = self._max_wait_s(destination[0]) > 0
+            is_paused = self._is_paused(service)
+            # A successor that has ended the pause may be slow to accept, so only a stalled queue is given up.
+            if _now() > max(self._ends_at.get(service, 0.0), self._moved_at[service] + CONNECT_TIMEOUTS_S[1]):
+                break
             try:
-                return await _connect(destination, timeout_s)
+                server = await _connect(destination, timeout_s)
             except TimeoutError:
                 timeout_s = min(2 * timeout_s, CONNECT_TIMEOUTS_S[1])
             except OSError:
@@ -133,15 +138,22 @@ class Relay:
                     await asyncio.sleep(RETRY_S)
                 else:
                     tries_left -= 1
+            else:
+                self._moved_at[service] = _now()
+                return server
         return None
 
-    def _max_wait_s(self, service: str) -> float:
-        """Return a connection's longest wait, or 0 after the pause. A rollback can postpone the end of a pause."""
+    def _is_paused(self, service: str) -> bool:
+        """Read and remember the end of the service's pause, and return whether that lies ahead."""
         try:
-            max_wait_s, ends_at = json.loads(self._limits_file.read_bytes())[service]
+            _, self._ends_at[service] = json.loads(self._limits_file.read_bytes())[service]
         except (OSError, ValueError, KeyError):
-            return 0.0
-        return float(max_wait_s) if time.clock_gettime(time.CLOCK_BOOTTIME) < ends_at else 0.0
+            return False
+        return _now() < self._ends_at[service]
+
+
+def _now() -> float:
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def _original_destination(client: socket.socket) -> Address:

@@ -4,19 +4,22 @@ One rule covers updates, restarts, rollbacks and volume commands: a service is p
 last ready instance although it still wants one. A crash takes nothing out of the schedule, and a stop wants nothing.
 
 The pause lasts until a successor is ready, and in an update until it has stayed up. If that one crashes, connections
-keep waiting for the rollback. Each successor gets `max_wait_s` anew.
+keep waiting for the rollback. `model/network/pause_state.py` has the states.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from manor.lithos import process_config as lithos
+from manor.model.network.pause_state import PauseState, pause_state
 
 Reports = Mapping[str, Mapping[str, Any] | None]  # living node -> its instances, if it has reported
+
+_RENEW_AFTER_MS: Final = 20_000  # nodes take STOPPING as a lease, so that it ends without a leader
 
 
 def with_pause(
@@ -36,30 +39,44 @@ def with_pause(
     """
     if allowed is None or previous is None or not previous.backends.keys() <= reports.keys():
         return service
-    is_ready = _is_ready(service)
-    if is_ready and not is_on_trial:
-        return service
-    pause = previous.pause
-    if not is_ready and _begins_pause(service, previous, is_on_trial=is_on_trial):
-        pause = replace(allowed, since=now)
-    if pause is not None and not pause.has_stopped and not _is_draining(service):
-        pause = replace(pause, since=now, has_stopped=True)
-    if pause is None or (pause.has_stopped and now - pause.since > pause.max_wait_s * 1000):
-        return replace(service, pause_failed=not is_ready and _was_paused(previous))
-    listens = service.listens or previous.listens or not service.ports  # or it would not have been paused
+    state, since = _next_state(service, previous, now, is_on_trial=is_on_trial)
+    if state in (PauseState.RUNNING, PauseState.FAILED):
+        return replace(service, pause_failed=state is PauseState.FAILED)
+    pause = replace(allowed, has_stopped=state is PauseState.STARTING, since=since)
+    # It would not have been paused unless it listened.
+    listens = service.listens or previous.listens or not service.ports
     return replace(service, pause=pause, listens=listens)
+
+
+def _next_state(
+    service: lithos.Service, previous: lithos.Service, now: int, *, is_on_trial: bool
+) -> tuple[PauseState, int]:
+    """Return the state of the service's pause, and from when its time counts."""
+    before = pause_state(previous)
+    is_ready = _is_ready(service)
+    waiting = PauseState.STOPPING if _is_draining(service) else PauseState.STARTING
+    if is_ready and (not is_on_trial or previous.pause is None):
+        return PauseState.RUNNING, now
+    if not is_ready and _begins_pause(service, previous, is_on_trial=is_on_trial):
+        return waiting, now
+    if previous.pause is None:
+        return before, now
+    if waiting is not before:
+        return waiting, now
+    elapsed_ms = now - previous.pause.since
+    if before is PauseState.STOPPING and elapsed_ms >= _RENEW_AFTER_MS:
+        return before, now
+    if before is PauseState.STARTING and elapsed_ms > previous.pause.max_wait_s * 1000:
+        return (PauseState.RUNNING if is_ready else PauseState.FAILED), now
+    return before, previous.pause.since
 
 
 def _begins_pause(service: lithos.Service, previous: lithos.Service, *, is_on_trial: bool) -> bool:
     """Return whether a pause begins, or begins again, for a service without a ready instance."""
-    if _was_paused(previous) and _entries(service) - _entries(previous):
+    if pause_state(previous) is not PauseState.RUNNING and _entries(service) - _entries(previous):
         return True
     is_planned = _is_withdrawn(service, previous) or (is_on_trial and _is_ready(previous))
     return is_planned and bool(previous.ports or previous.listens)
-
-
-def _was_paused(previous: lithos.Service) -> bool:
-    return previous.pause is not None or previous.pause_failed
 
 
 def _is_draining(service: lithos.Service) -> bool:

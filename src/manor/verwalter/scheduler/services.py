@@ -31,7 +31,7 @@ from manor.volumes.stores import Succession
 
 T = TypeVar("T")
 
-DRAINING_MS: Final = 60_000  # how long a removed entry stays a backend of last resort
+DRAINING_MS: Final = 60_000  # how long a removed entry stays a backend of last resort, unless it is stopping
 MOVED_PORT_MS: Final = 15_000  # how long both ports work after the update, while each ingress reloads
 
 
@@ -358,11 +358,18 @@ def _backend(
     draining = {
         entry: since
         for entry, since in (dict.fromkeys(previous.entries, now) | previous.draining).items()
-        if entry not in counts
-        and (host.is_unmanaged or now - since < DRAINING_MS)
-        and (instances is None or f"{sandbox}/{entry}.0" in instances)
+        if entry not in counts and _may_still_run(f"{sandbox}/{entry}", host, now - since)
     }
     return lithos.Backend(entries=names, ready=min(ready, lithos.READY_MAX), draining=draining)
+
+
+def _may_still_run(entry: str, host: _Host, removed_ms: int) -> bool:
+    """Return whether a removed entry counts as draining. One that is seen to stop does so until it has exited."""
+    is_recent = host.is_unmanaged or removed_ms < DRAINING_MS
+    if host.instances is None:
+        return is_recent
+    own = (instance for name, instance in host.instances.items() if name.rpartition(".")[0] == entry)
+    return any(is_recent or instance.get("state") == "stopping" for instance in own)
 
 
 def _with_addresses(
