@@ -153,6 +153,7 @@ class Daemon:
             options.identity.hostname,
             self.errors,
             lambda: self.node.membership.alive_hostnames(self.network.now()),
+            lambda: self.node.membership.silent_hostnames(self.network.now()),
         )
 
     # election.network.Listener
@@ -224,6 +225,7 @@ class Daemon:
         if not options.dry_run:
             self.deployer.on_progress = self.applied_schedule.note_progress
             self.network.on_change.append(self.applied_schedule.note_members)
+            self.service_map.resume()
         self.wal_copies = WalCopies(options.storage_dir / WAL_COPIES_DIRECTORY, self.node, peers)
         self.backups = self.deployer.backups = BackupStore(options.storage_dir / "backups", self.node, peers)
         self.node.errors_counted = lambda: len(errors) + len(self.deployer.failed)

@@ -26,7 +26,7 @@ from manor.verwalter.election.leader_election import (
     View,
     Voted,
 )
-from manor.verwalter.election.membership import ListedPeer
+from manor.verwalter.election.membership import ListedPeer, Membership
 from manor.verwalter.election.messages import (
     EPOCH_MAX,
     Action,
@@ -48,8 +48,8 @@ from manor.verwalter.election.messages import (
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.scenario import Event, Scenario, read_scenario, storm
 from manor.verwalter.election.simulation import Machine, Outcome, World, node_id, run
-from manor.verwalter.settings import ElectionTimes
-from manor.verwalter.storage import ElectionState, StorageError
+from manor.verwalter.settings import ElectionTimes, Settings
+from manor.verwalter.storage import ElectionState, Member, StorageError
 from tests.simulation_size import chunks, seeds, size
 from tests.verwalter.election.failover import failover_s
 
@@ -352,6 +352,21 @@ def test_a_peer_whose_verwalter_was_just_heard_is_alive_whatever_cantal_says() -
     membership.hear(peer.id, 31.0)
     assert membership.alive_hostnames(33.9) == {peer.hostname}
     assert membership.alive_hostnames(34.1) == set()
+
+
+def test_a_node_finds_silent_peers_without_a_leader() -> None:
+    def peer(id, state, hostname=None):
+        return ListedPeer(id, hostname or id, id, id, state)
+
+    membership = Membership("aa", Settings(), [Member(id="bb", hostname="bb", name="bb", address="bb", last_heard=0)])
+    assert membership.silent_hostnames(0.0) == set(), "cantal has not responded yet"
+    peers = [peer("cc", "dead"), peer("dd", "suspect"), peer("ee", "dead", "replaced"), peer("ff", "alive", "replaced")]
+    for second in range(10):
+        membership.learn(peers, second, 0)
+        assert membership.silent_hostnames(second) == ({"cc"} if second < Settings().node_suspect else {"bb", "cc"})
+    membership.hear("cc", 9.0)
+    assert membership.silent_hostnames(9.0) == {"bb"}
+    assert membership.silent_hostnames(100.0) == set(), "cantal is down"
 
 
 def test_peers_that_cantal_calls_alive_respond() -> None:

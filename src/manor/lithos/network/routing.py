@@ -188,9 +188,9 @@ def plan_routes(
         here = service.backends.get(services.node, Backend())
         current = [one for entry in here.entries for one in serving[f"{service.sandbox}/{entry}"]]
         local = current + [one for entry in here.draining for one in serving[f"{service.sandbox}/{entry}"]]
-        remote = [
-            (nodes[name], one) for name, one in service.backends.items() if name in nodes and name != services.node
-        ]
+        is_ready_here = any(record.state == "running" for record in current)
+        backends = _remote_backends(services, service, is_ready_here=is_ready_here)
+        remote = [(nodes[name], backend) for name, backend in backends.items() if name in nodes]
         starting = _running(service, here, records) if service.never_ready else []
         routes.instances.update(one.name for one in local)
         routes.service_of |= {record.name: service for record in local}
@@ -208,6 +208,22 @@ def plan_routes(
             if own_address is not None:
                 routes.frontends[Frontend(own_address, protocol, node_port)] = inbound
     return routes
+
+
+def _remote_backends(services: ServiceMap, service: Service, *, is_ready_here: bool) -> dict[str, Backend]:
+    """Return the backends on other nodes that may get new connections.
+
+    Silent nodes are left out while an instance is ready elsewhere. They remain the last resort, because only their
+    agents may have stopped.
+    """
+    living = {
+        name: backend
+        for name, backend in service.backends.items()
+        if name != services.node and name in services.nodes and not services.nodes[name].dead
+    }
+    heard = {name: backend for name, backend in living.items() if not services.nodes[name].silent}
+    is_served = is_ready_here or any(backend.ready or backend.standby for backend in heard.values())
+    return heard if is_served else living
 
 
 def _running(service: Service, here: Backend, records: Iterable[Record]) -> list[Record]:
@@ -267,15 +283,20 @@ def _pool(
             else:
                 (starting if is_current else stopped).append(str(record.address))
     is_served = bool(ready or draining)
-    for name, backend in service.backends.items():
-        if name in peers and not services.nodes[name].dead:
+    for name, backend in _remote_backends(services, service, is_ready_here=bool(ready)).items():
+        if name in peers:
             is_served |= bool(backend.ready or backend.draining)  # perhaps only through its node ports
             (ready if backend.ready else draining).extend(_within(peers[name], backend.ready_addresses))
             draining += _within(peers[name], backend.draining_addresses)
             starting += _within(peers[name], backend.starting_addresses)
     is_starting = not is_served and not draining
     targets = starting if is_starting else ready or draining
-    return Pool(sorted(targets), is_starting, sorted([*ready, *draining, *starting, *stopped]))
+    addresses = {*ready, *draining, *starting, *stopped}
+    # Connections to a silent node's instances stay allowed.
+    for name, backend in service.backends.items():
+        if name in peers and not services.nodes[name].dead:
+            addresses.update(_within(peers[name], backend.addresses))
+    return Pool(sorted(targets), is_starting, sorted(addresses))
 
 
 def _within(subnet: ipaddress.IPv4Network, addresses: Iterable[str]) -> list[str]:

@@ -46,11 +46,13 @@ class ClusterNode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     Attributes:
         subnet: the number of its subnet in the overlay network.
+        silent: the node that has this map takes it for dead, whatever the leader last said.
     """
 
     address: _Address | None = None
     dead: bool = False
     subnet: Annotated[int, msgspec.Meta(ge=SUBNET_NUMBERS.start, lt=SUBNET_NUMBERS.stop)] | None = None
+    silent: bool = False
 
 
 class Backend(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -147,6 +147,24 @@ class Membership:
         heard = {self.members[id].hostname for id, at in self._spoke_at.items() if at > since and id in self.members}
         return heard | {peer.hostname for peer in self.listed.values() if peer.state == "alive"}
 
+    def silent_hostnames(self, now: float) -> set[str]:
+        """Return the peers that this node takes for dead, with or without a leader; none while cantal is down.
+
+        A cantal that has just started lists nobody, so it gets some time to find the peers.
+        """
+        if self._fresh_since is None or not self.fresh(now):
+            return set()
+        since = now - self._settings.node_suspect
+        running = set()
+        for id, member in self.members.items():
+            if self.is_called_dead(id):
+                heard_at = self._spoke_at.get(id, float("-inf"))
+            else:
+                heard_at = max(self._heard_at.get(id, float("-inf")), self._fresh_since)
+            if heard_at > since or id in self._vouched_for:
+                running.add(member.hostname)
+        return {member.hostname for member in self.members.values()} - running
+
     @property
     def known(self) -> frozenset[NodeId]:
         """The members that count towards the quorum: listed or remembered, and not forgotten."""

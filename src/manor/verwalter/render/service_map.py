@@ -18,52 +18,85 @@ from manor.verwalter.render.file_writer import FileWriter
 
 FILE_NAME: Final = "services.json"
 POLL_S: Final = 0.25  # for the return of dead nodes
+_HEALTHY_POLL_S: Final = 1.0  # as often as cantal is polled
 
 
 class ServiceMapWriter(FileWriter):
     """Keeps STORAGE_DIR/services.json current. The file survives a reboot, so names resolve before an election.
 
-    A node that is dead in the schedule but seen from here is written as alive, so its services wait for no leader.
+    This node's own view of its peers corrects the schedule, so that its routes wait for no leader: a dead node that is
+    seen from here is written as alive, and a living one that is not as silent.
     """
 
     def __init__(
-        self, storage_dir: Path, hostname: str, errors: Errors, alive_hosts: Callable[[], Set[str]] = frozenset
+        self,
+        storage_dir: Path,
+        hostname: str,
+        errors: Errors,
+        alive_hosts: Callable[[], Set[str]] = frozenset,
+        silent_hosts: Callable[[], Set[str]] = frozenset,
     ) -> None:
         super().__init__(storage_dir / FILE_NAME, errors, "services")
         self._hostname = hostname
         self._alive_hosts = alive_hosts
+        self._silent_hosts = silent_hosts
         self._network: dict[str, Any] = {}
         self._dead: set[str] = set()
-        self._returned: set[str] = set()
+        self._living_peers: set[str] = set()
+        self._corrections: dict[str, dict[str, bool]] = {}
 
     def want(self, envelope: Envelope) -> None:
         """Take the schedule that is now in force."""
         network = envelope.data.get("network")
-        self._network = network if isinstance(network, dict) and "version" in network else {}
-        nodes = self._network.get("nodes")
-        self._dead = {host for host in nodes if found_at(nodes, host, "dead")} if isinstance(nodes, dict) else set()
         refused = found_at(network, "errors")
         reasons = [f"services of {name}: {why}" for name, why in refused.items()] if isinstance(refused, dict) else []
         self._errors.set("config", "; ".join(reasons[:5]) or None, "services")
+        self._take(network)
+
+    def resume(self) -> None:
+        """Take the map that lithos is using. After a restart without a majority, no schedule arrives."""
+        standby = standby_path(self._path)
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            network = msgspec.json.decode((standby if standby.exists() else self._path).read_bytes())
+            nodes = found_at(network, "nodes")
+            if isinstance(nodes, dict) and all(isinstance(node, dict) for node in nodes.values()):
+                for node in nodes.values():
+                    node.pop("silent", None)
+                self._take(network)
+
+    def _take(self, network: object) -> None:
+        self._network = network if isinstance(network, dict) and "version" in network else {}
+        nodes = self._network.get("nodes")
+        hosts = {host for host, node in nodes.items() if isinstance(node, dict)} if isinstance(nodes, dict) else set()
+        self._dead = {host for host in hosts if found_at(nodes, host, "dead")}
+        self._living_peers = hosts - self._dead - {self._hostname}
         self._encode()
 
-    def _find_returned(self) -> set[str]:
-        return self._dead & self._alive_hosts() if self._dead else set()
+    def _find_corrections(self) -> dict[str, dict[str, bool]]:
+        returned = self._dead & self._alive_hosts() if self._dead else set()
+        silent = self._living_peers & self._silent_hosts() if self._living_peers else set()
+        return {host: {"dead": False} for host in returned} | {host: {"silent": True} for host in silent}
 
     def _encode(self) -> None:
-        network, self._returned = self._network, self._find_returned()
-        if self._returned:
-            alive = {host: {**network["nodes"][host], "dead": False} for host in self._returned}
-            network = {**network, "nodes": network["nodes"] | alive}
+        network = self._network
+        self._corrections = self._find_corrections()
+        if self._corrections:
+            corrected = {host: network["nodes"][host] | fields for host, fields in self._corrections.items()}
+            network = {**network, "nodes": network["nodes"] | corrected}
         text = msgspec.json.encode({**network, "node": self._hostname}, order="sorted") if network else b""
         self._set_text(text)
+
+    def _poll_interval_s(self) -> float | None:
+        if self._dead or self._corrections:
+            return POLL_S
+        return _HEALTHY_POLL_S if self._living_peers else None
 
     async def _wait_for_change(self) -> None:
         while not self._changed.is_set():
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S if self._dead else None):
+                async with asyncio.timeout(self._poll_interval_s()):
                     await self._changed.wait()
-            if self._find_returned() != self._returned:
+            if self._find_corrections() != self._corrections:
                 self._encode()
 
     def _write(self, text: bytes) -> None:
