@@ -27,6 +27,7 @@ from manor.provision.calls import Call
 from manor.provision.clusters import Cluster, Host
 from manor.provision.remote import CONNECTIONS_AT_ONCE, NodeTooOld, Remote, RemoteFailed, RootRefused
 from manor.shell import shell_script
+from manor.volumes.fence import is_in_force
 from manor.volumes.inspection import InspectedCopy, InspectedInstance, Inspection, InspectionRequest
 from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.presence import OwnVolumes
@@ -141,22 +142,13 @@ def _inspect(remote: Remote, request: InspectionRequest) -> Inspection:
         files = msgspec.json.decode(remote.run(shell_script("inspect_older")), type=_OlderFiles)
     except msgspec.MsgspecError as error:
         raise RemoteFailed(f"{remote.login}: cannot read the state of its lithos: {error}") from error
-    labels = files.own.labels
     fences = {}
     for path, fence in files.fences.items():
         key = "/".join(path.split("/")[-2:])
-        if key not in labels or labels[key].generation <= fence.generation:
+        if is_in_force(key, fence.generation, files.own):
             fences[key] = path
-    instances = [
-        InspectedInstance(
-            name=status.name,
-            is_held=bool(status.awaits_schedule),
-            is_waiting=status.state == "waiting",
-            writes_to_host=bool(status.writes_to_host),
-        )
-        for status in (() if files.status is None else files.status.instances)
-    ]
-    return Inspection(assigned=labels, fences=fences, instances=instances if files.status else None, is_older=True)
+    instances = None if files.status is None else list(map(InspectedInstance.of, files.status.instances))
+    return Inspection(assigned=files.own.labels, fences=fences, instances=instances, is_older=True)
 
 
 def leader_of(cluster: Cluster, host: Host) -> str | None:

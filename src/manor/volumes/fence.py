@@ -88,8 +88,12 @@ def _holders(path: Path, key: str, own: OwnVolumes) -> list[str]:
         return []
     except msgspec.MsgspecError:  # a damaged fence holds
         return [""]
-    has_ended = key in own.labels and own.labels[key].generation > fence.generation
-    return [] if has_ended else fence.holders
+    return fence.holders if is_in_force(key, fence.generation, own) else []
+
+
+def is_in_force(key: str, generation: int, own: OwnVolumes) -> bool:
+    """Return whether a fence of this generation holds: the schedule has given the node no later one."""
+    return key not in own.labels or own.labels[key].generation <= generation
 
 
 def remove_fence(directory: Path, key: str) -> None:

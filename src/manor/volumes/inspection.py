@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Protocol
+
 import msgspec
 
 from manor.volumes.presence import Label
@@ -22,12 +24,35 @@ class InspectedCopy(msgspec.Struct, frozen=True, kw_only=True):
     users: list[str] = []  # the containers that have it mounted
 
 
+class _InstanceStatus(Protocol):
+    """An instance in lithos' status file."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def state(self) -> str: ...
+    @property
+    def awaits_schedule(self) -> bool | msgspec.UnsetType: ...
+    @property
+    def writes_to_host(self) -> bool | msgspec.UnsetType: ...
+
+
 class InspectedInstance(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     is_held: bool = False  # it waits for a schedule after a boot
     is_waiting: bool = False  # lithos wants to start it, for whatever reason it does not
     writes_to_host: bool = False
     volumes: list[str] | None = None  # None if that is not known
+
+    @classmethod
+    def of(cls, status: _InstanceStatus, volumes: list[str] | None = None) -> InspectedInstance:
+        return cls(
+            name=status.name,
+            is_held=bool(status.awaits_schedule),
+            is_waiting=status.state == "waiting",
+            writes_to_host=bool(status.writes_to_host),
+            volumes=volumes,
+        )
 
     @property
     def sandbox(self) -> str:

@@ -17,11 +17,12 @@ from manor.lithos.commands.stop import stop_container
 from manor.lithos.errors import Fatal
 from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.state import Record, RecordStore
+from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, read_master, sandbox_of
 from manor.model.names import is_plain_name
 from manor.volumes.disk.volume import Volume
 from manor.volumes.fence import FenceRequest, FenceResult, LiftRequest, LiftResult, withdraw_fence, write_fence
-from manor.volumes.presence import OWN_VOLUMES_FILE, OwnVolumes, read_own_volumes
+from manor.volumes.presence import OwnVolumes
 from manor.volumes.unsaved import KilledServer
 
 _POLL_S: Final = 0.1
@@ -56,7 +57,7 @@ def lift_fence(request: LiftRequest, master: Path = Path(DEFAULT_MASTER_CONFIG))
 
 def _read_node(master: Path) -> tuple[Places, OwnVolumes]:
     config = read_master(master).value
-    return Places.of(config, master), read_own_volumes(Path(config.services_file).with_name(OWN_VOLUMES_FILE))
+    return Places.of(config, master), own_volumes_of(config)
 
 
 def _find_volume(places: Places, key: str) -> Volume:

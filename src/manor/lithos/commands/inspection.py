@@ -11,18 +11,17 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.kernel import cgroups, process
-from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.state import Record, RecordStore, read_status
 from manor.lithos.master.lock import running_master
+from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, read_master, sandbox_of
 from manor.lithos.validation.machine_config import read_configured, wanted
-from manor.lithos.validation.results import Instance
 from manor.model.names import is_plain_name
 from manor.volumes.disk.volume import Volume
 from manor.volumes.fence import VolumeFenced, require_unfenced
 from manor.volumes.inspection import InspectedCopy, InspectedInstance, Inspection, InspectionRequest
-from manor.volumes.presence import OWN_VOLUMES_FILE, OwnVolumes, read_label, read_own_volumes, require_disk
+from manor.volumes.presence import OwnVolumes, read_label, require_disk
 
 MEASURED_WITHIN_S: Final = 5.0  # for all copies together
 
@@ -31,7 +30,7 @@ def inspect_node(request: InspectionRequest, master: Path = Path(DEFAULT_MASTER_
     """Return what the node has. It changes no volume. Raises ManorError, OSError."""
     config = read_master(master).value
     places = Places.of(config, master)
-    own = read_own_volumes(Path(config.services_file).with_name(OWN_VOLUMES_FILE))
+    own = own_volumes_of(config)
     all_records, _ = RecordStore(places.records).read_all()
     records = [record for record in all_records if record.boot_id == process.boot_id() and record.cgroup]
     keys = sorted(own.labels.keys() - own.replicated.keys()) if request.volumes is None else request.volumes
@@ -112,20 +111,5 @@ def _inspect_instances(places: Places, records: Sequence[Record]) -> list[Inspec
     if status is None or running_master(places.pid_file) is None:
         return None
     configured = wanted(read_configured(places), records).instances
-    return [
-        InspectedInstance(
-            name=instance.name,
-            is_held=bool(instance.awaits_schedule),
-            is_waiting=instance.state == "waiting",
-            writes_to_host=bool(instance.writes_to_host),
-            volumes=_named_volumes(configured.get(instance.name)),
-        )
-        for instance in status.instances
-    ]
-
-
-def _named_volumes(instance: Instance | None) -> list[str] | None:
-    if instance is None:
-        return None
-    volumes = (volume for volume in instance.container.volumes.values() if isinstance(volume, DataVolume))
-    return sorted({f"{instance.name.sandbox}/{volume.name}" for volume in volumes if volume.name is not None})
+    volumes = {name: instance.named_volumes for name, instance in configured.items()}
+    return [InspectedInstance.of(instance, volumes.get(instance.name)) for instance in status.instances]

@@ -10,25 +10,20 @@ from manor.lithos.errors import StartDelayed, StartRefused
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.instance.data_volumes import make_volumes_dir
 from manor.lithos.instance.host import Host
+from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 from manor.volumes.attached import NotAttached, replicated_path
 from manor.volumes.fence import VolumeFenced, require_unfenced
 from manor.volumes.presence import (
-    OWN_VOLUMES_FILE,
     DiskNotMounted,
     OutdatedCopy,
     OwnVolumes,
     read_label,
-    read_own_volumes,
     remove_label,
     require_current,
     require_disk,
     write_label,
 )
-
-
-def _read_own_volumes(host: Host) -> OwnVolumes:
-    return read_own_volumes(Path(host.config.services_file).with_name(OWN_VOLUMES_FILE))
 
 
 def require_volumes(instance: Instance, host: Host) -> Instance:
@@ -42,7 +37,7 @@ def _require(planned: PlannedVolume, instance: Instance, host: Host) -> PlannedV
     path = Path(planned.host.path)
     name = planned.volume.name
     key = f"{instance.name.sandbox}/{name}"
-    own = OwnVolumes() if name is None else _read_own_volumes(host)
+    own = OwnVolumes() if name is None else own_volumes_of(host.config)
     try:
         if name is not None:
             require_unfenced(host.places.volume_fences, key, own)

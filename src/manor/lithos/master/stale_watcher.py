@@ -13,8 +13,8 @@ from manor.config.errors import ConfigError
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.log import log
 from manor.lithos.master.threads import in_thread
+from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.process_config import sandbox_of
-from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
 from manor.volumes.stale_writes import is_written_after, publish_written_copies
 
 CHECK_EVERY_S: Final = 15.0
@@ -40,7 +40,7 @@ async def watch_stale_copies(config: MasterConfig, places: Places) -> None:
 
 def check_stale_copies(config: MasterConfig, places: Places) -> None:
     """Publish which copies have changed since their volume left this node. Raises OSError."""
-    left_at = read_own_volumes(Path(config.services_file).with_name(OWN_VOLUMES_FILE)).left_at
+    left_at = own_volumes_of(config).left_at
     written = []
     for sandbox, keys in groupby(sorted(left_at), lambda key: key.partition("/")[0]):
         with contextlib.suppress(ConfigError):  # this node does not have that sandbox

@@ -12,7 +12,7 @@ from typing import Final
 
 from manor.config.structs import DataStruct
 from manor.kernel.id_map import IdMap, to_outside
-from manor.lithos.formats.container import ContainerConfig, Persistent, Probe, Volume, capability_names
+from manor.lithos.formats.container import ContainerConfig, DataVolume, Persistent, Probe, Volume, capability_names
 from manor.lithos.formats.field_types import InstanceName, OptionPath
 from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.formats.sandbox import SandboxConfig
@@ -169,6 +169,12 @@ class Instance(DataStruct, frozen=True, kw_only=True):
     @property
     def writes_to_host(self) -> bool:
         return any(isinstance(volume, Persistent) for volume in self.container.volumes.values())
+
+    @property
+    def named_volumes(self) -> list[str]:
+        """Return the named volumes that it mounts, as `SANDBOX/NAME`."""
+        volumes = (volume for volume in self.container.volumes.values() if isinstance(volume, DataVolume))
+        return sorted({f"{self.name.sandbox}/{volume.name}" for volume in volumes if volume.name is not None})
 
     @property
     def memory_limit(self) -> int | None:
