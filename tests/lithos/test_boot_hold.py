@@ -2,10 +2,12 @@
 
 import json
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from manor.lithos.boot_hold import BootHold
+from manor.lithos.formats.applied_schedule import ScheduledDaemon
 from manor.lithos.formats.container import DataVolume, Persistent
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.state import InstanceStatus
@@ -44,6 +46,16 @@ class Node:
 
     def apply(self, boot_id, nodes=3, **sandboxes):
         (self.root / "applied.json").write_text(json.dumps({"boot_id": boot_id, "nodes": nodes, **sandboxes}))
+
+    def record_volume(self, generation):
+        labels = {"shop/data": {"id": "a", "generation": generation}}
+        (self.root / "volumes.json").write_text(json.dumps({"labels": labels}))
+
+    def fail_to_render(self, nodes=3, generation=5, boot_id="second", **entries):
+        """Get a schedule with these entries of `shop`, which the processes file does not follow."""
+        daemons = {"shop": {name: msgspec.to_builtins(ScheduledDaemon.of(wanted)) for name, wanted in entries.items()}}
+        generations = {"shop/data": generation} if generation else {}
+        self.apply(boot_id, nodes, applied=["blog"], pending=["shop"], daemons=daemons, generations=generations)
 
     def start_master(self, boot_id="second", after_s=0, earlier=()):
         self.hold = BootHold(self.config, self.places, boot_id, BOOTED_AT + after_s, earlier)
@@ -133,3 +145,48 @@ def test_an_override_holds_for_one_boot(booted):
     assert booted.held(1) == set()
     booted.start_master("third")  # with a runtime directory on disk
     assert booted.held(1) == ALL
+
+
+def test_an_unchanged_service_starts_without_a_render_and_stays_released(booted):
+    booted.record_volume(5)
+    booted.fail_to_render(db=entry(), cache=replace(entry(), image="newer"), web=replace(entry(), instances=0))
+    assert booted.held(1) == {"web", "reader", "cache"}
+    assert booted.held(LATE_S) == {"web", "reader"}, "they are not meant to run; the old cache is better than none"
+    booted.apply("second", pending=["shop"])
+    booted.start_master(after_s=2)
+    assert "db" not in booted.held(2)
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        {},
+        {"db": replace(entry(), instances=0)},
+        {"db": replace(entry(), image="newer")},
+        {"db": replace(entry(), variables={"a": "b"})},
+        {"db": entry(), "generation": 6},
+        {"db": entry(), "generation": None},
+        {"db": entry(), "boot_id": "first"},
+    ],
+    ids=["moved", "stopped", "updated", "reconfigured", "replaced", "elsewhere", "earlier boot"],
+)
+def test_a_database_that_the_schedule_does_not_confirm_stays_held(booted, schedule):
+    booted.record_volume(5)
+    booted.fail_to_render(**schedule)
+    assert "db" in booted.held(1) & booted.held(LATE_S)
+
+
+def test_a_rendered_database_waits_for_the_record_of_its_volume(booted):
+    booted.record_volume(5)
+    booted.apply("second", applied=["shop", "blog"], generations={"shop/data": 6})
+    assert booted.held(1) == booted.held(LATE_S) == {"db", "reader"}
+    booted.record_volume(6)
+    assert booted.held(LATE_S + 1) == set()
+
+
+def test_a_node_of_two_starts_no_database_that_it_knows_to_be_stale(node):
+    node.record_volume(5)
+    node.apply("first", 2)
+    node.start_master()
+    node.fail_to_render(2, generation=None, web=entry())
+    assert node.held(LATE_S) == {"db", "reader", "cache"}

@@ -2,8 +2,10 @@
 
 The processes files are from before the boot. Since then, services may have been stopped and volumes restored elsewhere.
 
-- A sandbox is released, for the rest of the boot, once `applied.json` confirms it and the master has loaded its file.
-- After SCHEDULE_AWAITED_S, instances without data start unconfirmed; in a cluster of two nodes, all do.
+- An instance is released, for the rest of the boot, once `applied.json` shows that it is meant to run here, and that
+  its volumes are the live ones. Either its entry is unchanged, or the master has loaded a newly rendered file.
+- After SCHEDULE_AWAITED_S, instances without data start unconfirmed; in a cluster of two nodes, all do. One that
+  the schedule contradicts does not.
 - An operator's override releases everything but the instances that it leaves out.
 - Nothing is held on a single node, or on a machine without `applied.json`.
 """
@@ -19,12 +21,18 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.kernel.files import write_whole
-from manor.lithos.formats.applied_schedule import APPLIED_SCHEDULE_FILE, AppliedSchedule, read_applied_schedule
+from manor.lithos.formats.applied_schedule import (
+    APPLIED_SCHEDULE_FILE,
+    AppliedSchedule,
+    ScheduledDaemon,
+    read_applied_schedule,
+)
 from manor.lithos.formats.boot_override import BootOverride, read_boot_override
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.state import InstanceStatus
 from manor.lithos.log import log
+from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.process_config import ConfigError, read_processes, sandbox_names
 from manor.lithos.validation.results import Instance
 from manor.model.limits import SCHEDULE_AWAITED_S
@@ -41,6 +49,7 @@ class _Hold(msgspec.Struct, frozen=True, kw_only=True):
     since: float = 0.0  # the first start of a master, in seconds since boot
     nodes: int = 1
     sandboxes: frozenset[str] = frozenset()  # those that are not released yet
+    released: frozenset[str] = frozenset()  # instances that were released before their sandbox
 
 
 def is_held(instance: Instance, nodes: int, waited_s: float) -> bool:
@@ -55,6 +64,20 @@ def _writes_data(instance: Instance) -> bool:
     return instance.writes_to_host or any(volume.name is not None and not volume.read_only for volume in volumes)
 
 
+def _is_unscheduled(instance: Instance, applied: AppliedSchedule) -> bool:
+    """Return whether the schedule is known not to run the instance here."""
+    daemons = applied.daemons.get(instance.name.sandbox)
+    if daemons is None:
+        return False
+    daemon = daemons.get(instance.name.process)
+    return daemon is None or instance.name.index >= daemon.instances
+
+
+def _is_unchanged(instance: Instance, applied: AppliedSchedule) -> bool:
+    daemon = applied.daemons.get(instance.name.sandbox, {}).get(instance.name.process)
+    return daemon is not None and daemon.digest == ScheduledDaemon.of(instance.entry).digest
+
+
 class BootHold:
     """The hold of one boot. It reads its files only while an instance waits. Times are seconds since boot."""
 
@@ -62,9 +85,11 @@ class BootHold:
         self, config: MasterConfig, places: Places, boot_id: str, now: float, earlier: Collection[InstanceStatus]
     ) -> None:
         """Continue this boot's hold, or begin one. `earlier` are the statuses of the previous master in this boot."""
+        self._config = config
         self._places = places
         self._applied_file = Path(config.services_file).with_name(APPLIED_SCHEDULE_FILE)
         self._read_at = float("-inf")
+        self._contradicted: set[str] = set()  # instances
         self._override: BootOverride | None = None
         self.released_at: dict[str, float] = {}  # by sandbox
         stored = self._read_hold()
@@ -86,12 +111,12 @@ class BootHold:
         if sandbox in self._hold.sandboxes and now >= self._read_at + _READ_EVERY_S:
             self._read_at = now
             self._read_override(now)
-            self._release(self._confirmed_sandboxes(loaded), now)
-        if sandbox not in self._hold.sandboxes:
+            self._follow_schedule(loaded, now)
+        if sandbox not in self._hold.sandboxes or str(instance.name) in self._hold.released:
             return False
         if self._override is not None:
             return str(instance.name) in self._override.left_out
-        return is_held(instance, self._hold.nodes, now - self._hold.since)
+        return str(instance.name) in self._contradicted or is_held(instance, self._hold.nodes, now - self._hold.since)
 
     def _read_override(self, now: float) -> None:
         override = read_boot_override(self._places.boot_override)
@@ -101,16 +126,45 @@ class BootHold:
             in_doubt = {name.partition("/")[0] for name in override.left_out}
             self._release(self._hold.sandboxes - in_doubt, now)
 
-    def _confirmed_sandboxes(self, loaded: Iterable[Instance]) -> frozenset[str]:
-        hold = self._hold
+    def _follow_schedule(self, loaded: Iterable[Instance], now: float) -> None:
+        """Release what a schedule of this boot confirms, and note what it contradicts."""
         applied = self._read_applied()
         if applied is None:
-            return hold.sandboxes
-        confirmed = {name: list[Instance]() for name in hold.sandboxes if applied.confirms(name, hold.boot_id)}
-        for instance in loaded if confirmed else ():
-            if instance.name.sandbox in confirmed:
-                confirmed[instance.name.sandbox].append(instance)
-        return frozenset(name for name, instances in confirmed.items() if self._are_configured(name, instances))
+            self._release(self._hold.sandboxes, now)
+            return
+        if applied.boot_id != self._hold.boot_id:
+            return
+        by_sandbox = {name: list[Instance]() for name in self._hold.sandboxes}
+        for instance in loaded:
+            if instance.name.sandbox in by_sandbox:
+                by_sandbox[instance.name.sandbox].append(instance)
+        outdated = self._outdated_volumes(applied)
+        self._contradicted = set()
+        for sandbox, instances in by_sandbox.items():
+            is_rendered = applied.confirms(sandbox, self._hold.boot_id) and self._are_configured(sandbox, instances)
+            confirmed = set()
+            for instance in instances:
+                if _is_unscheduled(instance, applied) or not outdated.isdisjoint(instance.named_volumes):
+                    self._contradicted.add(str(instance.name))
+                elif is_rendered or _is_unchanged(instance, applied):
+                    confirmed.add(str(instance.name))
+            if is_rendered and len(confirmed) == len(instances):
+                self._release(frozenset({sandbox}), now)
+            elif new := confirmed - self._hold.released:
+                log.info("Released after the boot: %s", ", ".join(sorted(new)))
+                self.released_at[sandbox] = now
+                self._store(replace(self._hold, released=self._hold.released | new))
+
+    def _outdated_volumes(self, applied: AppliedSchedule) -> set[str]:
+        """Return the volumes of which this node's record is not the schedule's. A start checks a copy against it."""
+        if applied.generations is None:
+            return set()
+        try:
+            labels = own_volumes_of(self._config).labels
+        except OSError:
+            labels = {}
+        recorded = {key: label.generation for key, label in labels.items()}
+        return {key for key, _ in recorded.items() ^ applied.generations.items()}
 
     def _are_configured(self, sandbox: str, instances: Collection[Instance]) -> bool:
         """Return whether the processes file still has these instances. If not, a reload is on its way."""

@@ -24,7 +24,12 @@ import msgspec
 from manor.config.dialect import LITHOS
 from manor.config.errors import Position
 from manor.config.loader import ConfigError, Document, Problem, load, load_file
-from manor.lithos.formats.applied_schedule import APPLIED_SCHEDULE_FILE, AppliedSchedule, read_applied_schedule
+from manor.lithos.formats.applied_schedule import (
+    APPLIED_SCHEDULE_FILE,
+    AppliedSchedule,
+    ScheduledDaemon,
+    read_applied_schedule,
+)
 from manor.lithos.formats.bound_secrets import bind_secret, encrypt_secret
 from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.container_file import Warn, load_container_file, read_container
@@ -105,6 +110,7 @@ __all__ = [
     "ProcessesConfig",
     "RunningCommand",
     "SandboxConfig",
+    "ScheduledDaemon",
     "Service",
     "ServiceMap",
     "ShippedUpdate",

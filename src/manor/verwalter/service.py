@@ -12,6 +12,7 @@ import resource
 import signal
 import ssl
 from collections.abc import Awaitable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -223,6 +224,7 @@ class Daemon:
         self.network.node = self.node
         self.deployer = Deployer(options, self.storage, errors, lambda: self.reporter.woken.set())
         if not options.dry_run:
+            self.deployer.on_schedule = partial(self.applied_schedule.note_schedule, options)
             self.deployer.on_progress = self.applied_schedule.note_progress
             self.network.on_change.append(self.applied_schedule.note_members)
             self.service_map.resume()

@@ -6,12 +6,12 @@ import pytest
 
 from manor.kernel.process import boot_id
 from manor.lithos.formats import applied_schedule as applied_format
-from manor.lithos.process_config import AppliedSchedule, read_applied_schedule
+from manor.lithos.process_config import AppliedSchedule, ProcessEntry, ScheduledDaemon, read_applied_schedule
 from manor.model.schedule import Envelope
 from manor.verwalter.errors import Errors
 from manor.verwalter.render import applied_schedule
 from manor.verwalter.render.applied_schedule import AppliedScheduleWriter
-from manor.verwalter.render.deployer import Deployer, Renderer
+from manor.verwalter.render.deployer import Deployer, Renderer, RoleWork
 from manor.verwalter.render.protocol import RenderResult
 from manor.verwalter.settings import Identity, Options, Settings
 from manor.verwalter.storage import Deployed, Storage
@@ -23,13 +23,17 @@ BEFORE_BOOT = Deployed(inputs="old", ok=True, boot="an earlier one", variables=R
 INTERRUPTED = Deployed(inputs="", ok=True, boot=boot_id(), variables=RUNNING, template="lithos")
 
 
-def progress(directory, monkeypatch, before, wanted, status):
-    """Return the applied and pending sandboxes before and after a render that ends with this status."""
+def options_in(directory):
     identity = Identity(id="1", hostname="alpha", name="alpha", cluster="test", host="127.0.0.1", port=1)
-    options = Options(
+    return Options(
         identity=identity, settings=Settings(), settings_file=directory / "none", settings_must_exist=False,
         config_dir=directory, storage_dir=directory, log_dir=directory, cantal_url="",
     )  # fmt: skip
+
+
+def progress(directory, monkeypatch, before, wanted, status):
+    """Return the applied and pending sandboxes before and after a render that ends with this status."""
+    options = options_in(directory)
     storage = Storage(directory)
     storage.write_deployed({"shop": before})
 
@@ -107,3 +111,25 @@ def test_a_disk_that_cannot_be_written_holds_up_no_service(tmp_path, monkeypatch
         monkeypatch.setattr(module, "standby_path", lambda path: tmp_path / path.name)
     expected = AppliedSchedule(boot_id=boot_id(), nodes=3, applied=("shop",))
     write(tmp_path / "missing", expected, lambda writer: writer.note_progress({"shop"}, set()))
+
+
+@pytest.mark.parametrize("has_own_template", [False, True])
+def test_lithos_learns_the_daemons_and_volumes_of_a_role_that_is_not_rendered(tmp_path, has_own_template):
+    if has_own_template:
+        (tmp_path / "templates/lithos").mkdir(parents=True)
+    db = {"image": "db.1", "config": "/db.yaml", "instances": 1, "slot": "a", "variables": {"peer": "@{shop/web}"}}
+    work = RoleWork("shop", {"daemons": {"db-a": db}}, "lithos")
+    pins = {"shop/data": {"host": "alpha", "ts": 5}, "shop/files": {"host": "beta", "ts": 6}}
+    data = {"addresses": {"shop/web": "10.0.0.2"}, "state": {"_cluster": {"volumes": pins}}}
+    envelope = Envelope(hash="a", timestamp=1, origin="1", epoch=1, data=data)
+
+    def take_schedule(writer):
+        writer.note_schedule(options_in(tmp_path), envelope, [work])
+        writer.note_progress(set(), {"shop"})
+
+    entry = ProcessEntry(image="db.1", config="/db.yaml", variables={"peer": "10.0.0.2"})
+    daemons = {} if has_own_template else {"shop": {"db-a": ScheduledDaemon.of(entry)}}
+    expected = AppliedSchedule(
+        boot_id=boot_id(), nodes=3, pending=("shop",), daemons=daemons, generations={"shop/data": 5}
+    )
+    write(tmp_path, expected, take_schedule)

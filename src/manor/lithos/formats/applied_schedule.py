@@ -2,15 +2,29 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.formats.service_map_file import standby_path
 
 APPLIED_SCHEDULE_FILE: Final = "applied.json"
+
+
+class ScheduledDaemon(msgspec.Struct, frozen=True, kw_only=True):
+    """An entry of a processes file as the schedule wants it. Only a digest is stored, because it has variables."""
+
+    digest: str
+    instances: int
+
+    @classmethod
+    def of(cls, entry: ProcessEntry) -> ScheduledDaemon:
+        digest = hashlib.sha256(entry.instance_config.encode(errors="backslashreplace")).hexdigest()
+        return cls(digest=digest, instances=entry.instances)
 
 
 class AppliedSchedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,6 +34,8 @@ class AppliedSchedule(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int  # the members of the cluster, this one included
     applied: tuple[str, ...] = ()
     pending: tuple[str, ...] = ()  # not rendered yet in that boot, or without success
+    daemons: dict[str, dict[str, ScheduledDaemon]] = {}  # of the pending sandboxes, where that is known
+    generations: dict[str, int] | None = None  # of the volumes that it gives this node; None from an older release
 
     def confirms(self, sandbox: str, boot_id: str) -> bool:
         """Return whether the sandbox's processes file is current in this boot.

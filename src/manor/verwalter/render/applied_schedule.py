@@ -1,18 +1,54 @@
-"""Tell lithos which sandboxes follow a schedule of this boot; see `manor.lithos.boot_hold`."""
+"""Tell lithos what a schedule of this boot runs here, and which sandboxes follow it; see `manor.lithos.boot_hold`."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Set
+from collections import Counter
+from collections.abc import Callable, Sequence, Set
 from pathlib import Path
 
 import msgspec
 
 from manor.kernel.files import write_whole
 from manor.kernel.process import boot_id
-from manor.lithos.process_config import APPLIED_SCHEDULE_FILE, AppliedSchedule, read_applied_schedule, standby_path
+from manor.lithos.process_config import (
+    APPLIED_SCHEDULE_FILE,
+    AppliedSchedule,
+    ProcessEntry,
+    ScheduledDaemon,
+    read_applied_schedule,
+    standby_path,
+)
+from manor.model.schedule import Envelope
 from manor.verwalter.errors import Errors
+from manor.verwalter.render.deployer import RoleWork
 from manor.verwalter.render.file_writer import FileWriter
+from manor.verwalter.render.protocol import BUILT_IN, locate_template, resolve_addresses
+from manor.verwalter.settings import Options
+from manor.volumes.pin import read_pins
+
+
+def _scheduled_daemons(work: RoleWork, envelope: Envelope, config_dir: Path) -> dict[str, ScheduledDaemon] | None:
+    """Return the daemons that a render would give the role's sandbox. Only the built-in template is predictable."""
+    if work.refusal is not None or work.sandbox != work.role:
+        return None
+    if locate_template(config_dir, work.template)[1] != BUILT_IN:
+        return None
+    addresses = envelope.data.get("addresses") or {}
+    daemons = resolve_addresses(work.variables, addresses.get).get("daemons", {})
+    try:
+        entries = msgspec.convert(daemons, dict[str, ProcessEntry])
+    except msgspec.ValidationError:  # a custom scheduler's variables
+        return None
+    return {name: ScheduledDaemon.of(entry) for name, entry in entries.items()}
+
+
+def _own_generations(envelope: Envelope, hostname: str) -> dict[str, int]:
+    try:
+        pins = read_pins(envelope.data)
+    except msgspec.ValidationError:  # a custom scheduler's state
+        return {}
+    return {key: pin.generation for key, pin in pins.items() if pin.host == hostname}
 
 
 class AppliedScheduleWriter(FileWriter):
@@ -23,11 +59,24 @@ class AppliedScheduleWriter(FileWriter):
         self._count_nodes = count_nodes
         self._boot_id = boot_id()
         self._wanted: AppliedSchedule | None = None
+        self._daemons: dict[str, dict[str, ScheduledDaemon]] = {}
+        self._generations: dict[str, int] | None = None
         self._applied: set[str] = set()  # once is enough for a boot, whatever becomes of later schedules
         with contextlib.suppress(OSError, ValueError):
             earlier = read_applied_schedule(self._path)
             if earlier is not None and earlier.boot_id == self._boot_id:
                 self._applied.update(earlier.applied)
+
+    def note_schedule(self, options: Options, envelope: Envelope, works: Sequence[RoleWork]) -> None:
+        """Take the schedule that the next `note_progress` is about."""
+        self._generations = _own_generations(envelope, options.identity.hostname)
+        self._daemons = {}
+        role_counts = Counter(work.sandbox for work in works)
+        for work in works:
+            if work.sandbox in self._applied or role_counts[work.sandbox] > 1:
+                continue
+            if (daemons := _scheduled_daemons(work, envelope, options.config_dir)) is not None:
+                self._daemons[work.sandbox] = daemons
 
     def note_progress(self, applied: Set[str], pending: Set[str]) -> None:
         """Take the sandboxes of the schedule's roles. One with a role of each kind is pending."""
@@ -44,6 +93,8 @@ class AppliedScheduleWriter(FileWriter):
             nodes=self._count_nodes(),
             applied=tuple(sorted(self._applied)),
             pending=tuple(sorted(pending)),
+            daemons={sandbox: daemons for sandbox, daemons in self._daemons.items() if sandbox in pending},
+            generations=self._generations,
         )
         self._set_text(msgspec.json.encode(self._wanted))
 

@@ -20,7 +20,7 @@ import socket
 import string
 import sys
 import time
-from collections.abc import Callable, Collection, Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -177,6 +177,7 @@ class Deployer:
         self.machine: dict[str, Any] = {}
         self.logs = DeploymentLogs(options.log_dir)
         self.noted: Callable[[str, str], None] = lambda _role, _result: None  # for the metrics
+        self.on_schedule: Callable[[Envelope, Sequence[RoleWork]], None] = lambda _envelope, _works: None
         self.on_progress: Callable[[Set[str], Set[str]], None] = lambda _applied, _pending: None  # sandboxes
         self._options, self._storage, self._errors, self._changed = options, storage, errors, changed
         self._renderer = Renderer(use_sudo=options.settings.use_sudo)
@@ -326,6 +327,7 @@ class Deployer:
         if len(self._busy) > was_busy:
             self._write()  # before any of their commands runs
         self._start_jobs(envelope, unrendered={*outdated, *self._rendering})
+        self.on_schedule(envelope, works)
         self.on_progress(
             {work.sandbox for work in works if self._is_applied(work.role)},
             {work.sandbox for work in works if not self._is_applied(work.role)},
