@@ -1,8 +1,10 @@
 """A clock jumps and is corrected: real daemons name it meanwhile, and then work again without a restart."""
 
+import asyncio
 import contextlib
 import time
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,9 +24,14 @@ from manor.model.schedule import Envelope, hash_of
 from manor.model.stored_backups import backup_name, corrected_times
 from manor.trust.keys import generate_key
 from manor.verwalter.backup_files import expire_files
+from manor.verwalter.election.peer_clocks import PeerClocks
+from manor.verwalter.errors import Errors
+from manor.verwalter.render.deployer import Deployer, Renderer
 from manor.verwalter.render.logs import DeploymentLogs
+from manor.verwalter.render.protocol import RenderResult
 from manor.verwalter.storage import SCHEDULES_KEPT, Storage
 from tests.verwalter.cluster import ALONE, Cluster, until
+from tests.verwalter.render.test_applied_schedule import options_in
 from tests.wrong_clock import MONTH_S, build_library, set_clock
 from tests.wrong_clock import step_clock as step_clock
 
@@ -95,6 +102,9 @@ def test_three_nodes(tmp_path, monkeypatch, capsys):
             assert capsys.readouterr().out.startswith(f"! {cause}")
             assert run_on(cluster, leader, Command("deploy", "", fail), monkeypatch) == 1
             assert cause in capsys.readouterr().err
+
+            # Schedules and reports still get through, so a node that boots now learns what to start.
+            scale(cluster, leader, count + 4)
 
             set_clock(tmp_path, wrong, 0)
             until(lambda: not any("clock" in text for name in cluster.names for text in problems(cluster, name)))
@@ -174,3 +184,39 @@ def test_an_announcement_from_the_future_repeats_no_other():
     fields = dict.fromkeys(("kind", "severity", "role", "version", "message", "command"), "")
     listed = [Announcement(id=str(at), at=at, **fields) for at in (5, MONTH_MS)]
     assert AnnouncementLog(since=0).with_sent(listed[0]).with_sent(listed[1]).unsent(listed) == []
+
+
+@pytest.mark.parametrize(
+    ("ahead_ms", "age_s", "expected_ms"),
+    [(MONTH_MS, 1, MONTH_MS), (-45_000, 1, -45_000), (900, 1, 0), (MONTH_MS, 9, 0)],
+)
+def test_only_a_recent_and_large_offset_corrects_the_clock(ahead_ms, age_s, expected_ms):
+    clocks = PeerClocks()
+    wall_ms = 2 * MONTH_MS
+    clocks.hear(SimpleNamespace(sender="aa", clock_ms=wall_ms + ahead_ms, skew_ms=0), 100.0)
+    assert clocks.correction_ms("aa", 100.0 + age_s, wall_ms + 1000 * age_s) == expected_ms
+    assert clocks.correction_ms(None, 100.0, wall_ms) == 0
+
+
+@pytest.mark.parametrize("leader_ahead_ms", [MONTH_MS, -MONTH_MS])
+def test_a_job_gets_its_whole_timeout_on_a_node_with_another_clock(tmp_path, monkeypatch, leader_ahead_ms):
+    async def run():
+        orders = asyncio.Queue()
+
+        async def perform(_renderer, order, _output):
+            orders.put_nowait(order)
+            return RenderResult(number=1)
+
+        monkeypatch.setattr(Renderer, "perform", perform)
+        deployer = Deployer(options_in(tmp_path), Storage(tmp_path), Errors(), lambda: None)
+        deployer.leader_ahead_ms = lambda: leader_ahead_ms
+        deadline_ms = int(1000 * time.time()) + leader_ahead_ms + 3_600_000
+        job = {"id": "1", "sandbox": "shop", "command": "migrate", "deadline": deadline_ms}
+        deployer.want(Envelope(hash="a", timestamp=1, origin="1", epoch=1, data={"jobs": {"alpha": [job]}}))
+        running = asyncio.create_task(deployer.run())
+        order = await asyncio.wait_for(orders.get(), 60)
+        running.cancel()
+        await asyncio.wait([running])
+        return order.timeout_s
+
+    assert asyncio.run(run()) == pytest.approx(3600, abs=120)

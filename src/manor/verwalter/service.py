@@ -223,6 +223,8 @@ class Daemon:
         )
         self.network.node = self.node
         self.deployer = Deployer(options, self.storage, errors, lambda: self.reporter.woken.set())
+        peers.clock_correction_ms = self.node.clock_correction_ms
+        self.deployer.leader_ahead_ms = lambda: self.node.clock_correction_ms(self.node.election.leader)
         if not options.dry_run:
             self.deployer.on_schedule = partial(self.applied_schedule.note_schedule, options)
             self.deployer.on_progress = self.applied_schedule.note_progress

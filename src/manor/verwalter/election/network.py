@@ -47,6 +47,7 @@ class Peers:
     def __init__(self, session: aiohttp.ClientSession, identity: Identity, *, tls: bool) -> None:
         self.session = session
         self.cluster_keys: ClusterKeys | None = None
+        self.clock_correction_ms: Callable[[str], int] = lambda _peer: 0
         self._identity = identity
         self._scheme = "https" if tls else "http"
 
@@ -64,6 +65,9 @@ class Peers:
         """Sign a request and return the context manager of `session.request`.
 
         `path` includes the query, as it is sent; `on_behalf_of` is `NAME;ROLE;PATTERNS`.
+
+        A node signs its own requests with the recipient's time, so that a wrong clock keeps it from no schedule.
+        It does not for a user, whose token may have expired by the right clock.
         """
         sent = {"Accept": "application/json", **(headers or {})}
         if on_behalf_of:
@@ -72,8 +76,9 @@ class Peers:
             keys = self.cluster_keys.purpose("node-report")
             signed_path = f"{path}\n{on_behalf_of}" if on_behalf_of else path
             own_id = self._identity.id
+            now = time.time() + (0 if on_behalf_of else self.clock_correction_ms(to) / 1000)
             sent["Authorization"] = sign(
-                keys, method=method, path=signed_path, body=body, node_id=own_id, to=to, now=time.time()
+                keys, method=method, path=signed_path, body=body, node_id=own_id, to=to, now=now
             )
         is_image_data = path.startswith("/v1/delivery/objects/")  # gzip would be the bottleneck
         if len(body) > COMPRESS_ABOVE_BYTES and not is_image_data:  # the signature covers its content

@@ -307,6 +307,10 @@ class Node:
         offsets = self.clocks.offsets_ms(peers, self.outside.now(), self.outside.wall_ms()) | {self.identity.id: 0}
         return {id: offset - offsets[leader] for id, offset in offsets.items()} if leader in offsets else {}
 
+    def clock_correction_ms(self, peer: NodeId | None) -> int:
+        """Return what to add to this node's clock to get a peer's, if one of them is wrong."""
+        return self.clocks.correction_ms(peer, self.outside.now(), self.outside.wall_ms())
+
     def wake_at(self) -> float:
         return min(self.election.wake_at, self.transport.wake_at)
 

@@ -177,6 +177,7 @@ class Deployer:
         self.machine: dict[str, Any] = {}
         self.logs = DeploymentLogs(options.log_dir)
         self.noted: Callable[[str, str], None] = lambda _role, _result: None  # for the metrics
+        self.leader_ahead_ms: Callable[[], int] = lambda: 0  # of its clock, which the schedule's times are by
         self.on_schedule: Callable[[Envelope, Sequence[RoleWork]], None] = lambda _envelope, _works: None
         self.on_progress: Callable[[Set[str], Set[str]], None] = lambda _applied, _pending: None  # sandboxes
         self._options, self._storage, self._errors, self._changed = options, storage, errors, changed
@@ -511,8 +512,9 @@ class Deployer:
             id, sandbox, command = (job.get(key, "") for key in ("id", "sandbox", "command"))
             if id in self.jobs or JOB_ID.fullmatch(id) is None or self._options.dry_run:
                 continue
+            deadline_ms = int(job.get("deadline", 0)) - self.leader_ahead_ms()
             if job.get("manual"):
-                self._record_job(id, JobRun(started=_now_ms(), deadline=int(job.get("deadline", 0)), is_manual=True))
+                self._record_job(id, JobRun(started=_now_ms(), deadline=deadline_ms, is_manual=True))
                 self._manual_runs[id] = asyncio.create_task(self._follow_manual_run(id))
                 continue
             of_sandbox = [
@@ -524,7 +526,7 @@ class Deployer:
                 role in unrendered or role not in self.deployed or not self.deployed[role].ok for role in of_sandbox
             ):
                 continue
-            self.jobs[id] = JobRun(started=_now_ms(), deadline=None if "backup" in job else int(job.get("deadline", 0)))
+            self.jobs[id] = JobRun(started=_now_ms(), deadline=None if "backup" in job else deadline_ms)
             try:
                 self._storage.write_jobs(self.jobs)
             except StorageError as error:
@@ -533,7 +535,7 @@ class Deployer:
                 continue
             self._errors.set("disk", None, "jobs")
             args = tuple(job.get("args", ()))
-            order = self._job_request(id, job.get("deadline", 0), sandbox=sandbox, command=command, args=args)
+            order = self._job_request(id, deadline_ms, sandbox=sandbox, command=command, args=args)
             self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, sandbox, order, job.get("backup")))
 
     def clock_stepped(self, step_ms: int) -> None:
