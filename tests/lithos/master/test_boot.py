@@ -4,6 +4,7 @@ import json
 import re
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from manor.cli.nodes import start
@@ -13,6 +14,7 @@ from manor.kernel.files import write_whole
 from manor.kernel.process import boot_id
 from manor.lithos.commands.boot_override import override_boot_hold
 from manor.lithos.commands.fence import fence_volumes
+from manor.lithos.process_config import AppliedSchedule, ProcessEntry, ScheduledDaemon
 from manor.provision.remote import THIS_MACHINE, Remote
 from manor.volume_operations.evidence import ClusterKnowledge
 from manor.volumes.fence import FenceRequest
@@ -105,6 +107,17 @@ def boot_with_database(machine):
     machine.image("shop/first", configs={"sleep": SLEEP, "db": DATABASE})
     write_whole(machine.root / "volumes.json", json.dumps({"labels": {KEY: {"id": "a", "generation": 5}}}).encode())
     boot(machine, **{"web-a": ENTRY, "db-a": ENTRY | {"config": "/config/db.yaml"}})
+
+
+def test_an_unchanged_database_starts_although_its_processes_file_cannot_be_replaced(machine):
+    boot_with_database(machine)
+    database = ScheduledDaemon.of(ProcessEntry(image="first", config="/config/db.yaml"))
+    applied = AppliedSchedule(
+        boot_id=boot_id(), nodes=3, pending=("shop",), daemons={"shop": {"db-a": database}}, generations={KEY: 5}
+    )
+    write_whole(machine.root / "applied.json", msgspec.json.encode(applied))
+    wait_until(lambda: machine.instances()["shop/db-a.0"].pid, machine.describe)
+    assert machine.instances()["shop/web-a.0"].awaits_schedule
 
 
 def leader_knows(host, generation, **state):
