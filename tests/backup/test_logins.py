@@ -1,8 +1,12 @@
 """A restored database accepts the passwords that its service is deployed with."""
 
+import pyrage
 import pytest
 
 from manor.backup import restore, take
+from manor.backup.login_trial import try_logins
+from manor.backup.model import LoginTrial
+from manor.lithos.process_config import encrypt_secret
 from tests.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database
 from tests.backup.test_methods import SERVERS, node  # noqa: F401
 from tests.backup.test_node import KEY
@@ -26,6 +30,30 @@ def restore_and_read_notes(database, snapshot):
     restore.Volume(database.node.target(KEY).path).activate("transfer")
     database.start()
     return notes
+
+
+def find_refused(database, **variables):
+    """Return the users that cannot log in with the service's variables, and with these."""
+    key = pyrage.x25519.Identity.from_str((database.machine.root / "default.key").read_text().strip())
+    encrypted = {
+        name: encrypt_secret(str(key.to_public()), "shop", f"{value}\n".encode()) for name, value in variables.items()
+    }
+    refused = try_logins(
+        database.node.master, LoginTrial(sandbox="shop", instances=["shop/app.0"], variables=encrypted)
+    )
+    return refused.present, refused.wanted
+
+
+def test_postgres_tries_other_logins_as_its_clients_would(machine, node, request):  # noqa: F811
+    start = POSTGRES.format(options="")
+    database = Database(machine, node, request, start, PSQL, "POSTGRES_USER: shop, POSTGRES_PASSWORD: one")
+    rules = "local all all trust\nhost all all 127.0.0.1/32 trust\nhost all all all scram-sha-256\n"
+    (node.target(KEY).path / "pg_hba.conf").write_text(rules)
+    database.query("alter role shop password $$one$$; select pg_reload_conf()")
+    assert find_refused(database, POSTGRES_USER="shop", POSTGRES_PASSWORD="it's $two") == ([], ["shop"])
+    assert find_refused(database, POSTGRES_PASSWORD="one") == ([], ["postgres"])
+    database.query("alter role shop password $x$it'\\''s $two$x$")
+    assert find_refused(database, POSTGRES_USER="shop", POSTGRES_PASSWORD="it's $two") == (["shop"], [])
 
 
 def test_postgres_gets_a_changed_password_and_keeps_one_that_was_set_by_hand(machine, node, request):  # noqa: F811
@@ -73,6 +101,11 @@ def test_mariadb_gets_the_deployed_passwords(machine, node, request):  # noqa: F
     assert database.run("mariadb -h127.0.0.1 -uapp -ptwo shop -e 'select * from t'").returncode == 0
     assert database.run("mariadb -ps3cret -e 'select 1'").returncode == 1
     assert not (node.target(KEY).path / "my.cnf").exists()
+    assert find_refused(database, MYSQL_USER="app", MYSQL_PASSWORD="two") == ([], [])
+    assert find_refused(database, MARIADB_ROOT_PASSWORD="s3cret", MARIADB_USER="app", MARIADB_PASSWORD="one") == (
+        [],
+        ["root", "app"],
+    )
 
 
 MYSQL_8 = """

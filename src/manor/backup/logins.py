@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import hmac
 import os
-import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
@@ -27,8 +26,8 @@ from manor.lithos.formats.state import Record
 from manor.lithos.validation.results import Instance
 from manor.lithos.validation.secrets import BadSecret
 from manor.shell import shell_script
+from manor.volumes.engines import LOGIN_VARIABLES
 
-_VARIABLE: Final = re.compile(r"(POSTGRES|POSTGRESQL|MARIADB|MYSQL)_(ROOT_|POSTGRES_)?(PASSWORD|USER|USERNAME)(_FILE)?")
 _POSTGRES_USERS: Final = ("POSTGRES_USER", "POSTGRESQL_USERNAME", "POSTGRESQL_USER", "POSTGRES_USERNAME")
 # Only the isolated copy ever reads these.
 _OPEN_DOORS: Final = {
@@ -52,7 +51,7 @@ def deployed_logins(target: Target, key: str) -> DeployedLogins:
     with contextlib.suppress(ManorError, OSError, BadSecret):  # a service that cannot run must not prevent a backup
         if (service := isolated.database_service(target)) is not None:
             variables = isolated.environment_of(target, service)
-    logins = sorted((name, value) for name, value in variables.items() if value and _VARIABLE.fullmatch(name))
+    logins = sorted((name, value) for name, value in variables.items() if value and name in LOGIN_VARIABLES)
     passwords = [name for name, _ in logins if "PASSWORD" in name]
     return DeployedLogins(
         digest=hmac.new(key.encode(), repr(logins).encode(), "sha256").hexdigest()[:16] if passwords else "",

@@ -78,6 +78,22 @@ class StagedNotes(msgspec.Struct, frozen=True, kw_only=True):
     has_other_logins: bool = False  # for certain
 
 
+class LoginTrial(msgspec.Struct, frozen=True, kw_only=True):
+    """Login variables to try on a running database."""
+
+    sandbox: str
+    instances: Sequence[str]  # of its service
+    variables: Mapping[str, str]  # encrypted
+
+
+class RefusedLogins(msgspec.Struct, frozen=True, kw_only=True):
+    """The users that cannot log in with the service's present variables, and with those of a `LoginTrial`."""
+
+    present: Sequence[str] = ()
+    wanted: Sequence[str] = ()
+    is_postgres: bool = False
+
+
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """One backup of one volume. Times are ms since 1970."""
 

@@ -8,7 +8,7 @@ import sys
 import msgspec
 from msgspec.structs import replace
 
-from manor.backup import content_check, drill, dumps, methods, restore, stored, take
+from manor.backup import content_check, drill, dumps, login_trial, methods, restore, stored, take
 from manor.backup.config import Repository
 from manor.backup.continuous import maintenance
 from manor.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
@@ -40,6 +40,8 @@ def perform(node: Node, request: Request) -> Response:
             return Response(current=maintenance.catch_up(node, request.volume))
         case "notes":
             return Response(notes=restore.read_notes(node.target(request.volume)))
+        case "try-logins" if request.trial is not None:
+            return Response(refused=login_trial.try_logins(node.master, request.trial))
         case "status":
             cluster = node.config().cluster if node.config_file.exists() else ""
             return Response(id=cluster, status=read_backup_status(node.status_file))

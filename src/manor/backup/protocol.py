@@ -8,7 +8,7 @@ import msgspec
 
 from manor.backup.config import Repository
 from manor.backup.continuous.model import Listing
-from manor.backup.model import OFF_SITE, PublishedPoint, Snapshot, StagedNotes
+from manor.backup.model import OFF_SITE, LoginTrial, PublishedPoint, RefusedLogins, Snapshot, StagedNotes
 from manor.model.backup_status import BackupFailure, NodeBackups
 from manor.volumes.space import Space
 
@@ -30,6 +30,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
         "check-used",
         "catch-up",
         "notes",
+        "try-logins",
     ]
     repository: Repository | None = None  # of `init` and `check`
     volume: str = ""  # of `catch-up`: a project
@@ -37,6 +38,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     snapshot: Snapshot | None = None
     transfer: str = ""
     may_defer: bool = False  # of `stage`: a dump may wait for its service to be deployed
+    trial: LoginTrial | None = None
 
 
 class Response(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,5 +54,6 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     place: str = OFF_SITE  # likewise: where the repository is
     current: list[str] = []  # after `catch-up`: the volumes that have not changed since their last increment
     notes: StagedNotes = StagedNotes()
+    refused: RefusedLogins = RefusedLogins()  # after `try-logins`
     doubt: str = ""  # after `back-up`, `check-upload` and `check-used`
     status: NodeBackups = NodeBackups()

@@ -47,6 +47,7 @@ _LATER_OPERATIONS: Final = {
     "check-used": Feature.CONTENT_CHECKS,
     "catch-up": Feature.CONTINUOUS_BACKUPS,
     "notes": Feature.CONTINUOUS_BACKUPS,
+    "try-logins": Feature.CONTINUOUS_BACKUPS,
 }
 _SLOW_OPERATIONS: Final = {
     "back-up": "the backup",

@@ -31,7 +31,7 @@ def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]
             continue
         if notes.logins:
             nodes.transfer.say(f"{step.volume}: the database's logins now have the deployed passwords: {notes.logins}")
-            nodes.transfer.say("a release with other passwords is locked out; to use one, roll back and restore again")
+            nodes.transfer.say("to roll back to a release with other passwords, first set those in the database")
         if notes.login_failure:
             doubt = (
                 f"the database in {step.volume} has the backup's passwords, which manor could not replace"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Collection
 from typing import Final
@@ -87,6 +88,15 @@ MONGODB: Final = Engine(
 )
 FIRST_USER_OID: Final = 16384  # of PostgreSQL, whose files are named after such numbers
 MYSQL_OWN_SCHEMAS: Final = ("mysql", "performance_schema", "sys")
+# The variables from which images of PostgreSQL, MariaDB and MySQL create their logins.
+LOGIN_VARIABLES: Final = tuple(
+    "".join(parts)
+    for parts in itertools.product(
+        ("POSTGRES_", "POSTGRESQL_", "MARIADB_", "MYSQL_"),
+        ("PASSWORD", "ROOT_PASSWORD", "POSTGRES_PASSWORD", "USER", "ROOT_USER", "USERNAME"),
+        ("", "_FILE"),
+    )
+)
 _REDIS_PROGRAMS: Final = ("redis-server", "valkey-server", "keydb-server")
 REDIS: Final = Engine(
     name="Redis or Valkey",

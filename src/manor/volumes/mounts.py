@@ -23,6 +23,7 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     read_only: bool = False
     covered: list[str] = []  # paths below it where something else than a named volume is mounted, such as a tmpfs
     databases: tuple[str, ...] = ()  # where the process's database servers keep their data, below this mount or not
+    logins: dict[str, str] = {}  # the process's `LOGIN_VARIABLES`, each with its key in the release's `encrypted`
 
     @property
     def source(self) -> PurePosixPath:
@@ -44,6 +45,10 @@ class ServiceMounts(DataStruct, frozen=True):
     def databases(self) -> list[str]:
         """Return the paths in the container from which its database servers load their data."""
         return sorted({path for mount in self.by_path.values() for path in mount.databases})
+
+    @property
+    def logins(self) -> Mapping[str, str]:
+        return next((mount.logins for mount in self.by_path.values()), {})
 
     def source_at(self, path: str) -> PurePosixPath | None:
         """Return `VOLUME/DIRECTORY` for a path in the container, or None if no volume covers it."""

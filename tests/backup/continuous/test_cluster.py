@@ -98,6 +98,16 @@ def test_a_project_returns_to_a_moment_and_survives_its_node(tmp_path, monkeypat
         manor("deploy", "-p", "staging")
         assert f"reaches:  {moment}" in manor("backup", "restore", "shop", "-p", "staging", "--at", moment)
         assert content("staging") == ["1", "and", "1"]
+
+        # The database keeps its password, whatever a release says.
+        monkeypatch.setenv("PASSWORD", "three")
+        assert "refuses the password" in user.manor(project, "deploy", "-p", "staging", "--yes", status=1)
+        in_app("psql -c \"alter role shop password 'three'\"", "staging")
+        manor("deploy", "-p", "staging", "--strict")
+        assert "refuses the password" in user.manor(project, "rollback", "-p", "staging", status=1)
+        in_app("psql -c \"alter role shop password 'two'\"", "staging")
+        manor("rollback", "-p", "staging", "--strict")
+        assert content("staging") == ["1", "and", "1"]
         manor("down", "-p", "staging", "-v", "--yes")
 
         # Only the second node can have a row that was written seconds before the failure.

@@ -18,6 +18,7 @@ from manor.cli.clusters import DEFAULT, Cluster
 from manor.cli.habits import PULL_POLICIES
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
 from manor.cli.projects.changes import add_allow_empty, add_hazard_options
+from manor.cli.projects.password_check import check_passwords
 from manor.cli.projects.rollback import roll_back_projects
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
@@ -307,6 +308,7 @@ def _roll_out(
         deployment_of(reads, release, roles.get(release.name, RoleInfo()), orphans, dry_run=options.dry_run)
         for release in releases
     ]
+    unconfirmed = [*unconfirmed, *check_passwords(session, changes, options)]
     return apply_changes(session, changes, options, unconfirmed=unconfirmed, on_accepted=back_up, on_delivered=unlock)
 
 

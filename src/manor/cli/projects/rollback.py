@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from manor.cli.projects.changes import add_allow_empty, add_dry_run, add_hazard_options
+from manor.cli.projects.password_check import check_passwords
 from manor.cli.runner import Command, Context, Parser
 from manor.delivery.progress import QuietDisplay
 from manor.deployment.change import apply_changes
@@ -46,7 +47,7 @@ def roll_back_projects(session: Session, projects: Sequence[str], options: Chang
         for change in changes if options.version is None else ():
             notes[change.state.name].record(change.role, change.wanted.rollback_to)
 
-    apply_changes(session, changes, options, on_accepted=record)
+    apply_changes(session, changes, options, unconfirmed=check_passwords(session, changes, options), on_accepted=record)
     for note in () if options.dry_run else notes.values():
         note.clear()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import PurePosixPath
 from typing import Any, TypeVar
@@ -15,14 +15,15 @@ from manor.deployment.release import BuiltRelease, BuiltService, DeployFailed
 from manor.lithos.databases.commands import Command, ReadScript
 from manor.lithos.databases.servers import data_paths, databases_started_by, path_in_image
 from manor.lithos.databases.start_scripts import commands_in_scripts
-from manor.lithos.formats.container import ContainerConfig, DataVolume
+from manor.lithos.formats.container import ContainerConfig, DataVolume, Secret, SecretFile
+from manor.volumes.engines import LOGIN_VARIABLES
 from manor.volumes.mounts import read_mounts
 
 T = TypeVar("T")
 
 
 def record_databases(project: Project, release: BuiltRelease, read_files: ReadFiles = read_image_files) -> BuiltRelease:
-    """Add each server's data directory to its mounts, so that a change of it is a hazard."""
+    """Add each server's data directory and logins to its mounts, so that a change of them is noticed."""
     changed = {}
     for service in release.built(release.spec.daemons):
         name, daemon, _, config = service
@@ -30,9 +31,25 @@ def record_databases(project: Project, release: BuiltRelease, read_files: ReadFi
             continue
         search = partial(_data_paths, _command(project, name, config))
         directories = tuple(sorted(set(_search_image(service, search, read_files))))
-        mounts = {path: replace(mount, databases=directories) for path, mount in daemon.volume_mounts.items()}
+        logins = dict(_find_logins(project.spec.services[name].variables, config, release.spec.encrypted or {}))
+        mounts = {
+            path: replace(mount, databases=directories, logins=logins) for path, mount in daemon.volume_mounts.items()
+        }
         changed[name] = replace(daemon, volume_mounts=mounts)
     return release.with_daemons(changed)
+
+
+def _find_logins(
+    variables: Mapping[str, str], config: ContainerConfig, encrypted: Mapping[str, str]
+) -> Iterator[tuple[str, str]]:
+    """Yield the login variables with the fingerprints of their values. A secret stands in for a `NAME_FILE`."""
+    fingerprints: dict[Secret, str] = {ciphertext: fingerprint for fingerprint, ciphertext in encrypted.items()}
+    for name in filter(variables.get, LOGIN_VARIABLES):
+        file = config.volumes.get(variables[name]) if name.endswith("_FILE") else None
+        if isinstance(file, SecretFile) and file.text in fingerprints:
+            yield name.removesuffix("_FILE"), fingerprints[file.text]
+        elif config.secret_environ.get(name) in fingerprints:
+            yield name, fingerprints[config.secret_environ[name]]
 
 
 def limit_databases(
