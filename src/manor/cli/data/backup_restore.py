@@ -12,6 +12,7 @@ from manor.backup.restore_plan import (
     RestoreRequest,
 )
 from manor.cli.data.fencing import confirm_and_fence
+from manor.client.snapshot import Snapshot
 from manor.config.units import parse_duration
 from manor.deployment.plan.requests import describe_restore
 from manor.volume_operations.backup_nodes import BackupNodes
@@ -47,6 +48,15 @@ def _moment_before(nodes: BackupNodes, name: str, version: str) -> int:
     return moment_before(version, project, fetch_periods(nodes.transfer.agent, project))
 
 
+def _require_majority(nodes: BackupNodes) -> None:
+    """Raise NoLeader at once if dead nodes prevent an election. The user has declared a loss, so waiting is useless."""
+    snapshot = Snapshot(nodes.transfer.agent)
+    if snapshot.status.leader is None and not snapshot.status.partition.majority:
+        states = [node.state for node in snapshot.brief_nodes.values()]
+        if 2 * states.count("dead") >= len(states):
+            raise snapshot.explain_no_leader("nothing was changed")
+
+
 def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
     request = RestoreRequest(
         name=name,
@@ -58,6 +68,8 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
         scope=getattr(options, "scope", None),
         allow_empty=getattr(options, "allow_empty", False),
     )
+    if request.scope == "lost":
+        _require_majority(nodes)
     is_dry_run = getattr(options, "dry_run", False)
     restoration = Restore(nodes=nodes, request=request, stored_only=options.stored)
     operation = None if is_dry_run else restoration.resume()
