@@ -158,7 +158,7 @@ def test_a_backup_that_is_behind_is_one_alert_also_when_the_scheduled_one_fails(
         world.reports["n2"]["errors"] = {"backup": describe_backup_errors(backups, NOW + 4 * MINUTE)}
         world.look()
         (problem,) = world.problems
-        assert "the continuous backup of shop/data has a gap" in problem.message
+        assert "the continuous backup of shop/data is interrupted" in problem.message
         alerts.add((problem.kind, problem.role, problem.node, problem.severity))  # the labels of `ManorProblem`
     assert len(alerts) == 1
 

@@ -202,6 +202,8 @@ class _ContinuousBackups:
         if self._running is not None and self._running.output() is not None:
             self._running.close()
             self._running = None
+        if node.config().window_s:
+            _await_first_uploads(node)
         if self._running is None and node.config().window_s:
             self._running = ForkedCall(partial(service.run, node))
             self._is_clean = False
@@ -214,6 +216,14 @@ class _ContinuousBackups:
             self._running = None
         maintenance.remove_leftovers(node)
         self._is_clean = True
+
+
+def _await_first_uploads(node: Node) -> None:
+    """Start the clock for each volume that their process has not reported, because that may crash or hang first."""
+    backups = read_backup_status(node.status_file)
+    for key, status in backups.volumes.items():
+        if key in backups.due and status.continuity is None and status.awaited_since is None:
+            node.update_status(key, awaited_since=now_ms())
 
 
 def _notice_killed_backup(node: Node, key: str) -> None:

@@ -366,6 +366,7 @@ class Restic:
                     "PATH": os.defpath,
                     "TMPDIR": private,
                     "GOGC": "50",
+                    "TZ": "UTC",  # of `--time`
                     "RESTIC_REPOSITORY": repository.location,
                     "RESTIC_PASSWORD": repository.key,
                 },

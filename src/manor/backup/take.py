@@ -11,6 +11,7 @@ import os
 import shutil
 import stat
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -158,11 +159,17 @@ def store(
     tag: str = BACKUP_TAG,
     place: Path | None = None,
     reads_all: bool = False,
+    time: int | None = None,
 ) -> str:
-    """Upload a capture, and return its id. `place` is where the volume's path led when the backup began."""
+    """Upload a capture, and return its id.
+
+    `place` is where the volume's path led when the backup began. `time` dates content that is no longer the volume's.
+    """
     restic = node.restic()
     place = place or target.path.resolve()
     words = ["backup", "--json", "--quiet", f"--host={snapshot.node}", f"--tag={','.join(tags_of(snapshot, tag))}"]
+    if time is not None:
+        words.append(f"--time={datetime.fromtimestamp(time / 1000, UTC):%Y-%m-%d %H:%M:%S.%f}")
     if reads_all:
         words.append("--force")  # read unchanged files too
     if capture.stream is not None:

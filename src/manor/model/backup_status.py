@@ -95,6 +95,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     set_id: str = ""
     followed: list[int] = []  # the times of the databases' backups that had ended before the last scheduled attempt
     continuity: Continuity | None = None
+    awaited_since: int | None = None  # since when its continuous backup has had something to store, and stored nothing
 
     @property
     def has_database(self) -> bool:

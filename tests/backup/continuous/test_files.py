@@ -8,16 +8,20 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from manor.backup import restore
-from manor.backup.continuous import increments, maintenance, moments, second_copy
+from manor.backup import daemon, restore
+from manor.backup.continuous import increments, maintenance, moments, second_copy, service
 from manor.backup.continuous.model import Base, Stream
 from manor.backup.continuous.plan import with_later_files
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.continuous.spool import Diverged, Spool
 from manor.backup.node import now_ms
+from manor.demo.wait import wait_until
 from manor.http.errors import HttpProblem
 from manor.model.wal_copies import WalChunk
+from manor.verwalter.backup_files import read_backup_status
+from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.verwalter.wal_copies import store_chunk
+from manor.volumes.disk.volume import Volume
 from tests.backup.continuous.streamed import pin_volume, turn_on
 from tests.backup.test_node import KEY, node  # noqa: F401
 
@@ -72,6 +76,66 @@ def test_an_overdue_increment_leaves_a_gap_but_a_quiet_time_does_not(node, monke
             (node.target(KEY).path / str(minutes)).touch()
         increments.back_up_changes(node, KEY, is_streamable=True)
     assert [len(span.snapshot_ids) for span in moments.spans(list_continuous(node.restic()))] == [2, 1]
+
+
+@pytest.mark.slow
+def test_the_files_that_a_restore_replaces_get_a_last_increment(node, tmp_path):  # noqa: F811
+    pin_volume(node)
+    turn_on(node)
+    volume = node.target(KEY).path
+    (volume / "early").touch()
+    increments.back_up_changes(node, KEY, is_streamable=True)
+    [first] = list_continuous(node.restic()).increments
+    restore.stage(node, first, KEY, "transfer")
+    (volume / "during the restore").touch()
+    moment = now_ms()
+    generation = moment + 2
+    time.sleep(0.01)
+    Volume(volume).activate("transfer")
+    pin_volume(node, generation)
+    for _ in range(2):
+        increments.back_up_changes(node, KEY, is_streamable=True)
+
+    listed = sorted(list_continuous(node.restic()).increments, key=lambda one: one.sequence)
+    [last] = [one for one in listed[1:] if one.generation == 1]
+    assert (last.time, last.gap_since, listed[-1].generation) == (generation - 1, 0, generation)
+    data = restore.fetch(node, with_later_files(first, listed[1:], moment), tmp_path / "fetched").data
+    assert sorted(os.listdir(data)) == ["during the restore", "early"]
+
+
+@pytest.mark.parametrize("crashing", ["__init__", "_maintain"])
+def test_a_process_that_always_crashes_is_a_problem_until_one_has_stored(node, monkeypatch, crashing):  # noqa: F811
+    def problem(minutes):
+        return describe_backup_errors(read_backup_status(node.status_file), now_ms() + minutes * 60_000)
+
+    def supervise_until(what, condition):
+        wait_until(what, lambda: supervisor.supervise(node) or condition(), within_s=120)
+
+    def crash(*_):
+        with crashes.open("a") as file:
+            file.write("x")
+        os._exit(1)
+
+    pin_volume(node)
+    turn_on(node)
+    node.follow_pin(KEY, node.pin(KEY))
+    node.publish_due_times({KEY: None})
+    crashes = node.directory / "crashes"
+    crashes.touch()
+    supervisor = daemon._ContinuousBackups()
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(service.Service, crashing, crash)
+            supervise_until("a crash", crashes.read_text)
+            since = node.status(KEY).awaited_since
+            supervise_until("more crashes", lambda: len(crashes.read_text()) > 2)
+        assert (problem(0), node.status(KEY).awaited_since) == (None, since)
+        assert "the continuous backup of shop/data is interrupted: it stores nothing" in problem(6)
+        monkeypatch.setattr(service, "FIRST_INCREMENT_AFTER_S", 0)
+        supervise_until("the first increment", lambda: problem(6) is None)
+        assert list_continuous(node.restic()).increments
+    finally:
+        supervisor.stop(node)
 
 
 @pytest.mark.parametrize("window_s", [None, 0.0])

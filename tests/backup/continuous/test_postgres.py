@@ -199,7 +199,7 @@ def test_a_hung_receiver_a_lost_repository_and_a_full_disk_cost_only_protection(
     repository.rename(repository.with_name("away"))
     write(2)
     wait_until(
-        "the gap", lambda: "has a gap: the repository does not exist" in (problems(database) or ""), within_s=120
+        "the gap", lambda: "is interrupted: the repository does not exist" in (problems(database) or ""), within_s=120
     )
     full.touch()
     wait_until("an empty spool", lambda: not any(node.directory.glob(f"volumes/{KEY}/streams/*")), within_s=60)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import hashlib
 import os
+import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -15,11 +17,12 @@ from msgspec.structs import replace
 from manor.backup import methods, redis, take
 from manor.backup.continuous.repository import INCREMENT_TAG
 from manor.backup.databases import POSTGRES, find_servers
-from manor.backup.model import Target
+from manor.backup.model import BackupFailed, Snapshot, Target
 from manor.backup.node import Node, now_ms
 from manor.backup.paused_copy import CannotCopy
-from manor.kernel.files import write_whole
+from manor.kernel.files import remove_tree, write_whole
 from manor.model.backup_status import UNSAFE
+from manor.volumes.pin import VolumePin, read_pins
 
 EVERY_S: Final = 240.0  # with the time of a backup, that is at least every five minutes
 _REST_FACTOR: Final = 10  # a volume rests this many times as long as its backup has taken
@@ -42,6 +45,12 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
     sequence: int = 0
     checked_at: int = 0
     rest_s: float = EVERY_S
+    last: Snapshot | None = None  # the last increment, without its id and time
+    inode: int = 0  # of the directory that it was taken of
+
+    def gap_until(self, time: int) -> int:
+        """Return the `gap_since` of an increment at this time."""
+        return self.checked_at if time - self.checked_at > _OVERDUE_AFTER_RESTS * 1000 * self.rest_s else 0
 
 
 def back_up_changes(node: Node, key: str, *, is_streamable: bool) -> Increment:
@@ -57,16 +66,20 @@ def back_up_changes(node: Node, key: str, *, is_streamable: bool) -> Increment:
         if is_streamable and POSTGRES in find_servers(target.path).values():
             return Increment()
         state = _read_state(file)
+        pin = read_pins(target.schedule).get(key)
+        if pin is not None and state.last is not None and state.last.generation < pin.generation:
+            state = _back_up_replaced(node, target, pin, state, work)
+            write_whole(file, msgspec.json.encode(state))
         if (pid := redis.find_server(target)) is not None and not redis.has_append_only_file(pid):
             redis.save(target, pid, only_changes=True)
-        fingerprint = _fingerprint(node, target)
+        fingerprint = _fingerprint(node, target, pin)
         if fingerprint != state.fingerprint or not fingerprint:
-            is_overdue = now - state.checked_at > _OVERDUE_AFTER_RESTS * 1000 * state.rest_s
-            gap_since = state.checked_at if is_overdue else 0
             # The number survives the loss of the state, and a clock that is set back.
-            state = _State(fingerprint=fingerprint, sequence=max(state.sequence + 1, now))
+            sequence = max(state.sequence + 1, now)
+            snapshot = replace(take.describe(node, key), sequence=sequence, gap_since=state.gap_until(now))
+            state = _State(fingerprint=fingerprint, sequence=sequence, last=snapshot, inode=target.path.stat().st_ino)
             try:
-                _store(node, target, work, sequence=state.sequence, gap_since=gap_since)
+                _store(node, target, snapshot, work)
             except CannotCopy as error:
                 return Increment(rest_s=_UNSUITABLE_REST_S, obstacle=error.reason)
         rest_s = max(EVERY_S, _REST_FACTOR * (time.monotonic() - began_at))
@@ -74,13 +87,35 @@ def back_up_changes(node: Node, key: str, *, is_streamable: bool) -> Increment:
     return Increment(protected_until=now, rest_s=rest_s)
 
 
-def _store(node: Node, target: Target, work: Path, *, sequence: int, gap_since: int) -> None:
-    snapshot = take.describe(node, f"{target.sandbox}/{target.name}")
+def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State, work: Path) -> _State:
+    """Take a last increment of the content that a restore or load has set aside, dated just before that.
+
+    Taking it before the swap would keep the services down, and could fail the restore.
+    """
+    assert state.last is not None
+    kept = target.path.parent.glob(f".replaced/{target.name}.[0-9]*")
+    replaced = next((path for path in kept if path.stat().st_ino == state.inode), None)
+    has_stayed = all(arrival.generation <= state.last.generation for arrival in pin.arrivals)
+    if replaced is None or not has_stayed or pin.id != state.last.volume_id:
+        return replace(state, last=None)
+    ended_at = min(pin.began_at - 1, int(replaced.suffix[1:]) // 1_000_000)
+    snapshot = replace(state.last, sequence=state.sequence + 1, gap_since=state.gap_until(ended_at))
+    try:
+        _store(node, dataclasses.replace(target, path=replaced), snapshot, work, ended_at)
+    except BackupFailed as error:
+        if error.cause != "method":  # the repository may recover, but this content stays as it is
+            raise
+        print(f"<4>{snapshot.volume}: {replaced} is not backed up: {error}", file=sys.stderr, flush=True)
+    remove_tree(work)
+    work.mkdir()
+    return replace(state, sequence=snapshot.sequence, last=None)
+
+
+def _store(node: Node, target: Target, snapshot: Snapshot, work: Path, time: int | None = None) -> None:
     capture = methods.capture_files(target, work)
     if capture.stream is not None or capture.method == UNSAFE:
         raise CannotCopy("method", "its database is too large or too busy for a short pause")
-    snapshot = replace(snapshot, method=capture.method, sequence=sequence, gap_since=gap_since)
-    take.store(node, target, snapshot, capture, work, tag=INCREMENT_TAG)
+    take.store(node, target, replace(snapshot, method=capture.method), capture, work, tag=INCREMENT_TAG, time=time)
 
 
 def _read_state(file: Path) -> _State:
@@ -90,13 +125,12 @@ def _read_state(file: Path) -> _State:
         return _State()
 
 
-def _fingerprint(node: Node, target: Target) -> str:
+def _fingerprint(node: Node, target: Target, pin: VolumePin | None) -> str:
     """Return a digest that changes with any file, the generation or the repository.
 
     It is empty if a file has just changed, because another change might leave its time as it is.
     """
     config = node.config()
-    pin = node.pin(f"{target.sandbox}/{target.name}")
     digest = hashlib.blake2b(repr((config.repository_identity, config.cluster, pin and pin.generation)).encode())
     now_ns = time.time_ns()
     for directory, subdirectories, names, descriptor in os.fwalk(target.path):

@@ -103,5 +103,5 @@ def remove_leftovers(node: Node) -> None:
     for path in (*node.directory.glob(f"volumes/*/*/{SPOOLS}"), *node.wal_copies.glob("*")):
         remove_tree(path)
     for key, status in node.statuses().items():
-        if status.continuity is not None:
-            node.update_status(key, continuity=None)
+        if status.continuity is not None or status.awaited_since is not None:
+            node.update_status(key, continuity=None, awaited_since=None)

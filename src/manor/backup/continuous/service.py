@@ -35,6 +35,7 @@ _PUBLISH_EVERY_S: Final = 30.0
 _RETRY_AFTER_S: Final = 60.0
 _BUSY_RETRY_AFTER_S: Final = 10.0
 _MAINTAIN_EVERY_S: Final = 3600.0
+_STABLE_AFTER_S: Final = 120.0  # a process that always crashes does not get this old
 
 
 @dataclass(slots=True)
@@ -43,11 +44,12 @@ class _Volume:
     pin: VolumePin | None = None  # None: it is no longer this node's to back up
     target: Target | None = None
     job: Job[Increment] = field(default_factory=lambda: Job(Outcome[Increment]))
-    increment: Increment = field(default_factory=Increment)
+    increment: Increment | None = None  # None: it has not been looked at
     increment_failure: BackupFailure | None = None
     error: BackupFailure | None = None
     published: Continuity | None = None
     published_at: float = 0.0
+    is_awaited: bool | None = None  # as it was published
 
 
 class Service:
@@ -62,6 +64,7 @@ class Service:
         self._maintained_at: int | None = None
         self._repository = node.config().repository_identity
         self._summary = SpanSummary(node)
+        self._started_at = time.monotonic()
 
     def tick(self) -> bool:
         """Do what is due. Return False if the settings have changed so that it must start again, or not at all."""
@@ -73,12 +76,15 @@ class Service:
                 volume.streamer.tick(volume.target, volume.pin)
                 volume.error = None
             except (ManorError, OSError) as error:
+                if volume.error != failure_of(error):
+                    print(f"<3>{key}: {error}", file=sys.stderr, flush=True)
                 volume.error = failure_of(error)
             with logging_errors(key):
                 self._follow_files(key, volume)
                 if volume.pin is not None:
                     progress[key] = _progress(volume, volume.pin)
                 self._publish(key, volume, progress.get(key))
+                self._publish_wait(key, volume)
             if volume.pin is None and volume.streamer.is_idle:
                 volume.job.cancel()
                 del self._volumes[key]
@@ -124,6 +130,7 @@ class Service:
         previous = volume.target
         volume.pin = pin
         volume.target = None
+        volume.is_awaited = None  # the daemon writes that status too
         if pin is not None:
             self._node.follow_pin(key, pin)
             volume.target = self._node.target(key)
@@ -163,6 +170,16 @@ class Service:
         volume.published = continuity
         volume.published_at = time.monotonic()
 
+    def _publish_wait(self, key: str, volume: _Volume) -> None:
+        """Keep the time since which a first upload is awaited. It outlasts this process, so crashes do not reset it."""
+        is_working = volume.streamer.is_taking_base or any(other.job.is_running for other in self._volumes.values())
+        is_slow = is_working and time.monotonic() - self._started_at > _STABLE_AFTER_S
+        is_awaited = _lacks_upload(volume) and not is_slow
+        if is_awaited != volume.is_awaited:
+            if is_awaited != (self._node.status(key).awaited_since is not None):
+                self._node.update_status(key, awaited_since=now_ms() if is_awaited else None)
+            volume.is_awaited = is_awaited
+
     def _upload_silent_copies(self) -> None:
         if (outcome := self._copies.collect()) is not None and outcome.failure is not None:
             print(f"<3>another node's WAL: {outcome.failure.text}", file=sys.stderr, flush=True)
@@ -188,6 +205,16 @@ class Service:
             self._maintained_at = now
 
 
+def _lacks_upload(volume: _Volume) -> bool:
+    """Return whether a volume has something to store, and this process has stored nothing of it."""
+    if volume.pin is None or _describe(volume).protected_until is not None:
+        return False
+    if volume.increment is not None and volume.increment.obstacle:
+        return False
+    is_postgres = volume.streamer.is_streaming or volume.increment is not None
+    return not (is_postgres and volume.streamer.is_server_absent)
+
+
 def _progress(volume: _Volume, pin: VolumePin) -> Progress:
     continuity = _describe(volume)
     return Progress(volume.streamer.stream_id if continuity.is_wal else pin.id, continuity)
@@ -202,11 +229,12 @@ def _describe(volume: _Volume) -> Continuity:
             second_node=streamer.second_node,
             failure=volume.error or streamer.failure,
         )
+    increment = volume.increment or Increment()
     return Continuity(
-        protected_until=volume.increment.protected_until,
-        every_s=60 * round(volume.increment.rest_s / 60 + 1),
+        protected_until=increment.protected_until,
+        every_s=60 * round(increment.rest_s / 60 + 1),
         failure=volume.increment_failure,
-        obstacle="; ".join(filter(None, (streamer.obstacle, volume.increment.obstacle))),
+        obstacle="; ".join(filter(None, (streamer.obstacle, increment.obstacle))),
     )
 
 
@@ -214,7 +242,7 @@ def _log_changes(key: str, before: Continuity | None, after: Continuity) -> None
     if after.obstacle and (before is None or before.obstacle != after.obstacle):
         print(f"<4>{key} is not backed up as it is written: {after.obstacle}", file=sys.stderr, flush=True)
     if after.failure is not None and (before is None or before.failure != after.failure):
-        print(f"<3>{key}: the continuous backup has a gap: {after.failure.text}", file=sys.stderr, flush=True)
+        print(f"<3>{key}: the continuous backup is interrupted: {after.failure.text}", file=sys.stderr, flush=True)
 
 
 def run(node: Node) -> None:

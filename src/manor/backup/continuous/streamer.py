@@ -52,11 +52,13 @@ class Streamer:
     Attributes:
         obstacle: why the database cannot be streamed, with the remedy.
         protected_until: the repository has all writes up to this time.
+        is_server_absent: the last look has found that no PostgreSQL runs on the volume.
     """
 
     def __init__(self, node: Node, key: str) -> None:
         self.obstacle = ""
         self.protected_until: int | None = None
+        self.is_server_absent = False
         self._node = node
         self._key = key
         self._directory = node.directory_of(key)
@@ -78,6 +80,10 @@ class Streamer:
     @property
     def is_streaming(self) -> bool:
         return self._uploader is not None
+
+    @property
+    def is_taking_base(self) -> bool:
+        return self._base_job.is_running
 
     @property
     def stream_id(self) -> str:
@@ -209,7 +215,9 @@ class Streamer:
         self._look_at = time.monotonic() + 10 * _RETRY_AFTER_S
 
     def _connect(self, target: Target, pin: VolumePin) -> None:
+        self.is_server_absent = False
         if (server := find_server(target)) is None:
+            self.is_server_absent = True
             self._refusals.clear()
             return
         try:

@@ -146,6 +146,8 @@ def _fetch_statuses(context: Context, nodes: BackupNodes, name: str | None) -> d
     inventory = nodes.inventory()
     homes = {key: volume.node for key, volume in inventory.volumes.items() if is_selected(key, name)}
     found: dict[str, VolumeBackupStatus] = {}
+    for node in sorted(set(filter(None, homes.values())) - inventory.live_nodes):
+        context.warn(f"the results of {node}, such as its drills, are missing: it is dead")
     for node in sorted(inventory.live_nodes.intersection(homes.values())):
         try:
             statuses = nodes.call(node, Request(operation="status")).status.volumes
@@ -160,7 +162,7 @@ def _failures(key: str, status: VolumeBackupStatus) -> Iterator[str]:
     if status.failure:
         yield f"the last backup of {key} failed: {status.failure.text}"
     if status.continuity and status.continuity.failure:
-        yield f"the continuous backup of {key} has a gap: {status.continuity.failure.text}"
+        yield f"the continuous backup of {key} is interrupted: {status.continuity.failure.text}"
     if status.drill and status.drill.failed:
         yield f"the last drill of {key} failed: {status.drill.text}"
     if status.damage:

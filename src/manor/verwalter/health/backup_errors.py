@@ -11,11 +11,12 @@ import time
 from typing import Final
 
 from manor.model.backup_status import LATE_AFTER_MS as LATE_AFTER_MS
-from manor.model.backup_status import UNSAFE, Continuity, FailureCause, NodeBackups
+from manor.model.backup_status import UNSAFE, Continuity, FailureCause, NodeBackups, VolumeBackupStatus
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.errors import Errors
 
 READ_EVERY_S: Final = 5.0
+_FIRST_UPLOAD_WITHIN_MS: Final = 300_000
 CAUSES: Final[dict[FailureCause, str]] = {
     "unreachable": "the repository is unreachable",
     "full": "the repository or the node's disk is full",
@@ -40,8 +41,8 @@ def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
             found.append(f"the backup of {key} failed: {CAUSES[status.failure.cause]}")
         elif due is not None and now > due + LATE_AFTER_MS:
             found.append(f"the backup of {key} is late")
-        if status is not None and status.continuity is not None:
-            found += _describe_gap(key, status.continuity, now)
+        if status is not None and (cause := _find_interruption(status, now)):
+            found.append(f"the continuous backup of {key} is interrupted: {cause}")
         if status is not None and status.method == UNSAFE:
             found.append(f"the backup of {key} may not restore, because its database could not be paused for a copy")
         if status is not None and status.retention_failure is not None:
@@ -54,11 +55,15 @@ def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
     return "; ".join(found) or None
 
 
-def _describe_gap(key: str, continuity: Continuity, now: int) -> list[str]:
-    if continuity.failure is None and not continuity.is_behind(now):
-        return []
-    cause = "`manor backup list` shows more" if continuity.failure is None else CAUSES[continuity.failure.cause]
-    return [f"the continuous backup of {key} has a gap: {cause}"]
+def _find_interruption(status: VolumeBackupStatus, now: int) -> str:
+    """Return why a continuous backup does not keep up, or nothing."""
+    continuity = status.continuity or Continuity()
+    if continuity.failure is not None:
+        return CAUSES[continuity.failure.cause]
+    is_overdue = status.awaited_since is not None and now - status.awaited_since > _FIRST_UPLOAD_WITHIN_MS
+    if is_overdue or continuity.is_behind(now):
+        return "it stores nothing; see `journalctl -u manor-backup`"
+    return ""
 
 
 async def watch_backups(errors: Errors) -> None:
