@@ -48,6 +48,14 @@ def test_the_last_backup_is_restored_with_a_warning_if_its_date_is_wrong(jump):
     assert "so the clock of a was wrong" in warning
 
 
+def test_backups_from_before_their_volume_existed_are_the_misdated_ones():
+    created = pin("a", START)
+    snapshots = numbered(1, 2 - 48, 3 - 48, of=created)
+    traced = history.trace(snapshots, "own", created, (START + 4) * HOUR)
+    assert [one.is_misdated((START + 4) * HOUR) for one in traced] == [False, True, True]
+    assert restored(snapshots, 4, created, at=2)[0].sequence == 1
+
+
 def test_a_wrong_clock_of_the_operator_does_not_change_the_choice():
     for now in (-MONTH, MONTH):
         assert restored(numbered(1, 2, 3), now)[0].sequence == 3

@@ -1,5 +1,6 @@
 """Dumps are taken in real containers, and fed to a copy of their service on a scratch volume."""
 
+import dataclasses
 import gzip
 import os
 import subprocess
@@ -10,8 +11,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.backup import databases, deferred, dumps, isolated, on_node, paused_copy, restore, stored, take
-from manor.backup.inside import Ended
+from manor.backup import data_checks, databases, deferred, dumps, isolated, on_node, paused_copy, restore, stored, take
+from manor.backup.inside import Ended, containers_using
 from manor.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
 from manor.backup.protocol import Request
 from manor.verwalter.backup_files import read_backup_status
@@ -208,6 +209,24 @@ class Database:
         self.machine.stop()
         Volume(self.node.target(KEY).path).activate("transfer")
         self.start()
+
+
+@pytest.mark.system
+@pytest.mark.slow
+def test_a_recovering_postgres_does_not_count_as_serving_without_pg_isready(machine, node, request):  # noqa: F811
+    database = Database(machine, node, request, POSTGRES.format(options=""), PSQL)
+    target = node.target(KEY)
+    without_ping = dataclasses.replace(databases.POSTGRES, ping=None)
+    [container] = containers_using(target)
+    assert data_checks._is_serving(target, container, without_ping)
+
+    database.query("alter system set restore_command = $$sleep 999$$")
+    machine.stop()
+    (target.path / "recovery.signal").touch()
+    machine.start()
+    wait_until(lambda: any(map(dumps.listening_addresses, containers_using(target))), "the server's port")
+    [container] = containers_using(target)
+    assert not data_checks._is_serving(target, container, without_ping)
 
 
 @pytest.mark.system

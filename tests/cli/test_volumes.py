@@ -311,6 +311,15 @@ def test_a_volume_is_not_loaded_from_itself(tmp_path):
     nodes.assert_serves_all_rows_on("n1")
 
 
+@pytest.mark.parametrize(("kept", "is_doubted"), [("site/.replaced/data.1", False), ("site/.replaced/other.1", True)])
+def test_what_a_restore_has_kept_is_not_called_the_wrong_source(tmp_path, kept, is_doubted):
+    nodes = Nodes(tmp_path)
+    (tmp_path / kept).mkdir(parents=True)
+    (tmp_path / kept / "an upload").touch()
+    plan = prepare_load(nodes, LoadRequest(name=KEY, source=Path(f"n1:{tmp_path / kept}")))
+    assert ("may be the wrong source" in plan.warning) == is_doubted
+
+
 def test_a_load_gives_way_to_a_later_upload_before_it_involves_the_cluster(tmp_path):
     nodes = Nodes(tmp_path)
     ids = {"first": "0" * 16, "second": "1" * 16}

@@ -50,7 +50,7 @@ def check_server(target: Target, container: Record, server: Server) -> str:
 
 
 def _is_serving(target: Target, container: Record, server: Server) -> bool:
-    if not listening_addresses(container):
+    if not listening_addresses(container) or databases.is_starting(container):
         return False
     return server.ping is None or inside.run(target, container, shell(server.ping), within_s=60).status != 1
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from dataclasses import dataclass
@@ -11,8 +12,10 @@ from typing import Final
 from manor.backup.inside import Ended
 from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed
+from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
+from manor.lithos.instance.own_ids import closing_fd
 from manor.shell import shell_script
 from manor.volumes import engines
 from manor.volumes.dump_check import is_postgres_archive
@@ -52,6 +55,7 @@ MONGODB: Final = Server(
     engines.MONGODB.name, engines.MONGODB.control_file, engines.MONGODB.programs, check=shell_script("mongodb_check")
 )
 SERVERS: Final = {server.marker: server for server in (POSTGRES, MYSQL, MONGODB)}
+_PID_FILE_BYTES_MAX: Final = 16384
 _ENGINES: Final = {engine.name: engine for engine in engines.SERVERS}
 
 
@@ -78,6 +82,18 @@ def find_other_engine(volume: Path) -> engines.Engine | None:
 
 def processes(container: Record, server: Server) -> list[int]:
     return [running.pid for running in running_servers(container) if running.engine.name == server.name]
+
+
+def is_starting(container: Record) -> bool:
+    """Return whether a PostgreSQL in the container takes no connections yet. An image need not have `pg_isready`."""
+    for pid in processes(container, POSTGRES):
+        with (
+            contextlib.suppress(OSError),
+            closing_fd(open_beneath_no_symlinks(f"/proc/{pid}/cwd", "postmaster.pid", os.O_NONBLOCK)) as file,
+        ):
+            if os.read(file, _PID_FILE_BYTES_MAX).split()[-1:] == [b"starting"]:
+                return True
+    return False
 
 
 def shell(script: str, *arguments: str) -> list[str]:

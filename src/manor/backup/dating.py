@@ -26,7 +26,10 @@ def correct_times(snapshots: Sequence[Snapshot], now: int | None) -> list[Snapsh
     corrected = {}
     for members in generations.values():
         members.sort(key=lambda snapshot: (snapshot.sequence, snapshot.recorded_time))
-        times = _ordered_times([snapshot.recorded_time for snapshot in members], now)
+        recorded = [snapshot.recorded_time for snapshot in members]
+        # Where the backups disagree, the start of their generation counts as one more, which comes first.
+        start = [] if recorded == sorted(recorded) else [members[0].generation]
+        times = _ordered_times([*start, *recorded], now)[len(start) :]
         for snapshot, time in zip(members, times, strict=True):
             if time != snapshot.time:
                 corrected[snapshot.id] = replace(snapshot, time=time, dated=snapshot.recorded_time)

@@ -172,7 +172,7 @@ def _wait_until_serving(target: Target, container: Record, volume: Path) -> dict
     while (age_s := time.monotonic() - started_at) < isolated.HEALTHY_WITHIN_S:
         is_listening, servers = _is_listening(container), find_servers(volume)
         is_main = all(container.main_pid in databases.processes(container, one) for one in servers.values())
-        if is_listening or (is_main and age_s >= isolated.STAYS_UP_S):
+        if (is_listening or (is_main and age_s >= isolated.STAYS_UP_S)) and not databases.is_starting(container):
             pings = [shell(server.ping) for server in servers.values() if server.ping]
             if all(inside.run(target, container, ping, within_s=60).status == 0 for ping in pings):
                 return servers

@@ -12,7 +12,7 @@ from manor.backup.continuous import moments
 from manor.backup.continuous import plan as continuous_plan
 from manor.backup.continuous.model import Listing
 from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time, short_id
-from manor.backup.model import OFF_SITE, STORED, PublishedPoint, Snapshot
+from manor.backup.model import OFF_SITE, STORED, PublishedPoint, Snapshot, is_future
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
 from manor.client.tables import span_ms
 from manor.config.errors import ManorError
@@ -23,6 +23,7 @@ from manor.volumes.pin import RestorePoint, State, VolumePin
 from manor.volumes.space import Space, format_size
 
 _Condition = Literal["live", "lost", "new"]
+END_OF_TIME_MS: Final = 2**62  # of `--at now`
 _WITHOUT_ACCOUNTS: Final = ("live", "bgsave")  # methods whose data has no database passwords
 
 
@@ -130,6 +131,11 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
         targets = [key for key in facts.pins if is_selected(key, request.target_of(request.name))]
         sources |= {f"{project}/{key.partition('/')[2]}" for key in targets}
     plan = RestorePlan()
+    if request.at is not None and request.at < END_OF_TIME_MS and is_future(request.at, facts.now):
+        plan.warnings.append(
+            f"{format_time(request.at)} is in the future, so this restores the latest state, with any mistake in it;"
+            " a time without an offset is in this computer's time zone"
+        )
     chosen: dict[str, Snapshot | None] = {}
     for source in _in_scope(sorted(sources), request, facts, plan):
         own = [snapshot for snapshot in snapshots if snapshot.volume == source]

@@ -109,7 +109,8 @@ def _await_connections(database: _Database, container: Record) -> None:
     ping = shell(shell_script("postgres_ping" if database.server is POSTGRES else "mysql_ping"))
     started_at = time.monotonic()
     while True:
-        if _runs_on_it(database, container) and inside.run(database.target, container, ping, within_s=60).status != 1:
+        has_started = _runs_on_it(database, container) and not databases.is_starting(container)
+        if has_started and inside.run(database.target, container, ping, within_s=60).status != 1:
             return
         _pause(database, container, started_at, isolated.HEALTHY_WITHIN_S)
 

@@ -7,12 +7,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from manor.config.errors import ManorError
+from manor.model.views.migrations import has_run_since
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.transfer.order import Content
 from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
-from manor.volume_operations.sources import live_volume_at, stage
+from manor.volume_operations.sources import live_volume_at, replaced_at, stage
 from manor.volume_operations.usage import check_upload, require_used
 from manor.volume_operations.verify import verify_volume
 from manor.volumes.operation import Operation, Step
@@ -31,6 +32,7 @@ class LoadPlan:
     node: str
     warning: str  # why the source may be the wrong one
     needs_consent: bool = False  # the services probably would not find its data
+    is_of_running_release: bool = False  # it undoes a restore or load, and no release has come since
 
 
 def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
@@ -47,10 +49,15 @@ def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
     stage(access, volume.name, node, request.source, is_replicated=volume.replicated)
     doubt = check_upload(access, volume.name, node)
     surprise = doubt
-    with contextlib.suppress(ManorError):  # an older node
-        surprise = doubt or access.on_node(node, "staged-surprise", volume.name)
+    kept_at = replaced_at(request.source, volume.name)
+    if not doubt and kept_at is None:
+        with contextlib.suppress(ManorError):  # an older node
+            surprise = access.on_node(node, "staged-surprise", volume.name)
     warning = f"{request.source} may be the wrong source: {surprise}" if surprise else ""
-    return LoadPlan(volume=volume, node=node, warning=warning, needs_consent=bool(doubt))
+    is_current = kept_at is not None and has_run_since(access.schedule(), volume.name, kept_at)
+    return LoadPlan(
+        volume=volume, node=node, warning=warning, needs_consent=bool(doubt), is_of_running_release=is_current
+    )
 
 
 def run_load(access: VolumeAccess, plan: LoadPlan) -> None:

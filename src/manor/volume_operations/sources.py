@@ -56,6 +56,13 @@ def live_volume_at(source: Path, inventory: Inventory) -> VolumeInfo | None:
     return None
 
 
+def replaced_at(source: Path, key: str) -> int | None:
+    """Return when a source stopped being the volume's content, in ms, if it is what a restore or load has kept."""
+    sandbox, _, name = map(re.escape, key.partition("/"))
+    found = re.fullmatch(rf"[^/:]+:/(?:.*/)?{sandbox}/\.replaced/{name}\.([0-9]+)", str(source))
+    return None if found is None else int(found[1]) // 1_000_000
+
+
 def _after_conversion(key: str, node: str, source: Path) -> Path:
     """Return where a source is now: the kept content of a once replicated volume has moved to its node's disk."""
     directory = Path(str(source).partition(":")[2])

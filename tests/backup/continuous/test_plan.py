@@ -184,6 +184,16 @@ def test_the_moment_before_a_release_and_the_release_of_a_moment():
     filled = replace(pin(), fill=Fill(generation=pin().generation))
     loaded = facts([], {DATA: filled}, continuous=cluster.continuous, periods=periods)
     assert restored_releases(plan(loaded, at=8 * HOUR), loaded) == {DATA: ""}
+    refilled = replace(pin(), fill=Fill(generation=21 * HOUR))
+    later = facts([], {DATA: refilled}, continuous=cluster.continuous, periods=periods)
+    assert restored_releases(plan(later, at=8 * HOUR), later) == {DATA: "v1"}
+
+
+def test_a_moment_in_the_future_is_named():
+    cluster = facts([], {DATA: pin()}, continuous=streamed("s", 5, 20), now=20 * HOUR)
+    [warning] = plan(cluster, at=22 * HOUR).warnings
+    assert warning.startswith("1970-01-01T22:00:00Z is in the future")
+    assert plan(cluster, at=parse_time("now")).warnings == []
 
 
 def test_a_time_of_day_is_the_last_one():

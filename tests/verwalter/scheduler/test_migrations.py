@@ -1,8 +1,11 @@
 """Replaced data waits for an operator to ask for its migrations, and the schedule tells which release it is from."""
 
+from pathlib import Path
+
 import pytest
 
-from manor.model.views.migrations import describe_pending, migration_warnings, release_of_data
+from manor.model.views.migrations import describe_pending, has_run_since, migration_warnings, release_of_data
+from manor.volume_operations.sources import replaced_at
 from manor.volumes.operation import Milestone, read_operations
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle
 from tests.verwalter.scheduler.test_releases import DECLARATION, deploy, disks, migrations, pin, play, volume_action
@@ -184,6 +187,19 @@ def test_a_warning_names_both_ways_on(play, release, way_back):
     assert f"the data for {KEY} " in warning and "may not have seen `migrate` of the running release v2" in warning
     assert way_back in warning and "`manor deploy` of site" in warning
     assert migration_warnings(play.schedule, {KEY: "v2", "other/data": ""}) == []
+    [warning] = migration_warnings(play.schedule, {KEY: "", "site/files": "v1"})
+    assert f"the data for {KEY}, site/files is at least in part from release v1" in warning
+
+
+def test_kept_content_is_of_the_running_release_until_the_next_one(play):
+    settle(play)
+    kept_at = play.schedule["state"]["site"]["version_ts"]
+    source = Path(f"n1:/var/lib/manor/volumes/site/.replaced/data.{kept_at}000000")
+    assert (replaced_at(source, KEY), replaced_at(source, "site/files")) == (kept_at, None)
+    assert has_run_since(play.schedule, KEY, kept_at)
+    deploy(play, "v2", web="web.2")
+    settle(play)
+    assert not has_run_since(play.schedule, KEY, kept_at)
 
 
 def test_without_jobs_only_a_completed_service_is_worth_a_warning():

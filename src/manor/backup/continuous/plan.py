@@ -83,4 +83,5 @@ def release_of(snapshot: Snapshot, periods: Mapping[str, Sequence[Period]], pin:
     if period.since > snapshot.replay.base_time:
         return version
     # A base that was taken during a migration names no release. Nor does one of loaded data.
-    return snapshot.release or (version if pin is not None and pin.fill is None else "")
+    is_original = pin is not None and (pin.fill is None or pin.fill.generation > snapshot.generation)
+    return snapshot.release or (version if is_original and not snapshot.restored else "")

@@ -5,12 +5,9 @@ from __future__ import annotations
 import argparse
 import re
 from datetime import datetime, timedelta
-from typing import Final
 
 from manor.backup.history import format_time as format_time
-from manor.backup.restore_plan import (
-    RestoreRequest,
-)
+from manor.backup.restore_plan import END_OF_TIME_MS, RestoreRequest
 from manor.cli.data.fencing import confirm_and_fence
 from manor.client.snapshot import Snapshot
 from manor.config.units import parse_duration
@@ -20,14 +17,12 @@ from manor.volume_operations.fencing import lifting_fences_on_failure
 from manor.volume_operations.release_times import fetch_periods, moment_before
 from manor.volume_operations.restore import Restore
 
-_END_OF_TIME_MS: Final = 2**62
-
 
 def parse_time(text: str, now: datetime | None = None) -> int:
     """Return the last millisecond that `--at` includes. A day means its end; a time without an offset is local."""
     now = now or datetime.now()
     if text == "now":
-        return _END_OF_TIME_MS  # a node's clock may be ahead
+        return END_OF_TIME_MS  # a node's clock may be ahead
     text = str(now.date() - timedelta(days=1)) if text == "yesterday" else text
     try:
         if text.endswith(" ago"):

@@ -26,6 +26,12 @@ def release_of_data(schedule: ScheduleData, key: str) -> str:
     return "" if awaits_first_migrations else role.version or ""
 
 
+def has_run_since(schedule: ScheduleData, key: str, time: int) -> bool:
+    """Return whether the releases that use a volume were the running ones at that time already."""
+    began = [found_at(schedule, "state", name, "version_ts") for name in _roles_sharing(schedule, [key])]
+    return all(isinstance(since, int) and since <= time for since in began)
+
+
 def pending_jobs(schedule: ScheduleData, project: str) -> tuple[str, ...]:
     """Return the migrations that a deployment must run even without a change, because data was replaced."""
     role = role_part(schedule, project)
@@ -44,10 +50,10 @@ def migration_warnings(schedule: ScheduleData, releases: Mapping[str, str]) -> l
         completed = _completed_services(schedule, project)
         if not doubtful or not (role.migrations or completed):
             continue
-        doubtful = {key: release for key, release in doubtful.items() if release} or doubtful  # prefer a named one
-        origins = set(doubtful.values())
+        origins = set(filter(None, doubtful.values()))
         origin = origins.pop() if len(origins) == 1 else ""
-        source = f"is from release {origin}, so it " if origin else ""
+        extent = "" if all(doubtful.values()) else " at least in part"
+        source = f"is{extent} from release {origin}, so it " if origin else ""
         jobs = _quoted([*role.migrations, *completed])
         warnings.append(
             f"the data for {', '.join(sorted(doubtful))} {source}may not have seen {jobs} of the running release"
