@@ -130,9 +130,9 @@ def test_a_scheduled_drill_does_not_block_the_daemon(node, snapshot):  # noqa: F
     try:
         wait_for_its_container(node)
         restore.stage(node, snapshot, KEY, "transfer")
-        wait_until("the end of the drill", lambda: drills._running.output() is not None, within_s=120)
+        wait_until("the end of the drill", lambda: drills._job.collect() is not None, within_s=120)
     finally:
-        drills._running.close()
+        drills._job.cancel()
 
 
 def test_a_command_names_the_holder_of_the_lock_that_it_waits_for(node, capsys):  # noqa: F811

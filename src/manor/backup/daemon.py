@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from manor.backup import deferred, drill, due, sets
 from manor.backup.continuous import maintenance, service
+from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.drill_lock import volumes_being_read
 from manor.backup.due import RETRY_AFTER_MS as RETRY_AFTER_MS
 from manor.backup.due import is_due as is_due
@@ -21,7 +22,6 @@ from manor.backup.pending_swap import is_being_replaced
 from manor.backup.restore_points import publish_point
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
-from manor.kernel.forked_call import ForkedCall
 from manor.model.backup_status import LATE_AFTER_MS, BackupFailure
 from manor.model.cron import last_due, next_due
 from manor.verwalter.backup_files import read_backup_status
@@ -182,38 +182,34 @@ def run_due_drill(node: Node) -> None:
 class _Drills:
     """Runs one drill at a time in a child process, so that the backups go on meanwhile."""
 
-    _running: ForkedCall | None = None
+    def __init__(self) -> None:
+        self._job = Job(Outcome[None])
 
     def start_due_drill(self, node: Node) -> None:
-        if self._running is not None and self._running.output() is not None:
-            self._running.close()
-            self._running = None
-        if self._running is None and _due_drill(node) is not None:
-            self._running = ForkedCall(partial(run_due_drill, node))
+        self._job.reap("the drill")
+        if not self._job.is_running and _due_drill(node) is not None:
+            self._job.start(partial(run_due_drill, node))
 
 
 class _ContinuousBackups:
     """Keeps their child process running while there is a window."""
 
-    _running: ForkedCall | None = None
-    _is_clean = False
+    def __init__(self) -> None:
+        self._job = Job(Outcome[None])
+        self._is_clean = False
 
     def supervise(self, node: Node) -> None:
-        if self._running is not None and self._running.output() is not None:
-            self._running.close()
-            self._running = None
+        self._job.reap("continuous backups")
         if node.config().window_s:
-            _await_first_uploads(node)
-        if self._running is None and node.config().window_s:
-            self._running = ForkedCall(partial(service.run, node))
             self._is_clean = False
-        elif self._running is None and not self._is_clean:
+            _await_first_uploads(node)
+            if not self._job.is_running:
+                self._job.start(partial(service.run, node))
+        elif not (self._job.is_running or self._is_clean):
             self.stop(node)
 
     def stop(self, node: Node) -> None:
-        if self._running is not None:
-            self._running.close()
-            self._running = None
+        self._job.cancel()
         maintenance.remove_leftovers(node)
         self._is_clean = True
 

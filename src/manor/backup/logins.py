@@ -23,6 +23,7 @@ from manor.config.program_errors import last_errors
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.state import Record
+from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.validation.results import Instance
 from manor.lithos.validation.secrets import BadSecret
 from manor.shell import shell_script
@@ -78,9 +79,7 @@ def without_authentication(volume: Path, directory: str, server: Server) -> Iter
     """Put a file into a staged data directory with which its server asks for no password, for the time of the block."""
     name, content = _OPEN_DOORS[server]
     aside = f".{name}.manor"
-    with contextlib.ExitStack() as undo:
-        top = open_beneath_no_symlinks(volume, directory, os.O_RDONLY | os.O_DIRECTORY)
-        undo.callback(os.close, top)
+    with closing_fd(open_beneath_no_symlinks(volume, directory, os.O_DIRECTORY)) as top, contextlib.ExitStack() as undo:
         with contextlib.suppress(FileNotFoundError):
             os.rename(name, aside, src_dir_fd=top, dst_dir_fd=top)
             undo.callback(os.rename, aside, name, src_dir_fd=top, dst_dir_fd=top)

@@ -25,6 +25,7 @@ from manor.model.wal_copies import DIRECTORY as WAL_COPIES_DIRECTORY
 from manor.trust.node_name import node_name
 from manor.verwalter.backup_files import STATUS_FILE, read_backup_status
 from manor.verwalter.volume_files import find_current_local_volume, find_volume
+from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
 
@@ -84,9 +85,12 @@ class Node:
     def pin(self, key: str) -> VolumePin | None:
         return read_pins(self.schedule()).get(key)
 
+    def volume(self, key: str) -> Volume:
+        return find_volume(self.master, key)
+
     def target(self, key: str) -> Target:
         sandbox, _, name = key.partition("/")
-        return Target(sandbox, name, find_volume(self.master, key).path, self.schedule(), self.master)
+        return Target(sandbox, name, self.volume(key).path, self.schedule(), self.master)
 
     def local_target(self, key: str) -> Target:
         """Return the directory on this node's disk, also of a replicated volume. Raises OutdatedCopy."""

@@ -136,10 +136,14 @@ def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -
     raise CannotCopy("method", f"cannot make a consistent copy of the database: {cause}")
 
 
+def is_settled(file_time_ns: int, now_ns: int) -> bool:
+    """Return whether a file's next change would alter its time. File times are coarse, so a recent one may stay."""
+    return abs(now_ns - file_time_ns) > _COARSE_NS
+
+
 def _settled_files(files: Listing) -> Listing:
-    """Return the files whose next change would alter their entry. File times are coarse, so a recent one may stay."""
     now_ns = time.time_ns()
-    return {path: entry for path, entry in files.items() if abs(now_ns - entry[1]) > _COARSE_NS}
+    return {path: entry for path, entry in files.items() if is_settled(entry[1], now_ns)}
 
 
 def _mark_changed(copy: Path, files: Listing, settled: Listing) -> int:

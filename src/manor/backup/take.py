@@ -72,15 +72,15 @@ def _work_directory(node: Node, key: str, directory: Path, *, wait: bool) -> Ite
     try:
         remove_tree(work)
         work.mkdir()
-        with Volume(node.target(key).path).locked(wait=wait, purpose="the backup"):
+        with node.volume(key).locked(wait=wait, purpose="the backup"):
             yield work
     finally:
         remove_tree(work)
 
 
-def describe(node: Node, key: str) -> Snapshot:
+def describe(node: Node, target: Target) -> Snapshot:
     """Return what any snapshot of a volume records about it. Raises ManorError, OSError."""
-    target = node.target(key)
+    key = f"{target.sandbox}/{target.name}"
     status = node.status(key)
     config = node.config()
     pin = read_pins(target.schedule).get(key)
@@ -115,7 +115,7 @@ def _take(node: Node, key: str, work: Path, set_id: str) -> Snapshot:
     """Store each of the volume's captures, and return the snapshot that a restore uses."""
     target = node.target(key)
     restic = node.restic()
-    snapshot = replace(describe(node, key), set_id=set_id)
+    snapshot = replace(describe(node, target), set_id=set_id)
     place = target.path.resolve()
     is_repository_damaged = damage.prepare_backup(node, key)
     sequence = max((earlier.sequence for earlier in restic.snapshots(key)), default=0)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from manor.backup import daemon, restore
+from manor.backup import daemon, paused_copy, restore
 from manor.backup.continuous import increments, maintenance, moments, second_copy, service
 from manor.backup.continuous.model import Base, Stream
 from manor.backup.continuous.plan import with_later_files
@@ -31,7 +31,7 @@ SEGMENT = 1 << 22
 
 @pytest.mark.slow
 def test_a_volume_returns_to_a_moment_between_two_increments(node, tmp_path, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(increments, "_COARSE_NS", 0)
+    monkeypatch.setattr(paused_copy, "_COARSE_NS", 0)
     pin_volume(node)
     turn_on(node)
     volume = node.target(KEY).path
@@ -67,7 +67,7 @@ def test_a_volume_returns_to_a_moment_between_two_increments(node, tmp_path, mon
 
 @pytest.mark.slow
 def test_an_overdue_increment_leaves_a_gap_but_a_quiet_time_does_not(node, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(increments, "_COARSE_NS", 0)
+    monkeypatch.setattr(paused_copy, "_COARSE_NS", 0)
     pin_volume(node)
     turn_on(node)
     for minutes, changes in ((0, True), (10, False), (20, True), (600, True)):

@@ -23,7 +23,7 @@ def take_base(node: Node, stream: Stream) -> Base:
     """Raises ManorError, OSError, and BlockingIOError if a backup or restore of the volume is running."""
     with take.working_on(node, stream.volume, wait=False) as work:
         target = node.target(stream.volume)
-        snapshot = replace(take.describe(node, stream.volume), method=BASE)
+        snapshot = replace(take.describe(node, target), method=BASE)
         control = wal_files.read_control(target.path, stream.directory)
         if snapshot.generation != stream.generation or not control.is_in_production:
             raise BackupFailed("method", "the database has stopped or was replaced")

@@ -19,7 +19,7 @@ from manor.backup.continuous.repository import INCREMENT_TAG
 from manor.backup.databases import POSTGRES, find_servers
 from manor.backup.model import BackupFailed, Snapshot, Target
 from manor.backup.node import Node, now_ms
-from manor.backup.paused_copy import CannotCopy
+from manor.backup.paused_copy import CannotCopy, is_settled
 from manor.kernel.files import remove_tree, write_whole
 from manor.model.backup_status import UNSAFE
 from manor.volumes.pin import VolumePin, read_pins
@@ -28,7 +28,6 @@ EVERY_S: Final = 240.0  # with the time of a backup, that is at least every five
 _REST_FACTOR: Final = 10  # a volume rests this many times as long as its backup has taken
 _OVERDUE_AFTER_RESTS: Final = 3
 _UNSUITABLE_REST_S: Final = 6 * 3600.0
-_COARSE_NS: Final = 1_000_000_000
 _STATE_FILE: Final = "increment.json"
 
 
@@ -76,7 +75,7 @@ def back_up_changes(node: Node, key: str, *, is_streamable: bool) -> Increment:
         if fingerprint != state.fingerprint or not fingerprint:
             # The number survives the loss of the state, and a clock that is set back.
             sequence = max(state.sequence + 1, now)
-            snapshot = replace(take.describe(node, key), sequence=sequence, gap_since=state.gap_until(now))
+            snapshot = replace(take.describe(node, target), sequence=sequence, gap_since=state.gap_until(now))
             state = _State(fingerprint=fingerprint, sequence=sequence, last=snapshot, inode=target.path.stat().st_ino)
             try:
                 _store(node, target, snapshot, work)
@@ -139,7 +138,7 @@ def _fingerprint(node: Node, target: Target, pin: VolumePin | None) -> str:
         for name in sorted(name for name in (*subdirectories, *names) if not name.endswith("-shm")):
             with contextlib.suppress(FileNotFoundError):
                 status = os.lstat(name, dir_fd=descriptor)
-                if abs(now_ns - status.st_ctime_ns) < _COARSE_NS:
+                if not is_settled(status.st_ctime_ns, now_ns):
                     return ""
                 digest.update(os.fsencode(f"{directory}/{name}\0{status.st_size} {status.st_ctime_ns}\0"))
     return digest.hexdigest()

@@ -1,7 +1,8 @@
-"""Run a continuous backup's slow step in a child process, so that the node's streams go on meanwhile."""
+"""Run a slow step in a child process, so that the node's backups and streams go on meanwhile."""
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
@@ -53,6 +54,12 @@ class Job(Generic[_Result]):
         if not output:
             return Outcome(failure=BackupFailure(cause="killed", text="its process was killed, or has crashed"))
         return msgspec.json.decode(output, type=self._outcome)
+
+    def reap(self, subject: str) -> bool:
+        """Collect a call whose result is not needed, and log its failure. Return whether it has just ended."""
+        if (outcome := self.collect()) is not None and outcome.failure is not None:
+            print(f"<3>{subject}: {outcome.failure.text}", file=sys.stderr, flush=True)
+        return outcome is not None
 
     def cancel(self) -> None:
         if self._call is not None:

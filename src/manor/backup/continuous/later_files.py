@@ -5,10 +5,9 @@ That one alone would not do: it lacks what was deleted after the moment, which m
 
 from __future__ import annotations
 
-import contextlib
 import os
 import stat
-from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from datetime import datetime
 from pathlib import Path, PurePosixPath
 from typing import IO, Final
@@ -20,6 +19,7 @@ from manor.backup.model import LaterFiles
 from manor.backup.restic import Restic, literal_pattern
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.lithos.instance.own_ids import closing_fd
 
 _TOP: Final = "/files"
 _PATTERNS_AT_ONCE: Final = 500
@@ -80,10 +80,5 @@ def _merge(source: Path, target: int) -> None:
             os.rename(entry.path, entry.name, dst_dir_fd=target)
 
 
-@contextlib.contextmanager
-def _directory(top: Path | int, path: str) -> Iterator[int]:
-    descriptor = open_beneath_no_symlinks(top, path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
+def _directory(top: Path | int, path: str) -> AbstractContextManager[int]:
+    return closing_fd(open_beneath_no_symlinks(top, path, os.O_DIRECTORY))

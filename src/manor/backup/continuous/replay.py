@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import stat
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from manor.backup.model import BackupFailed, Recovery, Replay
 from manor.backup.restic import Restic
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.lithos.instance.own_ids import closing_fd
 
 _REMEDY: Final = "choose an earlier moment with --at, or a scheduled backup with --snapshot"
 
@@ -91,9 +91,7 @@ def _add_piece(restic: Restic, piece: Piece, directory: Path, scratch: Path) -> 
 
 def install_wal(wal: FetchedWal, data: Path) -> None:
     """Make the segments the `pg_wal` of a downloaded base."""
-    with contextlib.ExitStack() as opened:
-        top = open_beneath_no_symlinks(data, wal.stream.directory, os.O_RDONLY | os.O_DIRECTORY)
-        opened.callback(os.close, top)
+    with closing_fd(open_beneath_no_symlinks(data, wal.stream.directory, os.O_DIRECTORY)) as top:
         with wal_files.opened(data, f"{wal.stream.directory}/global/pg_control") as control:
             status = os.fstat(control)
         # The server decides by these modes whether its group may read the files.

@@ -5,7 +5,6 @@ verwalter chooses that node, and stores the copy there; see `verwalter/wal_copie
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from pathlib import Path
@@ -24,6 +23,7 @@ from manor.backup.node import Node, now_ms
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.lithos.instance.own_ids import closing_fd
 from manor.model.wal_copies import CHUNK_BYTES, HEADER_FILE, RELAY_PATH, WalChunk
 
 _HEARTBEAT_S: Final = 30.0
@@ -106,15 +106,12 @@ def upload_copy(node: Node, copy: Path) -> None:
     The directory belongs to verwalter's user, so root follows no link in it.
     """
     name = str(copy.relative_to(node.wal_copies))
-    with contextlib.ExitStack() as stack:
-        directory = open_beneath_no_symlinks(node.wal_copies, name, os.O_RDONLY | os.O_DIRECTORY)
-        stack.callback(os.close, directory)
+    with closing_fd(open_beneath_no_symlinks(node.wal_copies, name, os.O_DIRECTORY)) as directory:
         piece = _read_piece(Path(f"/proc/self/fd/{directory}"))
         if piece is not None and piece.stream.cluster == node.config().cluster:
             store_piece(node.restic(), piece, directory)
-        if is_silent(copy):
-            parent = open_beneath_no_symlinks(node.wal_copies, os.path.dirname(name), os.O_RDONLY | os.O_DIRECTORY)
-            stack.callback(os.close, parent)
+    if is_silent(copy):
+        with closing_fd(open_beneath_no_symlinks(node.wal_copies, os.path.dirname(name), os.O_DIRECTORY)) as parent:
             remove_tree(copy.name, dir_fd=parent)
 
 

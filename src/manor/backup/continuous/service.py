@@ -181,18 +181,15 @@ class Service:
             volume.is_awaited = is_awaited
 
     def _upload_silent_copies(self) -> None:
-        if (outcome := self._copies.collect()) is not None and outcome.failure is not None:
-            print(f"<3>another node's WAL: {outcome.failure.text}", file=sys.stderr, flush=True)
+        self._copies.reap("another node's WAL")
         if self._copies.is_due:
             self._copies.wait_for(_RETRY_AFTER_S)
             if any(map(second_copy.is_silent, second_copy.find_copies(self._node))):
                 self._copies.start(partial(maintenance.upload_silent_copies, self._node))
 
     def _maintain(self) -> None:
-        if (outcome := self._maintenance.collect()) is not None:
+        if self._maintenance.reap("expired continuous backups stay"):
             self._summary.expire()
-            if outcome.failure is not None:
-                print(f"<3>expired continuous backups stay: {outcome.failure.text}", file=sys.stderr, flush=True)
         if self._maintenance.is_due:
             self._maintenance.wait_for(_MAINTAIN_EVERY_S)
             # Two readings of the clock must agree that something is old.

@@ -19,6 +19,7 @@ from typing import Final
 
 from manor.backup.continuous.model import Stream
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.lithos.instance.own_ids import closing_fd
 
 SEGMENT_NAME: Final = re.compile("[0-9A-F]{24}")
 PAGE_HEADER: Final = struct.Struct("<2xH4xQ8x")  # flags, and the page's own position
@@ -54,13 +55,10 @@ class Control:
 @contextlib.contextmanager
 def opened(top: Path, path: str) -> Iterator[int]:
     """Yield the descriptor of a regular file. Raises OSError."""
-    descriptor = open_beneath_no_symlinks(top, path, os.O_RDONLY | os.O_NONBLOCK)
-    try:
+    with closing_fd(open_beneath_no_symlinks(top, path, os.O_RDONLY | os.O_NONBLOCK)) as descriptor:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             raise FileNotFoundError(f"{path} is no regular file")
         yield descriptor
-    finally:
-        os.close(descriptor)
 
 
 def read_control(volume: Path, directory: str) -> Control:
@@ -77,11 +75,8 @@ def read_control(volume: Path, directory: str) -> Control:
 
 def read_sizes(volume: Path, directory: str, control: Control) -> tuple[int, int] | None:
     """Return the bytes of a segment and of a page, or None if `pg_wal` has no segment of this database."""
-    descriptor = open_beneath_no_symlinks(volume, f"{directory}/pg_wal", os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with closing_fd(open_beneath_no_symlinks(volume, f"{directory}/pg_wal", os.O_DIRECTORY)) as descriptor:
         names = sorted(filter(SEGMENT_NAME.fullmatch, os.listdir(descriptor)))
-    finally:
-        os.close(descriptor)
     for name in names:
         with contextlib.suppress(OSError, struct.error), opened(volume, f"{directory}/pg_wal/{name}") as file:
             system_id, segment_bytes, page_bytes = _SEGMENT_HEADER.unpack(os.pread(file, _SEGMENT_HEADER.size, 0))

@@ -61,14 +61,15 @@ def may_start(schedule: ScheduleData, node: str, instance: str, *, writes_to_hos
 
 def has_startable_data(schedule: ScheduleData, node: str) -> bool:
     """Return whether `manor node start-services` would start some service whose volumes are on a node."""
+    instances: list[str] = []
     for role, part in role_parts(schedule).items():
         state = role_state(schedule, role)
-        for daemon in () if state is None else {name for slot in state.slots.values() for name in slot.daemons}:
-            instance = f"{part.sandbox}/{daemon}-a.0"
-            is_pinned = not read_pins(schedule).keys().isdisjoint(volumes_of(schedule, instance) or ())
-            if is_pinned and may_start(schedule, node, instance):
-                return True
-    return False
+        daemons = () if state is None else {name for slot in state.slots.values() for name in slot.daemons}
+        instances += [f"{part.sandbox}/{daemon}-a.0" for daemon in daemons]
+    pins = read_pins(schedule) if instances else {}
+    own = {key for key, pin in pins.items() if pin.host == node}
+    with_data = (instance for instance in instances if own.intersection(volumes_of(schedule, instance) or ()))
+    return any(may_start(schedule, node, instance) for instance in with_data)
 
 
 def _why_not_on(
