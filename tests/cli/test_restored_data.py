@@ -99,3 +99,14 @@ def test_the_release_of_a_backup_counts_only_in_its_own_project_and_cluster(into
     known = facts([taken(2, release="v1", cluster=cluster)], {DATA: pin()} if cluster == "own" else {})
     plan = plan_restore(RestoreRequest(name="shop", into=into), known)
     assert restored_releases(plan, known) == {f"{into or 'shop'}/data": release}
+
+
+def test_undoing_a_restore_does_not_doubt_the_migrations(shop, monkeypatch, capsys):
+    plan = LoadPlan(volume=SimpleNamespace(name=DATA), node="node1", warning="", is_of_running_release=True)
+    monkeypatch.setattr(volumes, "prepare_load", lambda *_: plan)
+    monkeypatch.setattr(volumes, "confirm_and_fence", lambda *_, **__: None)
+    monkeypatch.setattr(volumes, "run_load", lambda *_: None)
+    access = SimpleNamespace(schedule=lambda: shop.cluster.view().schedule, say=print, set_fences={})
+    capsys.readouterr()
+    volumes.Volumes(access).load(SimpleNamespace(name=DATA, file=None, node=None, yes=False))
+    assert capsys.readouterr().out == "shop/data is loaded on node1\n"

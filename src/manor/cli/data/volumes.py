@@ -126,7 +126,9 @@ class Volumes:
 
     def load(self, options: argparse.Namespace) -> None:
         plan = prepare_load(self._access, LoadRequest(name=options.name, source=options.file, node=options.node))
-        warnings = [*filter(None, [plan.warning]), *self._migration_warnings(plan.volume.name)]
+        warnings = [plan.warning] if plan.warning else []
+        if not plan.is_of_running_release:
+            warnings += self._migration_warnings(plan.volume.name)
         for warning in warnings:
             self._access.say(f"warning: {warning}")
         refusal = "nothing was loaded; name the right directory, or add --yes to load this one"
