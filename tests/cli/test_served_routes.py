@@ -8,6 +8,7 @@ import pytest
 
 from manor.cli.projects import deploy, down, restart
 from manor.client.connection import Connection
+from manor.client.failed_requests import warning_of_failed_requests
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.execute import executor, follow, ingress_changes, served_routes
 from manor.deployment.execute.verifier import verify
@@ -18,7 +19,7 @@ from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes
-from manor.model.ingress.status import certificates_digest, options_digest, routes_digest
+from manor.model.ingress.status import certificates_digest, options_digest, page_checksum, routes_digest
 from manor.model.responses import Leader, Status
 from tests.client.clock import virtual_clock
 from tests.compose.unbuilt_release import release_with
@@ -120,7 +121,12 @@ def test_an_older_node_is_named():
 def port_taken():
     """An agent of a cluster whose only node cannot open the port."""
     responses = {
-        "/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES), "errors": {"shop/db": "taken"}}}},
+        "/v1/schedule": {
+            "data": {
+                "roles": {"shop": {"version": "v1"}},
+                "network": {"ingress": msgspec.to_builtins(ROUTES), "errors": {"shop/db": "taken"}},
+            }
+        },
         "/v1/certificates": [],
         "/v1/nodes": {},
         "/v1/delivery/base/shop/v1": {"release": {}},
@@ -203,6 +209,38 @@ def test_maintenance_is_awaited_on_each_node_that_can_tell(before, after):
 
     ingress_changes.wait_for_maintenance(SimpleNamespace(get=get), "shop", [], is_on=bool(after))
     assert not left
+
+
+def test_another_maintenance_page_is_awaited_until_nginx_serves_it():
+    old, new = ({"in_maintenance": ["shop/web"], "pages": {"shop": page_checksum(page)}} for page in ("old", "new"))
+    left = [node(**old), node({"text": "it does not apply its new routes"}), node(**new, routes=None), node(**new)]
+    schedule = {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES)}}}
+
+    def get(path, kind=None):
+        return schedule if path == "/v1/schedule" else msgspec.convert({"a": left.pop(0)}, kind)
+
+    ingress_changes.wait_for_maintenance(SimpleNamespace(get=get), "shop", [], is_on=True, page="new")
+    assert not left
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_change_counts_the_requests_that_the_ingress_has_failed_meanwhile(fails):
+    def counts(**causes):
+        return node(failed_requests={"shop/web": causes, "blog/web": causes})
+
+    before = {"a": counts(refused=5, timeout=1), "restarted": counts(expired=9), "late": {}}
+    first = before | {"a": counts(refused=6, timeout=1)}
+    last = {"a": counts(refused=7, timeout=1, expired=3), "restarted": counts(expired=4), "late": counts(closed=8)}
+    left = [before, first]
+    agent = SimpleNamespace(get=lambda _path, kind: msgspec.convert(left.pop(0) if left else last, kind))
+    warnings = []
+    with contextlib.suppress(DeployFailed), warning_of_failed_requests(Connection(agent), ["shop"], warnings.append):
+        if fails:
+            raise DeployFailed("it was rolled back")
+    assert warnings == [
+        "shop/web: the ingress failed 9 requests meanwhile: "
+        "7 waited for a new instance until `update.max-wait` ran out; 2 found no ready instance"
+    ]
 
 
 def test_certificates_are_awaited_on_each_node_that_can_tell():

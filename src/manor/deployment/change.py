@@ -8,6 +8,7 @@ from importlib import import_module
 
 from msgspec.structs import replace
 
+from manor.client.failed_requests import warning_of_failed_requests
 from manor.client.killed_servers import warning_of_kills
 from manor.deployment.execute.executor import deliver_releases, execute, report_unchanged
 from manor.deployment.execute.silent_nodes import require_managed_nodes, warn_of_silent_nodes
@@ -59,8 +60,11 @@ def apply_changes(
     on_accepted(plans)
     plans = deliver_releases(session, plans, options.version)
     on_delivered()
-    may_stop = not all(plan.is_empty for plan in plans)
-    with warning_of_kills(session.connection, session.note) if may_stop else contextlib.nullcontext():
+    with contextlib.ExitStack() as warnings:
+        if not all(plan.is_empty for plan in plans):
+            warnings.enter_context(warning_of_kills(session.connection, session.note))
+        if replaced := [plan.project for plan in plans if plan.release or plan.services_to(Action.RESTART)]:
+            warnings.enter_context(warning_of_failed_requests(session.connection, replaced, session.warn))
         for plan in plans:
             execute(session, plan, options)
         report_unchanged(session, plans)

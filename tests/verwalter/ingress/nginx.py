@@ -9,8 +9,11 @@ import sys
 import tempfile
 from pathlib import Path
 
+import msgspec
+
 from manor.kernel import namespaces, netlink
 from manor.kernel.files import write_whole
+from manor.model.ingress.status import IngressStatus
 from manor.verwalter.ingress.nginx import IngressPlan
 from manor.verwalter.ingress.stored_plan import encode_plan
 from tests.lithos.machine import PATIENCE_S
@@ -18,13 +21,15 @@ from tests.lithos.network.lan import Namespace
 
 
 class Ingress(contextlib.ExitStack):
-    """Every service's address is 127.0.0.2."""
+    """Every service has the same address. `network` is a node to run on."""
 
-    def __init__(self):
+    def __init__(self, network=None, address="127.0.0.2"):
         super().__init__()
-        self.network, self.process = Namespace(namespaces.new_network_namespace()), None
-        self.callback(os.close, self.network.handle)
-        netlink.configure(self.network.handle, "lo")
+        self.network, self.address, self.process = network, address, None
+        if network is None:
+            self.network = Namespace(namespaces.new_network_namespace())
+            self.callback(os.close, self.network.handle)
+            netlink.configure(self.network.handle, "lo")
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="ingress")))
         self.directory.chmod(0o755)
         self.logs = self.directory / "logs"
@@ -36,7 +41,7 @@ class Ingress(contextlib.ExitStack):
         return process
 
     def serve(self, routes, **options):
-        plan = IngressPlan(routes=routes, addresses={one.service: "127.0.0.2" for one in routes}, **options)
+        plan = IngressPlan(routes=routes, addresses={one.service: self.address for one in routes}, **options)
         write_whole(self.directory / "plan.json", encode_plan(plan))
         if self.process is None:
             self.process = self.start_runner()
@@ -50,6 +55,9 @@ class Ingress(contextlib.ExitStack):
         """None until the first plan was applied."""
         file = self.directory / "status.json"
         return json.loads(file.read_text()) if file.exists() else None
+
+    def status(self):
+        return msgspec.json.decode((self.directory / "serving.json").read_bytes(), type=IngressStatus)
 
     def request(self, host, path="/", *, port=80, body=None, headers=(), tls=None):
         """Status and text; status 0 if the connection or the handshake fails."""

@@ -15,8 +15,9 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.multiprocess import MultiProcessCollector
 
 from manor.lithos.formats.ingress_ports import read_ingress_ports
+from manor.model.ingress.maintenance import Maintenance
 from manor.model.ingress.routes import declared_routes
-from manor.model.ingress.status import options_digest, routes_digest
+from manor.model.ingress.status import options_digest, page_checksum, routes_digest
 from manor.verwalter.ingress import nginx
 from manor.verwalter.ingress.runner import Nginx
 from tests.lithos.machine import PATIENCE_S, wait_until
@@ -32,6 +33,9 @@ class Echo(BaseHTTPRequestHandler):
         if self.headers["Upgrade"] and self.headers["Connection"] == "upgrade":
             self.wfile.write(b"HTTP/1.1 101 OK\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n")
             self.wfile.write(self.rfile.readline())
+            return
+        if self.path == "/busy":
+            self.wfile.write(b"HTTP/1.0 503 Busy\r\n\r\n")
             return
         if self.path.endswith("crash=1"):
             return
@@ -67,6 +71,27 @@ def test_http_defaults_and_metrics(ingress):
     assert registry.get_sample_value("manor_ingress_requests_total", labels | {"code": "200"}) == 3
     (ingress.directory / "plan.json").unlink()
     assert ingress.process.wait(PATIENCE_S) == 0 and ingress.request("shop.test")[0] == 0
+
+
+def test_a_maintenance_page_is_reported_only_once_visitors_get_it(ingress):
+    for page in ("back at 1", "back at 2", "back at 3"):
+        ingress.serve(SHOP, maintenance={"shop": Maintenance(services=("*",), page=page)})
+        wait_until(lambda page=page: ingress.status().pages == {"shop": page_checksum(page)})
+        assert ingress.request("shop.test") == (503, page)
+
+
+def test_only_the_requests_that_the_ingress_fails_itself_are_counted(ingress):
+    others = [
+        route
+        for name in ("down", "closed")
+        for route in declared_routes(f"{name}/web", {"domains": [f"{name}.test:9"]})
+    ]
+    ingress.serve(SHOP + others, maintenance={"closed": Maintenance(services=("*",))})
+    wait_until(lambda: ingress.status().pages)
+    requests = [("shop", "/busy"), ("closed", "/"), ("shop", "/"), ("down", "/"), ("down", "/"), ("shop", "/?crash=1")]
+    assert [ingress.request(f"{name}.test", path)[0] for name, path in requests] == [503, 503, 200, 503, 503, 502]
+    expected = {"down/web": {"refused": 2}, "shop/web": {"closed": 1}}
+    wait_until(lambda: ingress.status().failed_requests == expected, lambda: str(ingress.status()))
 
 
 def test_new_routes_are_reported_only_once_nginx_serves_them(ingress):

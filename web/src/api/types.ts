@@ -377,6 +377,8 @@ export type IngressStatus = {
   balancing?: number | null
   in_maintenance?: Array<string> | null
   certificates?: number | null
+  pages?: Record<string, number> | null
+  failed_requests?: Record<string, Record<string, number>>
 }
 
 export type Instance = {

@@ -16,6 +16,7 @@ from manor.features import Feature
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 
 DEFAULT_PAGE: Final = Path("maintenance.html")
+_EMPTY_PAGE: Final = "\n"  # the leader takes an empty text for no page, and keeps the one before
 
 
 def _arguments(parser: Parser) -> None:
@@ -31,7 +32,7 @@ def _read_page(file: Path) -> str:
             content = stream.read(PAGE_BYTES_MAX + 1)
         if len(content) > PAGE_BYTES_MAX:
             raise ManorError(f"{file} exceeds {PAGE_BYTES_MAX // 1024} KiB; load its images from another site")
-        return content.decode("utf-8-sig")
+        return content.decode("utf-8-sig") or _EMPTY_PAGE
     except (OSError, UnicodeError) as error:
         raise ManorError(f"cannot read {file}: {error}; name an HTML file in UTF-8 with --page") from error
 
@@ -48,7 +49,7 @@ def _run(context: Context) -> None:
     services = ", ".join(names) or "all services"
     with changes.attempt(project, f"{project}: maintenance is set to {options.mode} for {services}"):
         send_action(context.agent, project, action="maintenance", on=is_on, daemons=names, page=page)
-    wait_for_maintenance(context.agent, project, names, is_on=is_on)
+    wait_for_maintenance(context.agent, project, names, is_on=is_on, page=page)
     print(f"{project}: maintenance is {options.mode} for {services}")
 
 

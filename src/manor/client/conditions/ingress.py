@@ -14,7 +14,7 @@ import msgspec
 from manor.client.snapshot import Snapshot
 from manor.client.wait import Done, Outcome, Waiting
 from manor.model.ingress.routes import Route, scheduled_routes
-from manor.model.ingress.status import certificates_digest, has_applied
+from manor.model.ingress.status import certificates_digest, has_applied, page_checksum
 from manor.model.reports import NodeReport
 from manor.model.responses import CertificateInfo
 
@@ -40,8 +40,13 @@ def routes_withdrawn(snapshot: Snapshot) -> Outcome[list[str]]:
     return Done(behind)
 
 
-def maintenance_applied(role: str, daemons: Collection[str], is_on: bool, snapshot: Snapshot) -> Outcome[Unconfirmed]:
-    """Wait until every ingress shows the maintenance page of these daemons, or of all, or no longer does."""
+def maintenance_applied(
+    role: str, daemons: Collection[str], is_on: bool, snapshot: Snapshot, page: str | None = None
+) -> Outcome[Unconfirmed]:
+    """Wait until every ingress shows the maintenance page of these daemons, or of all, or no longer does.
+
+    With `page`, it has to be that one.
+    """
     routes = scheduled_routes(snapshot.schedule)
     services = {route.service for route in routes if route.role == role and route.is_http}
     if daemons:
@@ -49,9 +54,16 @@ def maintenance_applied(role: str, daemons: Collection[str], is_on: bool, snapsh
     wanted = services if is_on else set()
 
     def has_confirmed(_node: str, report: NodeReport | None) -> bool:
-        if report is None:
+        if report is None or not services:
             return not services
-        if report.ingress is None or report.ingress.in_maintenance is None:
+        if report.ingress is None:
+            return True
+        if not _is_settled(report):
+            return False
+        pages = report.ingress.pages
+        if page is not None and pages is not None and pages.get(role) != page_checksum(page):
+            return False
+        if report.ingress.in_maintenance is None:
             return True
         return services.intersection(report.ingress.in_maintenance) == wanted
 

@@ -42,8 +42,10 @@ def wait_for_withdrawal(agent: Client, warn: Callable[[str], None]) -> None:
         warn(f"{name_nodes(behind)} may still serve removed ports and domains; see `manor status`")
 
 
-def wait_for_maintenance(agent: Client, role: str, daemons: Collection[str], *, is_on: bool) -> None:
-    _require_applied(_wait(agent, partial(maintenance_applied, role, daemons, is_on)))
+def wait_for_maintenance(
+    agent: Client, role: str, daemons: Collection[str], *, is_on: bool, page: str | None = None
+) -> None:
+    _require_applied(_wait(agent, partial(maintenance_applied, role, daemons, is_on, page=page)))
 
 
 def wait_for_refusals(agent: Client, role: str, sandboxes: Mapping[str, SandboxConfig]) -> None:

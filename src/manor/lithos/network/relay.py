@@ -29,6 +29,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from manor.kernel import cgroups
+from manor.model.ingress.failures import Cause
 from manor.unavailable_page import UNAVAILABLE_PAGE
 
 MODULE: Final = "manor.lithos.network.relay"
@@ -43,10 +44,6 @@ CHUNK_BYTES: Final = 65_536
 _SO_ORIGINAL_DST: Final = 80  # linux/netfilter_ipv4.h
 _ESTABLISHED: Final = b"\x01"  # the first byte of struct tcp_info
 _HTTP_REQUEST: Final = re.compile(rb"[A-Z]+ \S+ HTTP/1\.[01]\r\n")
-_UNAVAILABLE: Final = (
-    "HTTP/1.1 503 Service Temporarily Unavailable\r\nContent-Type: text/html\r\nRetry-After: 5\r\n"
-    f"Content-Length: {len(UNAVAILABLE_PAGE)}\r\nConnection: close\r\n\r\n{UNAVAILABLE_PAGE}"
-).encode()
 
 Address = tuple[str, int]
 
@@ -94,17 +91,17 @@ class Relay:
             destination = _original_destination(client)
             if destination == self._address:  # it was not redirected
                 return
-            server = await self._wait_for_server(client, destination)
+            is_full = self._waiting[destination[0]] >= WAITING_MAX
+            server = None if is_full else await self._wait_for_server(client, destination)
             if server is not None:
                 with server:
                     await _copy_both_ways(client, server)
             elif client.getpeername()[0] == self._address[0] and _is_http(client):
-                await _send_unavailable(client)  # the ingress would report a reset as the service's own error
+                # The ingress would report a reset as the service's own error.
+                await _send_unavailable(client, Cause.PAUSE_FULL if is_full else Cause.PAUSE_EXPIRED)
 
     async def _wait_for_server(self, client: socket.socket, destination: Address) -> socket.socket | None:
         service = destination[0]
-        if self._waiting[service] >= WAITING_MAX:
-            return None
         self._waiting[service] += 1
         try:
             if destination not in self._queues:
@@ -199,10 +196,15 @@ def _is_abandoned_request(client: socket.socket) -> bool:
     return client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != _ESTABLISHED and _is_http(client)
 
 
-async def _send_unavailable(client: socket.socket) -> None:
+async def _send_unavailable(client: socket.socket, cause: Cause) -> None:
+    response = (
+        "HTTP/1.1 503 Service Temporarily Unavailable\r\nContent-Type: text/html\r\nRetry-After: 5\r\n"
+        f"Manor-Pause: {cause}\r\n"
+        f"Content-Length: {len(UNAVAILABLE_PAGE)}\r\nConnection: close\r\n\r\n{UNAVAILABLE_PAGE}"
+    )
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(LINGER_S):
-        await loop.sock_sendall(client, _UNAVAILABLE)
+        await loop.sock_sendall(client, response.encode())
         client.shutdown(socket.SHUT_WR)
         # Read on, or a reset could overtake the response.
         while await loop.sock_recv(client, CHUNK_BYTES):  # noqa: ASYNC110

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from manor.model.ingress.failures import FailureCounts
+
 if TYPE_CHECKING:
     from manor.model.ingress.routes import Route
 
@@ -35,6 +37,8 @@ class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
     balancing: int | None = None  # `balancing_digest` of the applied routes; None from an older release
     in_maintenance: list[str] | None = None  # the routed services that show the page; None from an older release
     certificates: int | None = None  # `certificates_digest` of those in use; None from an older release
+    pages: dict[str, int] | None = None  # role -> `page_checksum` of its maintenance page; None from an older release
+    failed_requests: FailureCounts = {}  # since the ingress started
 
 
 def routes_digest(routes: Iterable[Route]) -> int:
@@ -53,6 +57,11 @@ def balancing_digest(routes: Iterable[Route]) -> int:
     """Return a digest of how the routes choose an instance. It must not change either."""
     keys = ((str(route), route.sticky, route.host_mode) for route in routes if route.sticky or route.host_mode)
     return zlib.crc32(b"".join(sorted(map(msgspec.json.encode, keys))))
+
+
+def page_checksum(page: str | None) -> int:
+    """Return a checksum of a maintenance page, or of the default one. It must not change either."""
+    return zlib.crc32((page or "").encode())
 
 
 def chain_checksum(pem: str) -> int:

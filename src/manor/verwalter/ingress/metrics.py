@@ -9,10 +9,12 @@ import fcntl
 import functools
 import os
 import select
+import threading
 import time
 from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
+from manor.model.ingress.failures import FailureCounts
 from manor.model.ingress.outcomes import METRIC, OUTCOMES, OutcomeCounter
 from manor.verwalter.ingress.access_log import AccessLog, Batch
 
@@ -22,16 +24,35 @@ BATCH_S_MAX: Final = 0.1
 BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 
 
+class FailureCounter:
+    """Counts the requests that the ingress itself has failed. `counts` is replaced, so any thread may read it."""
+
+    def __init__(self) -> None:
+        self.counts: FailureCounts = {}
+        self._lock = threading.Lock()
+
+    def add(self, service: str, cause: str, count: int) -> None:
+        with self._lock:
+            causes = self.counts.get(service, {})
+            self.counts = self.counts | {service: causes | {cause: causes.get(cause, 0) + count}}
+
+    def keep_only(self, services: Container[str]) -> None:
+        with self._lock:
+            self.counts = {service: causes for service, causes in self.counts.items() if service in services}
+
+
 def count_requests(
     pipe: int,
     versions: Mapping[str, str] = {},
     access_log: AccessLog | None = None,
     in_maintenance: Container[str] = (),
+    failures: FailureCounter | None = None,
 ) -> None:
-    """Read lines `ROLE/DAEMON STATUS SECONDS` for ever. Equal lines are counted together, which keeps this cheap.
+    """Read lines `ROLE/DAEMON STATUS[:CAUSE] SECONDS` for ever. Equal lines are counted together, for speed.
 
     `versions` maps `ROLE/DAEMON` to its version label, and may be updated by another thread. What follows a
     tab in a line goes to `access_log`. The requests of services that are `in_maintenance` have no outcome.
+    A line with a cause is added to `failures`.
     """
     pause_s = 0.0
     with contextlib.suppress(OSError):  # the pause needs a pipe that does not fill meanwhile
@@ -61,7 +82,10 @@ def count_requests(
             access_log.submit(batch)
         for line, count in counts.items():
             with contextlib.suppress(ValueError, OSError):  # nginx would block if this thread ended
-                service, code, seconds = line.decode().split()[:3]
+                service, status, seconds = line.decode().split()[:3]
+                code, _, cause = status.partition(":")
+                if cause and failures is not None:
+                    failures.add(service, cause, count)
                 values = *service.split("/"), versions.get(service, "")
                 if code == "503" and service in in_maintenance:
                     planned.labels(*values, code, "true").inc(count)

@@ -9,7 +9,7 @@ import msgspec
 from manor.model.ingress.maintenance import Maintenance
 from manor.model.ingress.proxies import TrustedProxies
 from manor.model.ingress.routes import Route
-from manor.model.ingress.status import certificates_digest, chain_checksum
+from manor.model.ingress.status import certificates_digest, chain_checksum, page_checksum
 
 _Address = Annotated[str, msgspec.Meta(pattern=r"\A[0-9.]+\Z")]
 
@@ -29,6 +29,10 @@ class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def certificates_digest(self) -> int:
         return certificates_digest({domain: chain_checksum(pem) for domain, pem in self.certificates.items()})
+
+    @property
+    def page_checksums(self) -> dict[str, int]:
+        return {role: page_checksum(maintenance.page) for role, maintenance in self.maintenance.items()}
 
     @property
     def services_in_maintenance(self) -> set[str]:

@@ -37,6 +37,7 @@ from manor.verwalter.settings import Settings
 CHECK_INTERVAL_S: Final = 5.0  # for changed sandboxes and labels, and for the ingress' status
 PENDING_INTERVAL_S: Final = 0.1  # while the ingress has yet to apply new routes
 START_WITHIN_S: Final = 30.0
+_STATUS_INTERVAL_S: Final = 1.0  # for a changed status, such as a count of failed requests
 
 
 class CertificateSource(Protocol):
@@ -75,6 +76,7 @@ def _serves(status: IngressStatus, plan: IngressPlan) -> bool:
     return (
         has_applied(status, plan.routes)
         and status.in_maintenance in (None, sorted(plan.services_in_maintenance))
+        and status.pages in (None, plan.page_checksums)
         and status.certificates in (None, plan.certificates_digest)
     )
 
@@ -103,6 +105,7 @@ class IngressPublisher:
         self._schedule: Mapping[str, Any] | None = None
         self._changed = asyncio.Event()
         self._missing_since: float | None = None
+        self._status_stamp: int | None = None  # of the status that was last read
 
     def want(self, envelope: Envelope) -> None:
         """Take the schedule that is now in force."""
@@ -121,8 +124,9 @@ class IngressPublisher:
             interval_s = PENDING_INTERVAL_S if self.status.routes is None else CHECK_INTERVAL_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(interval_s if scheduled_routes(self._schedule) else None):
-                    await self._changed.wait()
+                    await self._wait_for_change()
             self._changed.clear()
+            self._status_stamp = self._read_status_stamp()
             if self._schedule is None:
                 continue
             status = await self._update(self._schedule)
@@ -132,6 +136,18 @@ class IngressPublisher:
                 self.status = status
                 for callback in self.on_change:
                     callback()
+
+    async def _wait_for_change(self) -> None:
+        """Wait for a `refresh`, or for the ingress to write another status."""
+        while not self._changed.is_set() and self._read_status_stamp() == self._status_stamp:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(None if self._status_stamp is None else _STATUS_INTERVAL_S):
+                    await self._changed.wait()
+
+    def _read_status_stamp(self) -> int | None:
+        with contextlib.suppress(OSError):
+            return Path(self._settings.ingress.runtime_dir, SERVING_FILE).stat().st_mtime_ns
+        return None
 
     async def _update(self, schedule: Mapping[str, Any]) -> IngressStatus:
         digest = routes_digest(scheduled_routes(schedule))
@@ -150,6 +166,8 @@ class IngressPublisher:
             is_enabled=self._has_label(),
             is_reloaded=serving.is_reloaded,
             in_maintenance=serving.in_maintenance,
+            pages=serving.pages,
+            failed_requests=serving.failed_requests,
             certificates=None if serving.certificates is None else scheduled.certificates_digest,
         )
 

@@ -40,7 +40,7 @@ from manor.model.ingress.status import (
 from manor.verwalter.ingress.access_log import AccessLog
 from manor.verwalter.ingress.isolation import rejected_roles, without_roles
 from manor.verwalter.ingress.locations import FILE_PREFIX, location_files
-from manor.verwalter.ingress.metrics import count_requests
+from manor.verwalter.ingress.metrics import FailureCounter, count_requests
 from manor.verwalter.ingress.nginx import (
     PLACEHOLDER,
     PLAN_FILE,
@@ -79,8 +79,11 @@ def main() -> int:
     if access_log is not None:
         threading.Thread(target=access_log.run, daemon=True).start()
     in_maintenance = set[str]()
-    threading.Thread(target=count_requests, args=[pipe, versions, access_log, in_maintenance], daemon=True).start()
+    failures = FailureCounter()
+    counted = [pipe, versions, access_log, in_maintenance, failures]
+    threading.Thread(target=count_requests, args=counted, daemon=True).start()
     applied, retry_at = None, 0.0
+    status = IngressStatus()
     with contextlib.closing(Nginx(directory)) as nginx:
         if sys.argv[3:]:
             nginx.adopt()
@@ -94,6 +97,7 @@ def main() -> int:
                 options = None
                 balancing = None
                 certificates = None
+                pages: dict[str, int] = {}
                 try:
                     plan = _read_plan(plan_file)
                     digest = routes_digest(plan.routes)
@@ -105,12 +109,15 @@ def main() -> int:
                     in_maintenance |= plan.services_in_maintenance
                     problems = nginx.serve(plan)
                     in_maintenance &= plan.services_in_maintenance
+                    failures.keep_only(plan.addresses)
+                    if not nginx.is_reloading:
+                        pages = plan.page_checksums
                     if len(labels) - len(plan.versions) > RETIRED_VERSIONS_MAX:
                         subprocess.run([sys.executable, "-Im", __spec__.name, *sys.argv[1:3], str(os.getpid())])
                 except (OSError, msgspec.MsgspecError) as error:
                     problems = [IngressFault(f"cannot apply {plan_file}: {error}")]
                 applied = found.st_ino, found.st_mtime_ns
-                retry_at = time.monotonic() + RETRY_S if problems else float("inf")
+                retry_at = time.monotonic() + RETRY_S if problems or nginx.is_reloading else float("inf")
                 status = IngressStatus(
                     routes=digest,
                     options=options,
@@ -119,9 +126,15 @@ def main() -> int:
                     is_reloaded=nginx.is_reloaded,
                     in_maintenance=sorted(in_maintenance),
                     certificates=certificates,
+                    pages=pages,
+                    failed_requests=failures.counts,
                 )
                 write_whole(directory / SERVING_FILE, msgspec.json.encode(status))
                 write_whole(directory / STATUS_FILE, msgspec.json.encode([fault.text for fault in problems]))
+            elif failures.counts != status.failed_requests:
+                status = msgspec.structs.replace(status, failed_requests=failures.counts)
+                with contextlib.suppress(OSError):  # nginx must keep serving
+                    write_whole(directory / SERVING_FILE, msgspec.json.encode(status))
             time.sleep(POLL_INTERVAL_S)
     return 1
 
@@ -158,11 +171,17 @@ class Nginx:
         self._opening: set[Listener] = set()  # in nginx.conf, but not yet seen open
         self._ports: list[IngressPort] | None = None  # as last written for lithos
         self._half_taken: set[Listener] = set()  # another program has the port on IPv6
+        self._old_workers: set[str] = set()  # from before the last reload, and still accepting when last seen
         self.is_reloaded = True  # false if it is not known that new connections get the present configuration
 
     @property
     def has_exited(self) -> bool:
         return self._master is not None and pidfds.wait_readable(self._master, 0)
+
+    @property
+    def is_reloading(self) -> bool:
+        """Return whether workers with an earlier configuration accepted connections at the end of `serve`."""
+        return bool(self._old_workers)
 
     def adopt(self) -> None:
         """Take over the nginx of a previous runner, and upgrade it if its executable or a library was replaced."""
@@ -228,6 +247,7 @@ class Nginx:
             self._opening &= _listeners_in(config)
             self._config, self._bound = config, available
         problems += self._wait_until_listening()
+        self._old_workers &= _accepting_workers(self._read_pid())
         if (ports := public_ports(plan, available - self._half_taken)) != self._ports:
             write_whole(self._directory / INGRESS_PORTS_FILE, msgspec.json.encode(ports))
             self._ports = ports
@@ -280,6 +300,7 @@ class Nginx:
         """Return whether the old workers have stopped accepting. nginx retires them only after starting new ones."""
         pid = self._read_pid()
         old = _accepting_workers(pid)
+        self._old_workers = set(old)
         pidfds.send_signal(master, signal.SIGHUP)
         deadline = time.monotonic() + _RELOAD_WITHIN_S
         while old & _accepting_workers(pid):

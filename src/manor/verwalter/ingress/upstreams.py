@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from manor.model.ingress.failures import Cause
 from manor.model.ingress.sticky_cookie import StickyCookie
 from manor.verwalter.ingress.sticky import cookie_variables, instance_servers
 
@@ -33,6 +34,14 @@ map "$request_method $client_scheme://$host$request_uri" $logged_request { "~^([
 map $args $short_query { "~^([^ ]{0,64})" $1; }  # tells repeats apart, and is never stored
 map $status $failed_query { 500 $short_query; 501 $short_query; 502 $short_query; 503 $short_query; 504 $short_query; }
 map $http_user_agent $logged_agent { "~^(.{0,200})" $1; }
+"""
+# Without a header from the last server that it tried, the status is nginx's own. A pause's relay names its cause.
+_FAILURE: Final = f"""
+map "$status $upstream_http_manor_pause $upstream_header_time" $cause {{
+    "~^502 .*-$" :{Cause.CLOSED}; "~^503 .*-$" :{Cause.REFUSED}; "~^504 .*-$" :{Cause.TIMEOUT};
+    "~^503 {Cause.PAUSE_EXPIRED} " :{Cause.PAUSE_EXPIRED}; "~^503 {Cause.PAUSE_FULL} " :{Cause.PAUSE_FULL};
+}}
+map $status $failure {{ 502 $cause; 503 $cause; 504 $cause; }}
 """
 _LOG_LINE: Final = '$time_iso8601 $remote_addr "$logged_request" $status $body_bytes_sent $request_time "$logged_agent"'
 
@@ -111,12 +120,12 @@ class Upstreams:
 
     def definitions(self) -> Iterator[str]:
         """Yield the upstreams and log formats, which must precede the blocks that use them."""
-        yield _VARIABLES + _set_headers({})
+        yield _VARIABLES + _FAILURE + _set_headers({})
         for (service, port), name in self._upstreams.items():
             yield from _upstream(name, servers(self._addresses[service], port))
         yield from self._sticky_definitions()
         for service, name in self._log_formats.items():
-            yield f"log_format {name} '{service} $status $request_time $failed_query\\t{_LOG_LINE}';"
+            yield f"log_format {name} '{service} $status$failure $request_time $failed_query\\t{_LOG_LINE}';"
 
     def _sticky_definitions(self) -> Iterator[str]:
         if self._cookies:
