@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from manor.lithos import events as e
 from manor.lithos.formats.container import HttpProbe, Probe, TcpPort
-from manor.lithos.formats.state import Ending, InstanceStatus, Life, Record, finished, parse_ending, read_life
+from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Record, finished, parse_ending, read_life
 from manor.lithos.slots import TRANSITIONS, Phase, Step, counts_as_failure
 from manor.lithos.supervisor import (
     HOLD_WITHIN_S,
@@ -719,6 +719,19 @@ def test_a_retired_instance_has_drained_only_once_it_gets_its_stop_signal() -> N
     assert (world.status().state, world.status().drained) == ("stopping", msgspec.UNSET)
     world.tick(2)
     assert (world.status().state, world.status().drained) == ("stopping", True)
+
+
+@pytest.mark.parametrize(("then", "limit_s"), [("nothing", 90), ("wanted again", 30), ("shutdown", 5)])
+def test_a_long_drain_holds_up_neither_a_shutdown_nor_the_next_use_of_its_name(then, limit_s):
+    world = running(instance(), plan_drain=lambda _record, now: Drain(since=now, request_ports=(80,)))
+    world.core.reconfigure(wanted(), world.now)
+    world.tick(1)
+    if then == "wanted again":
+        world.core.reconfigure(wanted(instance()), world.now)
+    if then == "shutdown":
+        world.tell(e.StopAll())
+    assert not signals(world.tick(limit_s - 1.5))
+    assert signals(world.tick(1)) == [signal.SIGTERM]
 
 
 @pytest.mark.parametrize(("launch_s", "period_s"), [(0.1, 1), (2, 12), (10, 25)])

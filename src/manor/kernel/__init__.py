@@ -12,6 +12,7 @@ inotify.py                       file change notification
 netlink.py, vxlan.py             bridges, veth pairs and tunnels, made with rtnetlink.py
 conntrack.py                     tracked connections; netlink_messages.py has the framing for both
 tcp_sockets.py                   the listening sockets of a process
+packet_tap.py                    copies of the packets that begin an HTTP stream
 sd_notify.py                     notifications to systemd
 threads.py                       interpreter setup for threaded programs
 syscalls.py, polyfills.py        libc through ctypes; functions that some Python builds lack

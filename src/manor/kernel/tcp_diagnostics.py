@@ -41,10 +41,15 @@ class TcpSocket(NamedTuple):
     received_age_s: float = 0.0
     ack_age_s: float = 0.0
     inode: int = 0
+    bytes_unsent: int = 0
 
     @property
     def peer(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
         return _address(self.family, self.id[20:36])
+
+    @property
+    def peer_port(self) -> int:
+        return int.from_bytes(self.id[2:4])
 
 
 def open_channel() -> socket.socket:
@@ -66,10 +71,18 @@ def reset_if_unchanged(channel: socket.socket, connection: TcpSocket) -> None:
 
     Raises OSError, also on a kernel without CONFIG_INET_DIAG_DESTROY.
     """
-    body = _REQUEST.pack(connection.family, socket.IPPROTO_TCP, 1 << _INFO - 1, _STATES, connection.id)
-    (current,) = map(_decode, request(channel, _LIST, ACK, body, "sock_diag"))
+    (current,) = map(_decode, request(channel, _LIST, ACK, _request_for(connection), "sock_diag"))
     if (current.bytes_received, current.bytes_sent) == (connection.bytes_received, connection.bytes_sent):
-        list(request(channel, _DESTROY, ACK, body, "sock_diag"))
+        reset(channel, connection)
+
+
+def reset(channel: socket.socket, connection: TcpSocket) -> None:
+    """Abort both ends. Raises OSError, also on a kernel without CONFIG_INET_DIAG_DESTROY."""
+    list(request(channel, _DESTROY, ACK, _request_for(connection), "sock_diag"))
+
+
+def _request_for(connection: TcpSocket) -> bytes:
+    return _REQUEST.pack(connection.family, socket.IPPROTO_TCP, 1 << _INFO - 1, _STATES, connection.id)
 
 
 def _decode(message: bytes) -> TcpSocket:
@@ -90,6 +103,7 @@ def _decode(message: bytes) -> TcpSocket:
         received_age_s=received_ms / 1000,
         ack_age_s=ack_ms / 1000,
         inode=inode,
+        bytes_unsent=unsent,
     )
 
 

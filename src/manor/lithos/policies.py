@@ -1,15 +1,17 @@
-"""The supervisor's rules that a container config chooses: when to probe, and whether to restart. Pure."""
+"""The supervisor's rules for a container: when to probe, how long to drain, and whether to restart. Pure."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from manor.lithos.formats.container import ContainerConfig
-from manor.lithos.formats.state import Ending, Record
+from manor.lithos.formats.state import Drain, Ending, Record
 from manor.lithos.validation.results import ResolvedProbe
 
 FIRST_PROBES_S: Final = 0.2  # the default readiness interval starts here, and grows with the time since the start
 FIRST_CONNECTS_S: Final = 0.02  # likewise for `tcp`, which costs a closed port nothing
+REQUESTS_WITHIN_S: Final = 30.0  # for those that a retiring instance has begun
+TRANSFERS_WITHIN_S: Final = 90.0  # for its downloads and uploads that make progress
 
 
 def probe_interval_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool) -> float:
@@ -42,6 +44,11 @@ def is_probe_program_due(settled: ResolvedProbe, uptime_s: float) -> bool:
     """
     probe = settled.probe
     return probe.timing == "docker" and uptime_s >= probe.slow_start_s
+
+
+def requests_within_s(record: Record, drain: Drain) -> float:
+    """Return how long a drain waits for the requests in progress."""
+    return max(REQUESTS_WITHIN_S, record.kill_timeout if drain.request_ports else 0.0)
 
 
 def longest_stop_s(record: Record) -> float:

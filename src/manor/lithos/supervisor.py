@@ -304,7 +304,7 @@ class Supervisor:
         elif record is None:
             return
         elif slot.phase is Phase.DRAINING:
-            yield record.term_at or 0.0
+            yield self._signal_due_at(slot)
         elif slot.phase is Phase.STOPPING:
             yield slot.grace_ends_at
         elif slot.stop_asked_at is not None:
@@ -330,11 +330,14 @@ class Supervisor:
             if (word := self._replaced(slot, record)) is not None:
                 return [e.Log("warn", f'{word} "{slot.name}"'), *stopping.begin(slot, self._drains, now)]
             return hooks.run_next(slot, now) or readiness.probe_due(slot, self._drains, now)
-        if slot.phase is Phase.DRAINING and now >= (record.term_at or 0.0):
+        if slot.phase is Phase.DRAINING and now >= self._signal_due_at(slot):
             return stopping.send_stop_signal(slot, now, self._drains.servers)
         if slot.phase is Phase.STOPPING and now >= slot.grace_ends_at:
             return saving.grace_ended(slot, self._drains.servers, now, is_shutdown=self.stopping)
         return hooks.run_next(slot, now)
+
+    def _signal_due_at(self, slot: Slot) -> float:
+        return stopping.signal_due_at(slot, self._drains, is_shutdown=self.stopping)
 
     def _replaced(self, slot: Slot, record: Record) -> str | None:
         """Return why a running container must stop (its entry changed or was removed), or None."""

@@ -1,9 +1,10 @@
-"""Which connections hold up the stop signal of a paused service."""
+"""Which connections hold up the stop signal of a retiring instance."""
 
 import pytest
 
 from manor.kernel.tcp_diagnostics import TcpSocket
-from manor.lithos.network.last_requests import is_awaited
+from manor.lithos.network.last_requests import Traffic, is_awaited, is_in_progress
+from manor.lithos.network.streams import Stream
 
 KINDS = {
     "persistent": {"is_persistent": True, "is_http": False},
@@ -32,3 +33,32 @@ def connection(received, sent, **fields):
 )
 def test_which_kinds_of_connections_are_awaited(closed_s, seen, awaited):
     assert [kind for kind, flags in KINDS.items() if is_awaited(seen, closed_s, **flags)] == awaited.split()
+
+
+@pytest.mark.parametrize(
+    ("seen", "sent", "received", "awaited", "is_transfer"),
+    [
+        pytest.param(connection(21, 21, bytes_sent=0), 0, 0, "ingress overlap pause", False, id="first request"),
+        pytest.param(connection(21, 22), 0, 0, "ingress overlap", False, id="later request, or a blocking read"),
+        pytest.param(connection(22, 21), 0, 0, "ingress", False, id="silent"),
+        pytest.param(connection(0.2, 0.1), 10**6, 10**6, "", False, id="session"),
+        pytest.param(connection(21, 1), 400, 0, "ingress overlap pause", False, id="trickle"),
+        pytest.param(connection(21, 1), 20_000, 0, "ingress overlap pause", True, id="download"),
+        pytest.param(connection(21, 21, bytes_unsent=9), 0, 0, "ingress overlap pause", True, id="slow reader"),
+        pytest.param(connection(1, 21), 0, 20_000, "ingress overlap pause", True, id="upload"),
+    ],
+)
+def test_which_connections_a_drain_awaits(seen, sent, received, awaited, is_transfer):
+    traffic = Traffic(seen, drained_s=20, sent=sent, received=received)
+    kinds = {"ingress": (True, False), "overlap": (False, True), "pause": (False, False)}
+    found = [
+        kind for kind, (http, overlaps) in kinds.items() if is_in_progress(traffic, is_http=http, overlaps=overlaps)
+    ]
+    assert (found, traffic.is_transfer) == (awaited.split(), is_transfer)
+
+
+def test_a_request_after_the_end_of_events_is_no_stream_but_a_message_on_a_websocket_is():
+    events, websocket = Stream(began_at=90, is_upgrade=False), Stream(began_at=90, is_upgrade=True)
+    assert events.is_still_on(connection(10, 1), now=100)
+    assert not events.is_still_on(connection(9, 1), now=100)
+    assert websocket.is_still_on(connection(1, 2), now=100)

@@ -1,8 +1,8 @@
 """Decide when a retiring instance has drained, so that it can get its stop signal.
 
 First no node may send it new connections: all have confirmed a service map without it, or `drain-delay` has passed.
-Then the connections that are open at that moment have to end. After `drain-delay` only those on the ports that the
-ingress sends requests to count, because a database's clients keep theirs for ever.
+Then the connections that are open at that moment have to end. After `drain-delay` only those with a request in progress
+count, because a database's clients keep theirs for ever. `last_requests.py` says which those are.
 
 A server may go on taking requests on those after its stop signal, until it is killed in the middle of a response.
 So shortly before that, its clients' data no longer reaches it.
@@ -47,14 +47,20 @@ class DrainProgress:
             self._generation = routes.generation
         return now >= self._delay_ends_at or 0 < (self._generation or 0) <= routes.confirmed_generation
 
-    def has_ended(self, connections: set[Connection], now: float) -> bool:
-        """Record the open connections of a withdrawn container, and return whether it has drained."""
+    def has_ended(self, connections: set[Connection], now: float, requests: set[Connection] | None = None) -> bool:
+        """Record the open connections of a withdrawn container, and return whether it has drained.
+
+        Args:
+            requests: those with a request in progress; by default, all on the ports that the ingress uses.
+        """
+        if requests is None:
+            requests = {connection for connection in connections if connection.port in self._drain.request_ports}
         self._readings += 1
         if self._readings <= READINGS:
             self._awaited |= connections
         remaining = self._awaited & connections
         if now >= self._delay_ends_at:
-            remaining = {connection for connection in remaining if connection.port in self._drain.request_ports}
+            remaining &= requests
         self._idle_readings = 0 if remaining else self._idle_readings + 1
         return self._idle_readings >= READINGS
 

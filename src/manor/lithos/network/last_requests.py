@@ -1,23 +1,73 @@
-"""Let the last instance of a paused service finish its requests, once it is closed to new connections.
+"""Decide which connections of a retiring instance hold up its stop signal, and end its streams after that.
 
-Without knowing the protocol, nothing tells the end of a response from a gap in it. So lithos closes no connection: it
-only chooses the moment of the stop signal, and leaves what is still open to the server's graceful stop.
+Without knowing the protocol, nothing tells the end of a response from a gap in it. So lithos only chooses the moment
+of the stop signal, and leaves what is still open to the server's graceful stop. The exception is a stream, for which a
+server would wait until it is killed: one that `streams.py` knows, or a response that trickles on after its time.
 """
 
 from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from manor.kernel import namespaces, process
-from manor.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel
+from manor.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel, reset
 from manor.lithos.formats.state import Drain, Record
-from manor.lithos.network.draining import open_connections
+from manor.lithos.network.draining import Connection, open_connections
+from manor.lithos.network.streams import Stream, read_streams
+from manor.lithos.policies import requests_within_s
 
 QUIET_S: Final = 3.0  # a short-lived connection is not silent or reused for longer, like those of the ingress
 LONG_POLL_S: Final = 5.0  # how long requests on persistent connections are awaited
+_SHORT_STREAM_S: Final = 1.5  # a younger one counts as a request, since some APIs send a single response as events
+_TRANSFER_BYTES_PER_S: Final = 256  # anything slower is a trickle
+_STALLED_S: Final = 10.0
+
+
+class Traffic(NamedTuple):
+    """A connection, and the bytes that it has moved in the `drained_s` since the drain began."""
+
+    connection: TcpSocket
+    drained_s: float
+    sent: int
+    received: int
+
+    @property
+    def is_reused(self) -> bool:
+        """Return whether both sides keep talking, as in a database session."""
+        return self.sent > 0 and self.connection.received_age_s < self.drained_s - QUIET_S
+
+    @property
+    def silent_s(self) -> float:
+        return min(self.connection.sent_age_s, self.connection.received_age_s)
+
+    @property
+    def is_moving(self) -> bool:
+        """Return whether data flows, or waits for a slow client, which reads in rare bursts."""
+        return (self.sent + self.received > 0 and self.silent_s < QUIET_S) or self.connection.bytes_unsent > 0
+
+    @property
+    def is_transfer(self) -> bool:
+        """Return whether it is a download or upload that makes progress."""
+        is_fast = self.sent + self.received >= _TRANSFER_BYTES_PER_S * self.drained_s and self.silent_s < _STALLED_S
+        return not self.is_reused and (is_fast or self.connection.bytes_unsent > 0)
+
+
+def is_in_progress(traffic: Traffic, *, is_http: bool, overlaps: bool) -> bool:
+    """Return whether a connection that has outlasted `drain-delay` carries one long request.
+
+    Args:
+        is_http: it may be from the ingress, which closes idle connections itself. Silence then means work.
+        overlaps: nobody waits for the instance's exit. So it is no harm to await a client that only blocks on a queue.
+    """
+    if traffic.is_reused:
+        return False
+    if is_http or traffic.is_moving:
+        return True
+    return _has_open_request(traffic.connection) and (overlaps or not traffic.connection.bytes_sent)
 
 
 def is_awaited(connection: TcpSocket, closed_s: float, *, is_persistent: bool, is_http: bool) -> bool:
@@ -45,42 +95,109 @@ def _has_open_request(connection: TcpSocket) -> bool:
 
 
 class LastRequests:
-    """The connections of one container. Create it when the drain begins. Blocking."""
+    """The connections of one container, whose `files` list its streams. Create it when the drain begins. Blocking."""
 
-    def __init__(self, record: Record, drain: Drain) -> None:
+    def __init__(self, record: Record, drain: Drain, files: Path | None = None) -> None:
         self._record = record
         self._drain = drain
-        self._persistent: set[bytes] = set()
+        self._files = files
+        self._first: dict[bytes, TcpSocket] = {}
+        self._trickling: set[bytes] = set()
         if record.closed_at is None:
             with contextlib.suppress(OSError):
-                self._persistent = {connection.id for connection in self._connections()}
+                self._first = {connection.id: connection for connection in self._connections()}
+
+    def survey(self, containers: Collection[str], *, overlaps: bool) -> tuple[set[Connection], set[Connection]]:
+        """Return the open connections other than streams, and those of them that `drain-delay` is too short for.
+
+        Args:
+            containers: the addresses of clients that are not the ingress.
+        """
+        drained_s = process.boottime() - self._drain.since
+        has_time = drained_s < requests_within_s(self._record, self._drain)
+        try:
+            connections = self._without_streams()
+        except OSError:  # the container has exited, or the kernel has no sock_diag
+            listed = open_connections(self._record, self._drain)
+            return listed, {found for found in listed if has_time and found.port in self._drain.request_ports}
+        requests = []
+        for connection in connections:
+            traffic = self._traffic(connection, drained_s)
+            is_http = connection.port in self._drain.request_ports and str(connection.peer) not in containers
+            if not is_in_progress(traffic, is_http=is_http, overlaps=overlaps):
+                continue
+            if has_time or traffic.is_transfer:
+                requests.append(connection)
+                self._trickling.discard(connection.id)
+            elif connection.id in self._first and not _has_open_request(connection):
+                self._trickling.add(connection.id)
+        return set(map(_key, connections)), set(map(_key, requests))
 
     def finish(self, closed_at: float) -> bool:
-        """Return whether it is time for the stop signal."""
+        """Return whether it is time for the stop signal, once the container is closed for a pause."""
         try:
-            connections = self._connections()
-        except OSError:  # the container has exited, or the kernel has no sock_diag
+            connections = self._without_streams()
+        except OSError:
             return not open_connections(self._record, self._drain)
         closed_s = process.boottime() - closed_at
         return not any(
             is_awaited(
                 connection,
                 closed_s,
-                is_persistent=connection.id in self._persistent,
+                is_persistent=connection.id in self._first,
                 is_http=connection.port in self._drain.request_ports,
             )
             for connection in connections
         )
 
+    def end_streams(self) -> int:
+        """Reset the streams, and return how many there were. Raises OSError."""
+        count = 0
+        streams = self._streams()
+        for channel, connections in self._by_namespace():
+            now = process.boottime()
+            for connection in connections:
+                if connection.id in self._trickling or _is_stream(connection, streams, now):
+                    with contextlib.suppress(FileNotFoundError):  # it has ended meanwhile
+                        reset(channel, connection)
+                        count += 1
+        return count
+
+    def _traffic(self, connection: TcpSocket, drained_s: float) -> Traffic:
+        first = self._first.get(connection.id) or connection._replace(bytes_sent=0, bytes_received=0)
+        sent = connection.bytes_sent - first.bytes_sent
+        received = connection.bytes_received - first.bytes_received
+        return Traffic(connection, drained_s, sent, received)
+
+    def _streams(self) -> dict[str, Stream]:
+        return {} if self._files is None else read_streams(self._files)
+
+    def _without_streams(self) -> list[TcpSocket]:
+        streams = self._streams()
+        connections = self._connections()
+        now = process.boottime()
+        return [connection for connection in connections if not _is_stream(connection, streams, now)]
+
     def _connections(self) -> list[TcpSocket]:
+        return [connection for _, connections in self._by_namespace() for connection in connections]
+
+    def _by_namespace(self) -> Iterator[tuple[socket.socket, list[TcpSocket]]]:
         record = self._record
         with namespaces.in_network_namespace(f"/proc/{record.init_pid}/ns/net", open_channel) as channel:
-            connections = list(_inbound(channel, set(self._drain.ports), on_any_port=record.address is not None))
+            yield channel, list(_inbound(channel, set(self._drain.ports), on_any_port=record.address is not None))
         if record.ports:  # lithos holds these in the node's namespace
             with open_channel() as channel:
                 ports = {int(address.rpartition(":")[2]) for address in record.ports}
-                connections += _inbound(channel, ports, on_any_port=False)
-        return connections
+                yield channel, list(_inbound(channel, ports, on_any_port=False))
+
+
+def _key(connection: TcpSocket) -> Connection:
+    return Connection(connection.port, connection.id.hex())
+
+
+def _is_stream(connection: TcpSocket, streams: dict[str, Stream], now: float) -> bool:
+    stream = streams.get(connection.id.hex())
+    return stream is not None and now - stream.began_at >= _SHORT_STREAM_S and stream.is_still_on(connection, now)
 
 
 def _inbound(channel: socket.socket, ports: set[int], *, on_any_port: bool) -> Iterator[TcpSocket]:

@@ -19,7 +19,7 @@ from manor.lithos.formats.service_map_file import standby_path
 from manor.lithos.formats.state import Drain, InstanceStatus, Record
 from manor.lithos.log import log
 from manor.lithos.network import nftables
-from manor.lithos.network.draining import DrainProgress, open_connections
+from manor.lithos.network.draining import DrainProgress
 from manor.lithos.network.last_requests import LastRequests
 from manor.lithos.network.listeners import is_listening, is_overdue
 from manor.lithos.network.monitor import NetworkMonitor
@@ -27,6 +27,7 @@ from manor.lithos.network.pauses import has_draining_client
 from manor.lithos.network.port_tracker import PortTracker
 from manor.lithos.network.router import Router
 from manor.lithos.network.routing import Routes
+from manor.lithos.network.streams import StreamTracker
 from manor.model.network.service_map import Service, parse_service_port
 from manor.model.network.status import NetworkStatus
 
@@ -35,6 +36,7 @@ INGRESS_POLL_S: Final = 2.0  # its directory comes and goes with it, so it canno
 DRAIN_POLL_S: Final = 0.1
 LAST_REQUESTS_POLL_S: Final = 0.02  # clients are waiting
 CLOSE_AHEAD_S: Final = 0.5  # before the drain's deadline would bring the stop signal
+_STREAMS_POLL_S: Final = 0.25  # also the time that a server has to close them itself
 LISTENER_POLL_S: Final = 0.1  # while an instance gets no traffic until it opens a port
 BATCH_S: Final = 0.02  # between two updates
 _REPORTED_PORTS_MAX: Final = 32  # of one instance; a node report has a limited size
@@ -50,6 +52,8 @@ class NetworkWatcher:
 
     def __init__(self, config: MasterConfig, places: Places) -> None:
         self._config, self._router = config, Router(config, places)
+        self._places = places
+        self._ending_streams: set[asyncio.Task[None]] = set()
         self._monitor = NetworkMonitor(config)
         self._ports = PortTracker()
         self._has_new_ports = False  # they may have opened after the routes were planned
@@ -99,7 +103,10 @@ class NetworkWatcher:
         if record is None or record.drain is None:
             return False
         progress = DrainProgress(record.drain, self._config.drain_delay)
-        last_requests = await asyncio.to_thread(LastRequests, record, record.drain)
+        last_requests = await asyncio.to_thread(LastRequests, record, record.drain, self._places.files_of(record.id))
+        ending = asyncio.create_task(_end_streams(current_record, last_requests))
+        self._ending_streams.add(ending)
+        ending.add_done_callback(self._ending_streams.discard)
         while (record := current_record()) and record.drain and record.term_sent_at is None:
             if record.closed_at is not None:
                 if record.id in self._routes.closed and await asyncio.to_thread(last_requests.finish, record.closed_at):
@@ -107,10 +114,13 @@ class NetworkWatcher:
                 await asyncio.sleep(LAST_REQUESTS_POLL_S)
                 continue
             has_drained = False
-            if progress.is_withdrawn(record.id, self._routes, process.boottime()):
-                connections = await asyncio.to_thread(open_connections, record, record.drain)
-                has_drained = progress.has_ended(connections, process.boottime())
             service = self._routes.service_of.get(record.name)
+            if progress.is_withdrawn(record.id, self._routes, process.boottime()):
+                overlaps = service is not None and any(backend.ready for backend in service.backends.values())
+                containers = self._routes.container_addresses
+                connections, requests = await asyncio.to_thread(last_requests.survey, containers, overlaps=overlaps)
+                has_drained = progress.has_ended(connections, process.boottime(), requests)
+                service = self._routes.service_of.get(record.name)  # a pause may have begun meanwhile
             if service is None or service.pause is None:
                 if has_drained:
                     return True
@@ -184,6 +194,7 @@ class NetworkWatcher:
                 await self._wait(poll=not is_watched and Path(self._config.services_file).parent.is_dir())
             self._watch_ruleset(resources)
             resources.callback(asyncio.create_task(self._monitor.run(self._verify_soon)).cancel)
+            resources.callback(asyncio.create_task(StreamTracker(self._places).run()).cancel)
             while True:
                 batch, verify, self._verify = dict(self._unrouted), self._verify, False
                 update = asyncio.ensure_future(in_thread(partial(self._reconcile, verify=verify)))
@@ -274,6 +285,22 @@ class NetworkWatcher:
         with contextlib.suppress(OSError):  # a kernel without netfilter, which reconciling reports
             events = resources.enter_context(nftables.subscribe())
             _add_reader(events.fileno(), changed, resources)
+
+
+async def _end_streams(current_record: Callable[[], Record | None], last_requests: LastRequests) -> None:
+    """Reset a retiring container's streams from its stop signal until it exits, so that it need not wait for them."""
+    while (record := current_record()) and record.state == "stopping":
+        await asyncio.sleep(_STREAMS_POLL_S)
+        if record.term_sent_at is None:
+            continue
+        try:
+            if count := await asyncio.to_thread(last_requests.end_streams):
+                log.info('Closed %d open streams of "%s"', count, record.name)
+        except (FileNotFoundError, ProcessLookupError):  # the container has exited
+            return
+        except OSError as error:
+            log.error('cannot close the open streams of "%s": %s', record.name, error.strerror or error)
+            return
 
 
 def idle_time(routes: Routes, now: float, *, poll: bool) -> float | None:

@@ -11,6 +11,7 @@ from manor.lithos import events as e
 from manor.lithos import hooks
 from manor.lithos.events import Actions
 from manor.lithos.formats.state import Drain, Record
+from manor.lithos.policies import REQUESTS_WITHIN_S, TRANSFERS_WITHIN_S
 from manor.lithos.slots import Slot, Step, changed
 
 WANTED_AGAIN_WITHIN_S: Final = 30.0  # after a failed operation, the processes file changes later than `must_save`
@@ -38,14 +39,30 @@ def begin(slot: Slot, drains: Drains, now: float) -> Actions:
     assert slot.record is not None
     slot.step(Step.DRAIN, now)
     slot.stop_asked_at = None
-    delay_s = max(slot.record.pre_stop_delay, drains.delay(slot.record))
     drain = drains.plan(slot.record, now)
-    if drain is not None and drain.request_ports:
-        delay_s = max(delay_s, slot.record.kill_timeout)
+    delay_s = _short_drain_s(slot.record, drain, drains)
+    if drain is not None and slot.instance is None:  # no successor of the same name waits for its exit
+        delay_s = max(delay_s, TRANSFERS_WITHIN_S)
     slot.record = changed(slot.record, state="stopping", term_at=now + delay_s, drain=drain)
     if delay_s <= 0:
         return send_stop_signal(slot, now, drains.servers)
     return [e.WriteRecord(slot.record)]
+
+
+def signal_due_at(slot: Slot, drains: Drains, *, is_shutdown: bool) -> float:
+    """Return when a drain ends at the latest. A shutdown cuts it short, and so does a new use of its name."""
+    record = slot.record
+    assert record is not None
+    term_at = record.term_at or 0.0
+    if record.drain is None or record.closed_at is not None or not (is_shutdown or slot.instance):
+        return term_at
+    within_s = max(_short_drain_s(record, record.drain, drains), 0.0 if is_shutdown else REQUESTS_WITHIN_S)
+    return min(term_at, record.drain.since + within_s)
+
+
+def _short_drain_s(record: Record, drain: Drain | None, drains: Drains) -> float:
+    has_requests = drain is not None and bool(drain.request_ports)
+    return max(record.pre_stop_delay, drains.delay(record), record.kill_timeout if has_requests else 0.0)
 
 
 def send_stop_signal(slot: Slot, now: float, servers: Servers | None = None) -> Actions:
