@@ -19,6 +19,23 @@ PORT = 8000
 TIMEOUT_S = 60
 ATTACHMENT_BYTES = 100_000
 _BOUNDARY = "end-of-this-form-field"
+_HEALTH_TEST = json.dumps(["CMD", "python", "-c", "import urllib.request as r; r.urlopen('http://localhost:8000/')"])
+_EVENTS_VIEW = """
+import time
+
+from django.http import StreamingHttpResponse
+
+
+def events(request):
+    def ticks():
+        while True:
+            yield "data: tick\\n\\n"
+            time.sleep(1)
+
+    return StreamingHttpResponse(ticks(), content_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
+
+
+"""
 
 
 def checkout(directory):
@@ -34,16 +51,46 @@ def set_version(project, number):
 
 
 @contextlib.contextmanager
+def edited(file, old, new):
+    original = file.read_text()
+    assert old in original
+    file.write_text(original.replace(old, new, 1))
+    yield
+    file.write_text(original)
+
+
+@contextlib.contextmanager
 def crashing(project, *, before_listening=False):
     """Make `web` crash at its start. gunicorn opens its port before it loads the code, unless it is told to preload."""
-    code, compose = project / "orders/wsgi.py", project / "compose.yaml"
-    originals = {file: file.read_text() for file in (code, compose)}
-    code.write_text(f"import a_missing_module\n{originals[code]}")
-    if before_listening:
-        compose.write_text(originals[compose].replace("gunicorn ", "gunicorn --preload "))
-    yield
-    for file, text in originals.items():
-        file.write_text(text)
+    with (
+        edited(project / "orders/wsgi.py", "from django", "import a_missing_module\nfrom django"),
+        edited(project / "compose.yaml", "gunicorn ", "gunicorn --preload " if before_listening else "gunicorn "),
+    ):
+        yield
+
+
+def with_events(project):
+    """Add `/events`, a stream of server-sent events without an end."""
+    return edited(
+        project / "orders/urls.py", "urlpatterns = [", _EVENTS_VIEW + 'urlpatterns = [path("events", events), '
+    )
+
+
+def with_health_check(project):
+    """Give `web` a health check with Docker's default times."""
+    return edited(
+        project / "compose.yaml", "    expose:\n", f"    healthcheck:\n      test: {_HEALTH_TEST}\n    expose:\n"
+    )
+
+
+def on_port_80(project):
+    """Publish the site where the ingress reads its requests, and so sees its errors."""
+    return edited(project / "compose.yaml", f'"{PORT}:80"', '"80:80"')
+
+
+def failing_to_list(project):
+    """Make the list of orders respond with status 500. So does the health check, if there is one."""
+    return edited(project / "orders/views.py", 'order_by("-id")', 'order_by("-missing")')
 
 
 def attachment_of(item):
@@ -141,6 +188,36 @@ def traffic(sites, label, per_second):
         finally:
             done.set()
             scheduler.result()
+
+
+@contextlib.contextmanager
+def subscriber(site):
+    """Keep `/events` open, reconnecting as a browser does. Yields the growing list of each connection's events."""
+    connections = []
+    done = threading.Event()
+
+    def read_events():
+        with contextlib.closing(http.client.HTTPConnection(site.address, site.port, timeout=TIMEOUT_S)) as connection:
+            connection.request("GET", "/events", headers={"Host": site.host})
+            response = connection.getresponse()
+            if response.status != 200:
+                return
+            connections.append([])
+            while not done.is_set() and (line := response.readline()):
+                connections[-1].append(line)
+
+    def subscribe():
+        while not done.wait(1):
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                read_events()
+
+    with ThreadPoolExecutor(1) as pool:
+        subscription = pool.submit(subscribe)
+        try:
+            yield connections
+        finally:
+            done.set()
+            subscription.result()
 
 
 def handled_twice(site):
