@@ -217,6 +217,16 @@ def test_an_outdated_snapshot_is_not_the_data(node):
     assert node.redis("get order") == "2"
 
 
+def test_a_restart_does_not_return_to_the_snapshot_that_config_set_has_outdated(node):
+    node.deploy("snapshot")
+    node.redis("set order 1", "save", "config set appendonly yes", "config set save ''")
+    wait_until(lambda: node.status.stores[0].log, node.machine.describe)
+    node.redis("set order 2")
+    assert "its data is in `appendonlydir` in the volume `data`; deploy the settings that" in node.refuse("snapshot")
+    node.deploy("log")
+    assert node.redis("get order") == "2"
+
+
 def test_nothing_is_expected_of_a_cache_or_an_empty_or_deleted_store(node):
     node.deploy("cache")
     node.redis("set page 1")

@@ -182,8 +182,13 @@ class StoreGuard:
             with self._ledger(record) as ledger:
                 ledger.trials[record.id] = trial
 
-        remedy = f"keep the old settings or move the data; `--allow-empty {self._service_of(record)}` starts without it"
-        reason = f"{failure}; {remedy}"
+        service = str(self._service_of(record))
+        remedy = "keep the old settings or move the data"
+        with contextlib.suppress(OSError):
+            usage = (await in_thread(partial(read_ledger, self._ledger_file(record)))).services.get(service, Usage())
+            if usage.has_switched and usage.config == config_digest(record):
+                remedy = "deploy the settings that were changed while it ran, as with `CONFIG SET`"
+        reason = f"{failure}; {remedy}; `--allow-empty {service}` starts without it"
         self._refusals[record.name] = _Refusal(record.config, reason)
         if record.ready_at is not None:  # its trial was closed when it became ready without a server
             await in_thread(reopen)
@@ -219,7 +224,8 @@ class StoreGuard:
             # A successor may have started while this thread waited.
             if self._record_of(record.id) is None or record.id in ledger.trials:
                 return ()
-            return record_usage(ledger, str(self._service_of(record)), config_digest(record), stores)
+            earlier = self._stores.get(record.name, ())
+            return record_usage(ledger, str(self._service_of(record)), config_digest(record), stores, earlier)
 
     def annotate(self, status: InstanceStatus) -> InstanceStatus:
         """Add an instance's stores or its refusal to its status."""

@@ -24,11 +24,13 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         config: a digest of the entry with which it has used the stores.
         serverless: that of a later entry which became ready without running a server.
+        has_switched: a server has changed its store while it ran, so that entry may select an outdated one.
     """
 
     config: str = ""
     stores: tuple[Store, ...] = ()
     serverless: str = ""
+    has_switched: bool = False
 
 
 class Expected(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

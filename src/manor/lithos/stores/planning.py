@@ -30,7 +30,8 @@ def plan_trial(ledger: Ledger, services: ServiceMap, service: str, instance: Ins
     usage = ledger.services.get(service, Usage())
     config = config_digest(record)
     elsewhere = {node: stores for node, stores in succession.stores.items() if node != services.node}
-    if not elsewhere and (usage.config == config or not ledger.services):
+    is_unchanged = usage.config == config and not usage.has_switched
+    if not elsewhere and (is_unchanged or not ledger.services):
         return None
     mounts = _writable_directories(instance)
     expected = list(_expected_elsewhere(ledger, elsewhere, mounts))

@@ -38,11 +38,18 @@ def one_process_each(servers: Iterable[RunningServer]) -> list[RunningServer]:
     return list(first.values())
 
 
-def record_usage(ledger: Ledger, service: str, config: str, stores: Sequence[Store]) -> tuple[Store, ...]:
-    """Enter what a service uses now, and return all that it has used with this config. Raises OSError."""
+def record_usage(
+    ledger: Ledger, service: str, config: str, stores: Sequence[Store], earlier: Sequence[Store] = ()
+) -> tuple[Store, ...]:
+    """Enter what a service uses now, and return all that it has used with this config. Raises OSError.
+
+    `earlier` is what the same container was last seen to use.
+    """
     known = ledger.services.get(service, Usage())
     engines = {store.engine for store in stores}
     others = [store for store in known.stores if known.config == config and store.engine not in engines]
+    replaced = {store for store in earlier if store.engine in engines} - set(stores)
+    has_switched = bool(replaced) or (known.config == config and known.has_switched)
     paths = {store.path for store in stores}
     # A renamed service has taken over its predecessor's store.
     ledger.services = {
@@ -50,7 +57,7 @@ def record_usage(ledger: Ledger, service: str, config: str, stores: Sequence[Sto
         for name, usage in ledger.services.items()
         if not usage.stores or not paths.issuperset(store.path for store in usage.stores)
     }
-    ledger.services[service] = Usage(config=config, stores=(*stores, *others))
+    ledger.services[service] = Usage(config=config, stores=(*stores, *others), has_switched=has_switched)
     for store in stores:
         if store.engine == REDIS.name:
             _note_ignored_logs(ledger, store)
