@@ -73,6 +73,7 @@ CONFIGS = {
     "renamed": redis("dbfilename new.db"),
     "other-directory": redis("dir /data/other"),
     "other-volume": redis("save 3600 1", volumes="{ /data: !Volume { name: new } }"),
+    "read-only": redis("save 3600 1", volumes="{ /data: !Volume { name: data, read-only: true } }"),
     "tmpfs": redis("save 3600 1", volumes="{ /data: !Tmpfs { size: 10Mi } }"),
     "slow": redis("appendonly yes", before="until [ -e /data/go ]; do sleep 0.1; done"),
     "maintenance": config("exec sleep 900"),
@@ -187,6 +188,7 @@ def test_redis_keeps_its_snapshot_through_every_change_that_would_ignore_it(node
     )
     for config in ("log", "overwriting", "renamed", "other-directory", "other-volume", "tmpfs"):
         assert "`dump.rdb` in the volume `data`" in node.refuse(config), config
+    assert "cannot save to /data, which is read-only" in node.refuse("read-only")
     node.deploy("snapshot-tuned")
     assert node.redis("get order") == "1"
     assert not list(node.data.glob(".*"))
@@ -307,7 +309,7 @@ def test_postgres_must_find_its_directory_or_a_copy(node):
     node.deploy("pg")
     node.run(f"{PSQL} 'insert into orders values (7)'")
     expected = "PostgreSQL created a new database in /data/18/docker, but its data is in `15` in the volume `data`"
-    assert expected in node.refuse("pg-moved")
+    assert f"{expected} (the new one is unused, and you can delete it)" in node.refuse("pg-moved")
     assert expected in node.refuse("pg-moved")
     assert "in /elsewhere" in node.refuse("pg-outside")
     node.deploy("pg-tuned")

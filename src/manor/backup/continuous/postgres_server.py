@@ -50,7 +50,8 @@ def inspect(target: Target, server: PostgresServer) -> tuple[int, int]:
     if parts := outside_parts(target.path, {server.directory: POSTGRES}, [server.container]):
         raise CannotStream(f"the database keeps {parts[0]} outside this volume; move it inside")
     if (other := dumps.file_beside(target.path, server.directory)) is not None:
-        raise CannotStream(f"the volume also has {other!r}; give the database a volume of its own")
+        remedy = "delete that if it is unused, or give the database a volume of its own"
+        raise CannotStream(f"the volume also has {other!r}; {remedy}")
     if (sizes := wal_files.read_sizes(target.path, server.directory, server.control)) is None:
         raise CannotStream("manor cannot read the WAL of this version of PostgreSQL; upgrade manor")
     return sizes

@@ -58,7 +58,8 @@ class Judge:
                 if engine in self.found or not (name == engine or (is_overdue and self._replaces(name))):
                     continue
                 if is_left_behind(expected, self.unused):
-                    return f"{start}, but its data is in {_describe_data(expected)}"
+                    leftover = "" if name == REDIS.name else " (the new one is unused, and you can delete it)"
+                    return f"{start}, but its data is in {_describe_data(expected)}{leftover}"
                 self.found.add(engine)
         return None
 
@@ -74,6 +75,8 @@ class Judge:
 def _describe_start(server: RunningServer) -> str:
     if server.engine is REDIS:
         directory = ascii(os.readlink(f"/proc/{server.pid}/cwd"))[1:-1]
+        if os.statvfs(f"/proc/{server.pid}/cwd").f_flag & os.ST_RDONLY:
+            return f"{REDIS.name} cannot save to {directory}, which is read-only"
         kind = "append-only file" if redis.open_log(server.pid) else "snapshot"
         return f"{REDIS.name} found no current {kind} in {directory}"
     place = f" in {ascii(os.readlink(f'/proc/{server.pid}/cwd'))[1:-1]}" if server.engine.enters_directory else ""
